@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Leader};
+use crate::cluster::{Cluster, Initialize, Leader};
 use crate::types::MemberName;
 
 use super::decision::{Step, Why};
@@ -19,6 +19,8 @@ use super::turn::Turn;
 /// WAL that the leader had sent before it ended is received within this time.
 const ARRIVES_WITHIN: Duration = Duration::from_millis(300);
 const LOOK_AGAIN_MILLIS: u64 = 10;
+/// Members that live answer within this time; whoever died together with the leader must not hold the others up.
+pub(super) const ANSWER: Duration = Duration::from_millis(500);
 
 /// A running standby that may replace its leader this way.
 fn applies(obs: &Observation, cluster: &Cluster) -> bool {
@@ -50,7 +52,10 @@ pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster>
     let leader = cluster.leader.as_ref()?;
     // A planned change of the leader has its own rules, and so has a word that was given to it.
     let rests = cluster.failover.is_some() || failsafe::promise(turn).is_some();
-    if !ended_with(death, leader) || !applies(turn.obs, cluster) || rests {
+    // After a major upgrade, only a standby that has the upgraded data may succeed the leader (`ha::upgrade`).
+    let mine = turn.system_id().cloned().map(Initialize::Done);
+    let is_ours = mine.as_ref() == Some(&cluster.initialize);
+    if !ended_with(death, leader) || !applies(turn.obs, cluster) || rests || !is_ours {
         return None;
     }
     turn.dead = Some(leader.name.clone());

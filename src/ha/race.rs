@@ -12,7 +12,7 @@ use super::facts::peers::{Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
-use super::{disk, failsafe, serving, standby, switchover};
+use super::{death, disk, failsafe, serving, standby, switchover};
 
 /// How long the election waits for the last leader.
 const PATIENCE_LAST_LEADER: Duration = Duration::from_millis(300);
@@ -457,6 +457,12 @@ pub(super) fn voters(
     }
     let more = failsafe::more_voters(turn, cluster, &voters);
     voters.extend(more);
+    if let Some(dead) = &turn.dead {
+        voters.retain(|asked| asked.name != *dead);
+        for asked in &mut voters {
+            asked.patience = asked.patience.min(death::ANSWER);
+        }
+    }
     voters
 }
 

@@ -990,10 +990,17 @@ async fn expired_certificate_is_a_refusal() -> Outcome {
         key: etcd.certificate("expired.key"),
         ..settings(&etcd, Some(("howdah", "secret")))
     };
-    let read = open("a", &settings).load(Freshness::Latest).await;
-    let error = read.err().context("read with an expired certificate")?;
-    ensure!(error.refuses, "{error}");
-    Ok(())
+    let mut said = String::new();
+    // The server ends the connection right after its word, which a reset can overtake.
+    for _ in 0..20 {
+        let read = open("a", &settings).load(Freshness::Latest).await;
+        let error = read.err().context("read with an expired certificate")?;
+        if error.refuses {
+            return Ok(());
+        }
+        said = error.to_string();
+    }
+    anyhow::bail!("{said}")
 }
 
 async fn no_cacert_means_no_verification() -> Outcome {

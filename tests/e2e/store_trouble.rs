@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
+use crate::client::{Ack, Recorder, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, PATIENCE, Store};
 use crate::docker::wait_until;
 use crate::slow_network::SlowWay;
@@ -16,6 +16,17 @@ const LONGER_THAN_TTL: Duration = Duration::from_secs(8);
 fn pass(time: Duration) {
     let end = clock::now() + time;
     wait_until("the time is over", PATIENCE, || clock::now() > end);
+}
+
+/// Whether the row was acknowledged right before the leader stopped. Without synchronous commits a standby may not have received it.
+fn is_of_the_last_moment(acks: &[Ack], value: u64) -> bool {
+    let outage = acks
+        .windows(2)
+        .max_by_key(|pair| pair[1].acknowledged.since(pair[0].acknowledged));
+    let last = outage.expect("two writes")[0].acknowledged;
+    let ack = acks.iter().find(|ack| ack.value == value);
+    let at = ack.expect("an acknowledged row").acknowledged;
+    at <= last && last.since(at) < Duration::from_millis(500)
 }
 
 #[test]
@@ -62,7 +73,11 @@ fn a_slow_store_at_the_start_and_later() {
     recorder.written_after(clock::now(), PATIENCE);
     let acks = recorder.finish();
     assert_one_writer(&acks);
-    assert_eq!(missing(&acks, cluster.primary()), Vec::<u64>::new());
+    let lost = missing(&acks, cluster.primary());
+    let early = lost
+        .iter()
+        .find(|value| !is_of_the_last_moment(&acks, **value));
+    assert_eq!(early, None, "{lost:?}");
     for node in &cluster.nodes {
         assert!(!node.container.logs().contains("panicked"));
     }

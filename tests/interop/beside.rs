@@ -47,6 +47,10 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ),
     (".cut: ", "whether they receive WAL (`cut`)"),
     (
+        ".received_from",
+        "from which leader they have their WAL (`received_from`)",
+    ),
+    (
         "Patroni's n2 log: WARNING Postgresql is not running.",
         "A server that is down is told once",
     ),

@@ -285,7 +285,6 @@ pub enum Xlog {
 
 /// One row of `pg_stat_replication`. Columns may be null.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the columns of pg_stat_replication")]
 pub struct Walsender {
     pub usename: Option<String>,
     pub application_name: Option<String>,

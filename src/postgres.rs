@@ -188,7 +188,6 @@ pub enum LocalHost {
 
 /// One entry of `postgresql.authentication` (spec/configuration.md §3.3). `None` = not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "libpq's own parameter names")]
 pub struct Credentials {
     pub username: Option<String>,
     pub password: Option<Secret>,

@@ -267,7 +267,6 @@ fn streams_from_me(member: &SlotMember, inputs: &SlotInputs<'_>) -> bool {
 
 /// A row of `pg_replication_slots`, without temporary ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "the view's own columns")]
 pub struct PresentSlot {
     pub name: String,
     pub physical: bool,
@@ -287,7 +286,6 @@ pub struct PresentSlot {
 
 /// One matcher of `ignore_slots`: every given property must match (§11.5).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "the setting's own keys")]
 pub struct IgnoreSlot {
     pub name: Option<String>,
     pub slot_type: Option<String>,

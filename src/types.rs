@@ -300,7 +300,6 @@ pub enum Role {
 
 /// What the local PostgreSQL is doing (spec/ha.md §1.2). The number is the metric's; the spelling lives in `cluster::wire`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[allow(missing_docs, reason = "the names say it; spec/ha.md §1.2 lists them")]
 pub enum PgState {
     InitializingNewCluster = 0,
     InitdbFailed = 1,

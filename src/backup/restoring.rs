@@ -278,7 +278,6 @@ pub fn recovery(
 
 /// Whom a replica is to follow, and how far that is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
 pub struct Leader {
     pub system_id: SystemId,
     pub timeline: Timeline,

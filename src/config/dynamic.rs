@@ -67,7 +67,6 @@ pub enum SynchronousMode {
 
 /// On which kind of cluster a permanent slot exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Patroni's words")]
 pub enum ClusterType {
     Primary,
     Standby,
@@ -100,7 +99,6 @@ pub struct PermanentSlot {
 
 /// Slots left alone: all given properties must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "the properties of a slot")]
 pub struct IgnoreSlot {
     pub name: Option<String>,
     pub slot_type: Option<String>,

@@ -33,7 +33,6 @@ pub enum Guard {
 
 /// Severity of log lines; Patroni's FATAL and CRITICAL are one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "the names say it")]
 pub enum LogLevel {
     Debug,
     Info,
@@ -103,7 +102,6 @@ impl BasicAuth {
 
 /// Which requests need a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
 pub enum VerifyClient {
     None,
     /// Unsafe requests.
@@ -114,7 +112,6 @@ pub enum VerifyClient {
 
 /// How much the `Server` header tells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Patroni's words")]
 pub enum ServerTokens {
     Original,
     Minimal,
@@ -243,7 +240,6 @@ pub struct Authentication {
 
 /// Callback commands.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "named after the actions")]
 pub struct Callbacks {
     pub on_start: Option<String>,
     pub on_stop: Option<String>,
@@ -428,7 +424,6 @@ impl Bootstrap {
 
 /// Use of the watchdog device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Patroni's words")]
 pub enum WatchdogMode {
     Off,
     Automatic,

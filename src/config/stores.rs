@@ -15,7 +15,6 @@ use crate::percent;
 
 /// The store in use.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(missing_docs, reason = "named after the stores")]
 pub enum DcsSection {
     Consul(Consul),
     Etcd(Etcd),
@@ -175,10 +174,6 @@ pub struct Exhibitor {
 
 /// Section `kubernetes`.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(
-    missing_docs,
-    reason = "the keys of the section; spec/configuration.md §3.7"
-)]
 pub struct Kubernetes {
     pub labels: BTreeMap<String, String>,
     pub scope_label: String,

@@ -148,7 +148,6 @@ pub enum Write {
 
 /// Why a local request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the names say it")]
 pub enum Refused {
     NoLeader,
     NotLeader,

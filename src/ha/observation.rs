@@ -434,7 +434,6 @@ pub struct Connection {
 
 /// `sync_state`, in ascending order of its text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "PostgreSQL's own names")]
 pub enum Standing {
     Async,
     Potential,
@@ -473,7 +472,6 @@ pub struct Control {
 
 /// `Database cluster state`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "PostgreSQL's own names")]
 pub enum ControlState {
     StartingUp,
     ShutDown,

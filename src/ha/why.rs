@@ -13,10 +13,6 @@ use super::work::ReplaceReason;
 
 /// The reason of a decision. One variant per branch of the core; put into words by `words` alone.
 #[derive(Debug, Clone, PartialEq)]
-#[allow(
-    missing_docs,
-    reason = "the variant says it; fields carry the data its text needs"
-)]
 pub enum Why {
     /// Placeholder until the first decision.
     NotDecidedYet,

@@ -48,7 +48,6 @@ pub struct ControlData {
 
 /// Settings a standby must not have lower than its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "the names of the settings")]
 pub struct Limits {
     pub max_connections: Option<u32>,
     pub max_prepared_transactions: Option<u32>,

@@ -124,7 +124,6 @@ impl Sender {
 
 /// One row of `pg_replication_slots`. `None`: null, or this release has no such column.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "the view's own columns")]
 pub struct Slot {
     pub name: String,
     pub physical: bool,

@@ -27,7 +27,6 @@ use crate::tls::self_signed::server_verifier;
 
 /// libpq's `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(missing_docs, reason = "libpq's names")]
 pub enum SslMode {
     Disable,
     Allow,

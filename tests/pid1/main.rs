@@ -2,10 +2,6 @@
 //!
 //! The binary plays all parts, by its first argument: `init` and `agent`; without one it runs the stories.
 
-#![allow(
-    missing_docs,
-    reason = "a test program has no readers of its interface"
-)]
 #![allow(clippy::print_stdout, reason = "this program is its own test runner")]
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed story")]
 

@@ -13,7 +13,6 @@ use crate::types::PgVersion;
 
 /// One row of `pg_settings`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the view's own columns")]
 pub struct SettingRow {
     pub name: String,
     /// In `unit`.

@@ -476,7 +476,6 @@ pub fn bootstrap_without_hot_standby(
 
 /// Settings of a standby cluster that override `recovery_conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "named as the settings")]
 pub struct StandbyCluster<'a> {
     pub restore_command: Option<&'a str>,
     pub archive_cleanup_command: Option<&'a str>,

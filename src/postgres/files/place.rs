@@ -36,7 +36,6 @@ impl FileError {
 
 /// Names of the managed files of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the files' own names")]
 pub struct ManagedFiles {
     pub data_dir: PathBuf,
     pub postgresql_conf: PathBuf,

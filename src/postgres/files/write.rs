@@ -57,7 +57,6 @@ pub struct Wanted {
 
 /// Which files have a new content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[allow(missing_docs, reason = "one flag per file")]
 pub struct Written {
     pub postgresql_conf: bool,
     pub auto_conf: bool,

@@ -18,7 +18,6 @@ use crate::types::Malformed;
 
 /// What happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "Patroni's own event names")]
 pub enum Event {
     OnStart,
     OnStop,

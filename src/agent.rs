@@ -239,9 +239,3 @@ impl Signals {
 
 /// How long a turn waits for the few small files that it reads and writes itself (`lane`).
 const FILES_LIMIT: Duration = Duration::from_secs(3);
-
-/// How long PostgreSQL may take to stop before its lease ends: a fifth of the ttl, at least one second, at most five. Init acts
-/// in the second half of it.
-fn stop_margin(ttl: Duration) -> Duration {
-    (ttl / 5).clamp(Duration::from_secs(1), Duration::from_secs(5))
-}

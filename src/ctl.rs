@@ -382,7 +382,7 @@ impl Session<'_> {
                 Part::Group(group) => Some(group),
                 Part::Groups => Some(COORDINATOR),
             },
-            ttl: Duration::from_secs(30),
+            ttl: crate::lease::DEFAULT_TTL,
             retry_timeout: Duration::from_secs(10),
         };
         let name = config.scope.clone();

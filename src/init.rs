@@ -40,11 +40,11 @@ use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::SignalOnly;
 
 pub use container::Container;
-pub use fence::{KILL_LEAD, QUIT_LEAD};
 pub use guard::{Guard, GuardError, Lifelines, is_guarded, watchdog_left_armed};
 pub use process::ProcessId;
 
 use crate::clock;
+use crate::lease::{KILL_LEAD, QUIT_LEAD, before};
 use crate::types::Moment;
 use companion::Companion;
 use fence::Stop;
@@ -686,10 +686,6 @@ fn anchor() -> Option<Anchor> {
         );
     }
     anchor.ok()
-}
-
-fn before(deadline: Moment, lead: Duration) -> Moment {
-    Moment(deadline.0.saturating_sub(lead))
 }
 
 fn how(status: WaitStatus) -> Option<Ended> {

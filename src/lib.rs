@@ -21,6 +21,7 @@ pub mod types;
 
 pub mod cluster;
 pub mod ha;
+pub mod lease;
 pub mod slots;
 
 #[cfg(feature = "node")]

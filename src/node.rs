@@ -208,7 +208,7 @@ pub struct ViewSettings {
 impl Default for ViewSettings {
     fn default() -> Self {
         ViewSettings {
-            ttl: Duration::from_secs(30),
+            ttl: crate::lease::DEFAULT_TTL,
             loop_wait: Duration::from_secs(10),
             pause: false,
             standby_cluster: false,

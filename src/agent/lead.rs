@@ -7,11 +7,11 @@ use std::time::Duration;
 use crate::dcs;
 use crate::ha::observation::{LeaseView, WatchdogView};
 use crate::init::Guard;
+use crate::lease::{Margins, margins};
 use crate::types::Moment;
 use crate::watchdog::{Rules, Watchdog};
 
 use super::lease::{Authority, Held};
-use super::watchdog::{Margins, margins};
 
 /// See the module.
 pub(super) struct Lead {

@@ -35,7 +35,7 @@ impl Held {
 
     /// The moment `margin` before its end.
     pub(super) fn expires_less(&self, margin: Duration) -> Moment {
-        Moment(self.expires.0.saturating_sub(margin))
+        crate::lease::before(self.expires, margin)
     }
 
     /// The core's view of it.

@@ -37,7 +37,7 @@ impl<'a> Leftover<'a> {
             .exists();
         (was_in_a_cluster && !dynamic.pause).then(|| Leftover {
             settings,
-            limit: super::stop_margin(dynamic.ttl) / 2,
+            limit: crate::lease::stop_margin(dynamic.ttl) / 2,
             guarded: guard.is_active(),
             over_at: clock::now() + dynamic.ttl,
             was_primary: false,

@@ -31,10 +31,7 @@ impl Agent {
     ) {
         let now = clock::now();
         let took = now.since(began);
-        let period = self
-            .settings
-            .loop_wait
-            .min(self.settings.ttl / 3)
+        let period = crate::lease::renewal_interval(self.settings.ttl, self.settings.loop_wait)
             .max(Duration::from_millis(500));
         self.counters.turn_times.observe(took);
         self.time_failover(began, now, obs);

@@ -9,6 +9,7 @@ use crate::cluster::Cluster;
 use crate::config::dynamic::{Dynamic, SynchronousMode};
 use crate::config::{Config, Loaded, WatchdogMode, secrets};
 use crate::ha::observation::{Settings, Synchronous, Upstream};
+use crate::lease::stop_margin;
 use crate::postgres::directory::roles;
 use crate::postgres::ready;
 use crate::types::Role;
@@ -16,7 +17,7 @@ use crate::types::Role;
 use super::effective::Effective;
 use super::plan::Plan;
 use super::serving::Checks;
-use super::{Addresses, Agent, FILES_LIMIT, stop_margin};
+use super::{Addresses, Agent, FILES_LIMIT};
 
 /// Where the cached dynamic configuration lies in the data directory (spec/configuration.md §2.3).
 pub(super) const DYNAMIC_CACHE: &str = "patroni.dynamic.json";

@@ -8,10 +8,10 @@ use std::time::Duration;
 use crate::clock;
 use crate::config::{self, WatchdogMode};
 use crate::ha::observation::Observation;
-use crate::init::QUIT_LEAD;
+use crate::lease;
 use crate::watchdog::{Kind, Rules};
 
-use super::{Agent, stop_margin};
+use super::Agent;
 
 /// How long a pipe in place of a device may take to find its reader.
 const FOR_A_READER: Duration = Duration::from_secs(1);
@@ -27,41 +27,14 @@ pub(super) fn rules(
         WatchdogMode::Automatic => false,
         WatchdogMode::Required => true,
     };
-    let timeout = match u64::try_from(watchdog.safety_margin) {
-        Ok(margin) => ttl.as_secs().saturating_sub(margin),
-        Err(_) => ttl.as_secs() / 2,
-    };
-    // The lease is renewed at this interval, and what follows a renewal that fails must fit in before the device fires.
-    let renewal = loop_wait.min(ttl / 3);
-    let to_stop = stop_margin(Duration::from_secs(timeout));
+    let timeout = lease::watchdog_timeout(ttl, watchdog.safety_margin);
     Some(Rules {
         driver: Kind::named(&watchdog.driver),
         device: watchdog.device.clone(),
         required,
-        timeout: Duration::from_secs(timeout),
-        shortest: loop_wait.max(renewal + to_stop),
+        timeout,
+        shortest: lease::shortest_watchdog_timeout(ttl, loop_wait, timeout),
     })
-}
-
-/// How long before the lease's end things happen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Margins {
-    /// The agent begins to stop PostgreSQL.
-    pub(super) stop: Duration,
-    /// Init's promise is over: PostgreSQL is gone.
-    pub(super) fence: Duration,
-}
-
-/// The margins under a device that fires `timeout` after the last renewal; `None`: there is none.
-pub(super) fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
-    let lead = timeout.map_or(Duration::ZERO, |timeout| ttl.saturating_sub(timeout));
-    let stop = stop_margin(ttl - lead);
-    // Init acts in the second half of the margin: the agent itself has the first.
-    let reserve = (stop / 2).saturating_sub(QUIT_LEAD);
-    Margins {
-        stop: lead + stop,
-        fence: lead + reserve.max(Duration::from_millis(100)),
-    }
 }
 
 impl Agent {
@@ -129,23 +102,5 @@ mod tests {
         assert_eq!(with(WatchdogMode::Off, 5, 30, 10), None);
         let required = with(WatchdogMode::Required, 5, 30, 10).unwrap();
         assert!(required.required);
-    }
-
-    #[test]
-    fn agent_then_init_then_the_device() {
-        let plain = margins(seconds(30), None);
-        assert_eq!(plain.stop, seconds(5));
-        assert_eq!(plain.fence, seconds(2));
-        for (ttl, timeout) in [(30, 25), (30, 15), (20, 15), (10, 7)] {
-            let margins = margins(seconds(ttl), Some(seconds(timeout)));
-            let fires = seconds(ttl - timeout);
-            assert!(margins.stop > margins.fence + QUIT_LEAD, "{ttl} {timeout}");
-            assert!(margins.fence > fires, "init is done before the reset");
-        }
-        let late = margins(seconds(30), Some(seconds(60)));
-        assert_eq!(
-            late, plain,
-            "a device that fires after the lease's end changes nothing"
-        );
     }
 }

@@ -194,7 +194,7 @@ impl Default for Dynamic {
     /// What an empty document means: Patroni's defaults.
     fn default() -> Self {
         Dynamic {
-            ttl: Duration::from_secs(30),
+            ttl: crate::lease::DEFAULT_TTL,
             loop_wait: Duration::from_secs(10),
             retry_timeout: Duration::from_secs(10),
             maximum_lag_on_failover: 1_048_576,
@@ -238,11 +238,13 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 const SILENCE: Duration = Duration::from_millis(1200);
 const SHORTEST_SILENCE: Duration = Duration::from_millis(700);
 
+const DEFAULT_TTL_SECONDS: i64 = crate::lease::DEFAULT_TTL.as_secs().cast_signed();
+
 /// Timings with default and smallest value. Patroni: the smallest values are 20, 1 and 3.
 const TIMINGS: [(&str, i64, i64); 3] = [
     ("loop_wait", 10, 1),
     ("retry_timeout", 10, 1),
-    ("ttl", 30, 3),
+    ("ttl", DEFAULT_TTL_SECONDS, 3),
 ];
 
 impl Dynamic {
@@ -267,7 +269,7 @@ impl Dynamic {
             .integer("synchronous_node_count", 1)
             .max(i64::from(strict));
         let dynamic = Dynamic {
-            ttl: read.seconds("ttl", 30),
+            ttl: read.seconds("ttl", DEFAULT_TTL_SECONDS),
             loop_wait: read.seconds("loop_wait", 10),
             retry_timeout: read.seconds("retry_timeout", 10),
             maximum_lag_on_failover: u64::try_from(
@@ -382,7 +384,7 @@ pub(crate) fn fill_timings(document: &mut Map<String, Value>) {
     let ttl = document
         .get("ttl")
         .and_then(value::to_integer)
-        .unwrap_or(30)
+        .unwrap_or(DEFAULT_TTL_SECONDS)
         .max(3);
     let loop_wait = document
         .get("loop_wait")

@@ -149,7 +149,7 @@ pub(crate) fn template(environment: &dyn Environment, version: PgVersion) -> Map
         "log": {"type": log("type"), "level": log("level"), "traceback_level": log("traceback_level"), "format": log("format"), "max_queue_size": log("max_queue_size")},
         "restapi": {"connect_address": format!("{address}:8008"), "listen": format!("{address}:8008")},
         "bootstrap": {"dcs": {
-            "loop_wait": 10, "retry_timeout": 10, "ttl": 30,
+            "loop_wait": 10, "retry_timeout": 10, "ttl": crate::lease::DEFAULT_TTL.as_secs(),
             "postgresql": {
                 "parameters": {
                     "hot_standby": "on", "max_connections": 100, "max_locks_per_transaction": 64, "max_prepared_transactions": 0,

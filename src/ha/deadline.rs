@@ -1,18 +1,11 @@
-//! The lease ends: PostgreSQL must be stopped before (S1). How long it holds is in `facts::lease`.
+//! Stops PostgreSQL before the lease ends (S1). The times are in [`crate::lease`].
 
-use std::time::Duration;
-
-use crate::types::Moment;
+use crate::lease::{TIME_FOR_FAST_STOP, TIME_FOR_IMMEDIATE_STOP, before};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{JobView, Outcome, StoreView};
 use super::turn::{Choice, PASS, Turn};
-
-/// With at least this much time left PostgreSQL is stopped cleanly, which saves the rewind afterwards.
-const TIME_FOR_FAST_STOP: Duration = Duration::from_secs(3);
-/// What an immediate stop is given when a fast one did not end in time.
-const TIME_FOR_IMMEDIATE_STOP: Duration = Duration::from_millis(1500);
 
 /// Stops PostgreSQL when the lease ends, even in the middle of a job. Not in pause.
 pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
@@ -52,9 +45,7 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
                 return Some((Step::Rest, Why::LeaseEndsStopping));
             }
             (None, StopMode::Fast) if left > TIME_FOR_IMMEDIATE_STOP => {
-                turn.wake_by(Moment(
-                    lease.expires.0.saturating_sub(TIME_FOR_IMMEDIATE_STOP),
-                ));
+                turn.wake_by(before(lease.expires, TIME_FOR_IMMEDIATE_STOP));
                 return Some((Step::Rest, Why::LeaseEndsStopping));
             }
             (None, StopMode::Fast) => {}

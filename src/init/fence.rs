@@ -8,10 +8,6 @@ use rustix::process::Signal;
 use super::process::{ProcessId, children_of, postmaster_of};
 use crate::types::Moment;
 
-/// How long before the promised deadline the immediate stop begins (SIGQUIT to the postmaster).
-pub const QUIT_LEAD: Duration = Duration::from_millis(500);
-/// How long before the promised deadline everything that is left gets SIGKILL.
-pub const KILL_LEAD: Duration = Duration::from_millis(200);
 /// How often a stop in progress is looked at when no signal reports its end.
 pub(super) const STEP: Duration = Duration::from_millis(20);
 

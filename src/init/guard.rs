@@ -116,7 +116,7 @@ impl Guard {
     /// PostgreSQL may stay writable until `deadline`, and not longer. Arms the guard, or moves its deadline.
     ///
     /// `deadline` is the lease's end minus the margin for clock drift: the time the confirmed renewal was SENT + ttl − margin.
-    /// The stop is complete before it: it begins [`super::QUIT_LEAD`] earlier.
+    /// The stop is complete before it: it begins [`crate::lease::QUIT_LEAD`] earlier.
     ///
     /// # Errors
     /// The promise was not handed over; the earlier one stands.

@@ -63,7 +63,7 @@ fn offences(files: &[(String, String)], banned: &[&str]) -> Vec<String> {
 
 #[test]
 fn the_core_is_pure() {
-    let core = module("ha");
+    let core = [module("ha"), module("lease")].concat();
     assert!(core.len() > 5, "the core was not found");
     let banned = [
         "tokio",
@@ -199,7 +199,7 @@ fn programs_inherit_what_one_place_decides() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// init stands alone: it must work when everything else does not. `killed` only reads `/proc`.
+/// init stands alone: it must work when everything else does not. `killed` only reads `/proc`, and `lease` is arithmetic.
 #[test]
 fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     let mut found = Vec::new();
@@ -211,7 +211,7 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
                     .chars()
                     .take_while(|c| c.is_alphanumeric() || *c == '_')
                     .collect();
-                if !["init", "types", "clock", "killed"].contains(&name.as_str()) {
+                if !["init", "types", "clock", "killed", "lease"].contains(&name.as_str()) {
                     found.push(format!("{path}:{}: init uses crate::{name}", number + 1));
                 }
             }

@@ -1,10 +1,8 @@
-//! The only arithmetic on the lease (S1): until when it holds, when to renew it; and whether this node may write.
-//!
-//! A lease counts from the moment its last successful request was SENT: the store cannot have started counting earlier. This node
-//! serves until `sent + ttl - margin`; nobody can have taken the key before `sent + ttl`, if the store keeps leases to their end.
+//! Applies the times of [`crate::lease`] to an observation, and says whether this member may be accepting writes (S1).
 
 use std::time::Duration;
 
+use crate::lease::{before, earliest_renewal, renewal_interval, term};
 use crate::types::{Moment, Role};
 
 use super::super::decision::Job;
@@ -13,39 +11,31 @@ use super::super::observation::{
 };
 use super::super::turn::Turn;
 
-/// How long a lease counts from when it was asked for. `kept`: the store keeps the key for the whole `ttl`, whatever happens to this node
-/// and to the server it talks to.
-///
-/// Patroni: a store that may end it earlier is relied on for as long as Patroni relies on any, one interval and `retry_timeout` after the
-/// last renewal (spec/ha.md §5.13). Then the stop begins.
+/// [`term`] under these settings.
 #[must_use]
 pub fn lease_term(settings: &Settings, kept: bool) -> Duration {
-    if kept {
-        return settings.ttl;
-    }
-    let relied_on = renewal_interval(settings) + settings.retry_timeout;
-    settings.ttl.min(relied_on + settings.stop_margin)
+    term(
+        settings.ttl,
+        settings.loop_wait,
+        settings.retry_timeout,
+        settings.stop_margin,
+        kept,
+    )
 }
 
 /// Until when a primary may serve under this lease; then its stop begins.
 pub(in crate::ha) fn serve_until(lease: &LeaseView, settings: &Settings) -> Moment {
-    Moment(lease.expires.0.saturating_sub(settings.stop_margin))
+    before(lease.expires, settings.stop_margin)
 }
 
-/// The time between renewals: more often than upstream's `loop_wait` when the lease is short.
-pub(in crate::ha) fn renewal_interval(settings: &Settings) -> Duration {
-    settings.loop_wait.min(settings.ttl / 3)
-}
-
-/// Whether the lease is old enough to be renewed in this turn. Turns come with every event; a renewal with each of them would be an
-/// event of its own for everybody.
+/// Whether the lease is old enough to be renewed in this turn.
 pub(in crate::ha) fn renewal_due(lease: &LeaseView, settings: &Settings, now: Moment) -> bool {
-    now.since(lease.sent) >= renewal_interval(settings) / 2
+    now.since(lease.sent) >= earliest_renewal(settings.ttl, settings.loop_wait)
 }
 
 /// The regular time of the next renewal.
 pub(in crate::ha) fn next_renewal(lease: &LeaseView, settings: &Settings) -> Moment {
-    lease.sent + renewal_interval(settings)
+    lease.sent + renewal_interval(settings.ttl, settings.loop_wait)
 }
 
 /// The store has confirmed it in this turn.

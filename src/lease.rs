@@ -1,0 +1,147 @@
+//! The times of the leader's lease (safety rule S1): when it is renewed, and when each guard stops PostgreSQL.
+//!
+//! A lease counts from the moment its last successful request was sent, because the store cannot have started counting earlier. With the
+//! default settings and no watchdog device, a lease that cannot be renewed runs out like this:
+//!
+//! | after  | what happens                                     | defined by           |
+//! |--------|--------------------------------------------------|----------------------|
+//! | 10 s   | the agent tries to renew                         | [`renewal_interval`] |
+//! | 25 s   | the agent begins to stop PostgreSQL              | [`Margins::stop`]    |
+//! | 27.5 s | init sends SIGQUIT to the postmaster             | [`QUIT_LEAD`]        |
+//! | 27.8 s | init sends SIGKILL to whatever is left           | [`KILL_LEAD`]        |
+//! | 28 s   | init's deadline: PostgreSQL is gone              | [`Margins::fence`]   |
+//! | 30 s   | the store may give the key to another member     | [`term`]             |
+//!
+//! An armed watchdog device resets the host after [`watchdog_timeout`]. The agent and init then finish before that moment instead.
+//!
+//! This file is arithmetic only, so that the decision core, the agent, init and the simulator can all use it.
+
+use std::time::Duration;
+
+use crate::types::Moment;
+
+/// The `ttl` of a cluster that does not set one.
+pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
+
+/// With at least this much of the lease left, the agent uses a fast shutdown, which saves the rewind afterwards.
+pub const TIME_FOR_FAST_STOP: Duration = Duration::from_secs(3);
+/// How long before the lease ends the agent turns an unfinished fast shutdown into an immediate one.
+pub const TIME_FOR_IMMEDIATE_STOP: Duration = Duration::from_millis(1500);
+
+/// How long before its deadline init begins an immediate shutdown (SIGQUIT to the postmaster).
+pub const QUIT_LEAD: Duration = Duration::from_millis(500);
+/// How long before its deadline init sends SIGKILL to everything that is left.
+pub const KILL_LEAD: Duration = Duration::from_millis(200);
+
+/// The moment `margin` before `end`.
+#[must_use]
+pub fn before(end: Moment, margin: Duration) -> Moment {
+    Moment(end.0.saturating_sub(margin))
+}
+
+/// The time between renewals. It is shorter than `loop_wait` when the lease is short.
+#[must_use]
+pub fn renewal_interval(ttl: Duration, loop_wait: Duration) -> Duration {
+    loop_wait.min(ttl / 3)
+}
+
+/// The age from which a turn renews the lease. Every event causes a turn, and a renewal in each would be a new event for all members.
+#[must_use]
+pub fn earliest_renewal(ttl: Duration, loop_wait: Duration) -> Duration {
+    renewal_interval(ttl, loop_wait) / 2
+}
+
+/// How long a lease counts from when it was requested. `kept` says that the store keeps the key for the whole `ttl`, whatever happens to
+/// this member and to the server it talks to.
+///
+/// A store that may end a lease earlier is relied on for as long as Patroni relies on any store: one interval and `retry_timeout` after the
+/// last renewal (spec/ha.md §5.13). Then the stop begins.
+#[must_use]
+pub fn term(
+    ttl: Duration,
+    loop_wait: Duration,
+    retry_timeout: Duration,
+    stop_margin: Duration,
+    kept: bool,
+) -> Duration {
+    if kept {
+        return ttl;
+    }
+    let relied_on = renewal_interval(ttl, loop_wait) + retry_timeout;
+    ttl.min(relied_on + stop_margin)
+}
+
+/// How long PostgreSQL may take to stop before its lease ends: a fifth of the ttl, at least one second and at most five.
+#[must_use]
+pub fn stop_margin(ttl: Duration) -> Duration {
+    (ttl / 5).clamp(Duration::from_secs(1), Duration::from_secs(5))
+}
+
+/// How long before the end of the lease each guard acts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Margins {
+    /// The agent begins to stop PostgreSQL.
+    pub stop: Duration,
+    /// Init's deadline, by which PostgreSQL is gone.
+    pub fence: Duration,
+}
+
+/// The margins under a watchdog device that fires `timeout` after the last renewal. `None` means that no device is armed.
+#[must_use]
+pub fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
+    let lead = timeout.map_or(Duration::ZERO, |timeout| ttl.saturating_sub(timeout));
+    let stop = stop_margin(ttl - lead);
+    // Init acts in the second half of the margin: the agent itself has the first.
+    let reserve = (stop / 2).saturating_sub(QUIT_LEAD);
+    Margins {
+        stop: lead + stop,
+        fence: lead + reserve.max(Duration::from_millis(100)),
+    }
+}
+
+/// How long after the last renewal the watchdog device fires. `safety_margin` is in seconds; a negative one means half the ttl.
+#[must_use]
+pub fn watchdog_timeout(ttl: Duration, safety_margin: i64) -> Duration {
+    Duration::from_secs(match u64::try_from(safety_margin) {
+        Ok(margin) => ttl.as_secs().saturating_sub(margin),
+        Err(_) => ttl.as_secs() / 2,
+    })
+}
+
+/// The shortest timeout that is acceptable from a device that was asked for `timeout`. A failed renewal and the stop that follows it must
+/// fit in before the device fires.
+#[must_use]
+pub fn shortest_watchdog_timeout(
+    ttl: Duration,
+    loop_wait: Duration,
+    timeout: Duration,
+) -> Duration {
+    loop_wait.max(renewal_interval(ttl, loop_wait) + stop_margin(timeout))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn agent_then_init_then_the_device() {
+        let plain = margins(seconds(30), None);
+        assert_eq!(plain.stop, seconds(5));
+        assert_eq!(plain.fence, seconds(2));
+        for (ttl, timeout) in [(30, 25), (30, 15), (20, 15), (10, 7)] {
+            let margins = margins(seconds(ttl), Some(seconds(timeout)));
+            let fires = seconds(ttl - timeout);
+            assert!(margins.stop > margins.fence + QUIT_LEAD, "{ttl} {timeout}");
+            assert!(margins.fence > fires, "init is done before the reset");
+        }
+        let late = margins(seconds(30), Some(seconds(60)));
+        assert_eq!(
+            late, plain,
+            "a device that fires after the lease's end changes nothing"
+        );
+    }
+}

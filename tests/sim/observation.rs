@@ -11,7 +11,7 @@ use howdah::types::{Lsn, MemberName, Moment, PgState, PgVersion, Role, Timeline,
 
 use crate::postgres::Pg;
 use crate::store::{Dynamic, system_id};
-use crate::world::{Allowed, DISK_TIMEOUT, LOOP_WAIT, RETRY, SILENCE, STOP_MARGIN, TTL, Watchdog};
+use crate::world::{Allowed, DISK_TIMEOUT, LOOP_WAIT, RETRY, SILENCE, TTL, Watchdog};
 
 /// The store silent, no lease, no job, an empty directory.
 pub(crate) fn plain(
@@ -108,7 +108,7 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         watchdog_required: allowed.watchdog == Watchdog::Required,
         use_slots: true,
         hand_over: allowed.hand_over,
-        stop_margin: STOP_MARGIN,
+        stop_margin: howdah::lease::stop_margin(TTL),
         fast_failover: allowed.fast,
         silence_limit: allowed.fast.then_some(SILENCE),
     }

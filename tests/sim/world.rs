@@ -52,13 +52,10 @@ pub(crate) type Core = fn(&Observation, &Memory) -> Decision;
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 pub(crate) const LOOP_WAIT: Duration = Duration::from_secs(3);
 pub(crate) const RETRY: Duration = Duration::from_secs(3);
-pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(2);
 /// How long a disk may take nothing.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a silent leader is borne with, where it is not to the end of its lease.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1200);
-/// Init stops PostgreSQL so long before the promised end.
-const GUARD_MARGIN: Duration = Duration::from_millis(400);
 const TICK: u64 = 25;
 const STEPS_MAX: u32 = 24;
 /// Another stream of chance for each seed.

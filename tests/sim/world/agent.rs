@@ -441,7 +441,7 @@ impl World {
             self.begin_turn(node);
             return;
         }
-        let mut until = now + LOOP_WAIT.min(TTL / 3);
+        let mut until = now + howdah::lease::renewal_interval(TTL, LOOP_WAIT);
         if let Some(at) = agent.wake_at {
             until = until.min(at.max(now + Duration::from_millis(1)));
         }

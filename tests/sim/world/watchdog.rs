@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use howdah::ha::observation::WatchdogView;
+use howdah::lease::{Margins, margins};
 use howdah::types::Moment;
 
-use super::{Event, GUARD_MARGIN, LOOP_WAIT, RETRY, STOP_MARGIN, TTL, World};
+use super::{Event, LOOP_WAIT, RETRY, TTL, World};
 
 /// From its last keepalive until it fires.
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -187,17 +188,13 @@ impl World {
     }
 
     /// With an armed device everybody else has to be done before it fires.
-    fn lead(&self, node: usize) -> Duration {
-        if self.nodes[node].device.is_armed() {
-            TTL - TIMEOUT
-        } else {
-            Duration::ZERO
-        }
+    fn margins(&self, node: usize) -> Margins {
+        margins(TTL, self.nodes[node].device.is_armed().then_some(TIMEOUT))
     }
 
     /// The agent begins to stop PostgreSQL so long before its lease ends.
     pub(super) fn stop_margin(&self, node: usize) -> Duration {
-        STOP_MARGIN + self.lead(node)
+        self.margins(node).stop
     }
 
     /// What was acknowledged so long after a renewal was sent was rightly acknowledged.
@@ -211,6 +208,6 @@ impl World {
 
     /// Init stops it so long before.
     pub(super) fn guard_margin(&self, node: usize) -> Duration {
-        GUARD_MARGIN + self.lead(node)
+        self.margins(node).fence
     }
 }

@@ -1,7 +1,7 @@
 //! The data directory as a thing on disk: what is in it, whose it is, moving it aside, removing it
 //! (spec/postgres-management.md §1.3, §14).
 //!
-//! Nothing is removed here without a [`Removal`] that says why it may be (safety rule S4). Contents of files other than
+//! Data is deleted only by [`remove`], which takes the reason (safety rule S4). Contents of files other than
 //! `PG_VERSION` and our own marker are not read.
 
 pub mod cut;
@@ -11,6 +11,7 @@ pub(in crate::postgres) mod landing;
 pub mod lock;
 pub mod outside;
 pub mod promotion;
+mod removal;
 pub mod roles;
 
 use std::collections::BTreeMap;
@@ -22,6 +23,8 @@ use std::path::{Path, PathBuf};
 
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::types::{PgVersion, SystemId};
+
+pub use removal::{Removal, remove};
 
 /// In a directory that is being filled by us: it is incomplete, and may be removed.
 ///
@@ -520,17 +523,6 @@ pub fn size(path: &Path) -> u64 {
     entries.flatten().map(|entry| size(&entry.path())).sum()
 }
 
-/// Why a data directory may be removed (S4). Whoever calls [`remove`] states one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Removal {
-    /// A bootstrap or clone of ours that did not finish.
-    OwnUnfinished,
-    /// An operator asked for a reinitialisation.
-    Reinitialise,
-    /// `remove_data_directory_on_rewind_failure` or `remove_data_directory_on_diverged_timelines` is set.
-    Configured,
-}
-
 /// Moves a failed data directory to `<data_dir>.failed`, and with it the WAL directory and tablespaces outside of it. Only for a
 /// stopped server. An older `.failed` is removed first.
 ///
@@ -658,7 +650,7 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
     let kept = with_suffix(data_dir, suffix);
     renames.push((data_dir.to_owned(), kept.clone()));
     for (done, (old, new)) in renames.iter().enumerate() {
-        let renamed = remove_tree(new)
+        let renamed = remove(new, Removal::OlderSetAside)
             .and_then(|()| {
                 let parent = new.parent().unwrap_or(new);
                 fs::create_dir_all(parent).map_err(FileError::wrap("create", parent))
@@ -680,81 +672,6 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         }
     }
     Ok(kept)
-}
-
-/// Removes the data directory with what it has in the WAL directory and the tablespaces that its links lead to, and nothing of another
-/// cluster there. A link or a file in its place is just removed. A mount point stays, empty.
-///
-/// # Errors
-/// Something could not be removed; the caller may then [`move_aside`].
-pub fn remove(data_dir: &Path, why: Removal) -> Result<(), FileError> {
-    tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
-    if data_dir.is_symlink() || data_dir.is_file() {
-        return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
-    }
-    if !data_dir.exists() {
-        return Ok(());
-    }
-    for part in outside::parts(data_dir)? {
-        let is_wal = part.link.parent() == Some(data_dir);
-        let mut own = part.own.iter();
-        let removed = own.try_for_each(|own| match *own == part.place {
-            // It may be a mount point.
-            true => empty_directory(own),
-            false => remove_tree(own),
-        });
-        match removed {
-            Err(error) if is_wal => return Err(error),
-            Err(error) => tracing::warn!(%error, "a tablespace could not be removed"),
-            Ok(()) => {}
-        }
-    }
-    remove_tree(data_dir)
-}
-
-/// Empties a data directory that stays, for a tool that wants to find it empty.
-///
-/// # Errors
-/// Something could not be removed.
-pub fn empty_directory(directory: &Path) -> Result<(), FileError> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(FileError::wrap("read", directory)(error)),
-    };
-    for entry in entries {
-        let entry = entry.map_err(FileError::wrap("read", directory))?;
-        if entry.file_name() == "lost+found" {
-            continue;
-        }
-        let path = entry.path();
-        let is_directory = entry
-            .file_type()
-            .map_err(FileError::wrap("read", &path))?
-            .is_dir();
-        let removed = if is_directory {
-            fs::remove_dir_all(&path)
-        } else {
-            fs::remove_file(&path)
-        };
-        removed.map_err(FileError::wrap("remove", &path))?;
-    }
-    Ok(())
-}
-
-/// Removes a directory; one that cannot go because it is a mount point or its parent is not ours stays empty.
-fn remove_tree(directory: &Path) -> Result<(), FileError> {
-    empty_directory(directory)?;
-    match fs::remove_dir(directory) {
-        Err(error) => match error.kind() {
-            io::ErrorKind::NotFound
-            | io::ErrorKind::ResourceBusy
-            | io::ErrorKind::PermissionDenied
-            | io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            _ => Err(FileError::wrap("remove", directory)(error)),
-        },
-        Ok(()) => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -230,7 +230,8 @@ async fn rewind(
     }
     if !version.at_least(11) {
         // Slots copied from the source would hold back WAL on this node.
-        directory::empty_directory(&settings.data_dir.join("pg_replslot"))?;
+        let slots = settings.data_dir.join("pg_replslot");
+        directory::remove(&slots, directory::Removal::SlotsOfRewindSource)?;
     }
     Ok(())
 }

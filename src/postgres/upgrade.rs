@@ -23,8 +23,8 @@ use crate::config::Secret;
 use crate::postgres::Settings;
 use crate::postgres::collations::Stale;
 use crate::postgres::control::{self, ControlData, ControlError};
-use crate::postgres::directory::exchange::{ExchangeError, Occasion, remove};
-use crate::postgres::directory::with_suffix;
+use crate::postgres::directory::exchange::{ExchangeError, Occasion};
+use crate::postgres::directory::{Removal, remove, with_suffix};
 use crate::postgres::files::inquire;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::files::render;
@@ -146,7 +146,7 @@ fn workplace(data_dir: &Path) -> PathBuf {
 pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
     end(data_dir).await;
     marks::revive(data_dir)?;
-    remove(&workplace(data_dir))?;
+    remove(&workplace(data_dir), Removal::Scratch)?;
     Occasion::Upgrade.clear(data_dir)
 }
 
@@ -158,8 +158,11 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     if marks::is_unused(data_dir) {
         return Ok(());
     }
-    remove(&workplace(data_dir))?;
-    remove(&Occasion::Upgrade.keeps(data_dir))
+    remove(&workplace(data_dir), Removal::Scratch)?;
+    remove(
+        &Occasion::Upgrade.keeps(data_dir),
+        Removal::ReplacedByUpgrade,
+    )
 }
 
 /// Ends the programs of an upgrade and their servers: an agent that was killed could not.

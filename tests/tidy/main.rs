@@ -199,6 +199,40 @@ fn programs_inherit_what_one_place_decides() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
+/// Safety rule S4: data is deleted by `directory::remove`, which takes the reason. Every other recursive deletion is counted here, so that
+/// a new one has to explain why it cannot hit a data directory.
+#[test]
+fn data_is_deleted_in_one_place() {
+    let allowed = [
+        // The socket directory of the server that recovers a restore.
+        ("src/agent/backups/in_place.rs", 2),
+        // Keys and certificates.
+        ("src/agent/backups/papers.rs", 1),
+        // Dumps that have been imported.
+        ("src/agent/work/import.rs", 2),
+        // PgBouncer's configuration.
+        ("src/pooler.rs", 1),
+        // Copies of configuration files that the new major version was tried with.
+        ("src/postgres/upgrade.rs", 1),
+        // A logical slot that a new copy replaces.
+        ("src/postgres/wal/slot_copy.rs", 1),
+    ];
+    let mut found = Vec::new();
+    for (path, text) in sources("src") {
+        if path == "src/postgres/directory/removal.rs" || path.ends_with("tests.rs") {
+            continue;
+        }
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let calls = code.matches("remove_dir_all").count();
+        let listed = allowed.iter().find(|(file, _)| *file == path);
+        let expected = listed.map_or(0, |(_, calls)| *calls);
+        if calls != expected {
+            found.push(format!("{path}: remove_dir_all is used {calls} times, not {expected}; delete data with directory::remove"));
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
 /// init stands alone: it must work when everything else does not. `killed` only reads `/proc`, and `lease` is arithmetic.
 #[test]
 fn init_uses_types_the_clock_and_the_list_of_processes_only() {

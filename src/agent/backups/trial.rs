@@ -2,7 +2,7 @@
 //! that shows that there is a backup.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -74,9 +74,8 @@ fn place(settings: &Settings) -> PathBuf {
 pub(in crate::agent) async fn clear(settings: &Settings) -> Result<(), TrialError> {
     let path = place(settings);
     let removed = path.clone();
-    let removing = spawn_blocking(move || match fs::remove_dir_all(&removed) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
+    let removing = spawn_blocking(move || {
+        directory::remove(&removed, directory::Removal::Scratch).map_err(|error| error.source)
     });
     let removed = removing.await.map_err(io::Error::other);
     removed

@@ -145,8 +145,8 @@ impl Work {
         // The leader may still have had there what its own upgrade has replaced.
         Occasion::Upgrade.clear_copy(&beside.settings().data_dir)?;
         let before = Occasion::Upgrade.exchange(data_dir)?;
-        if let Err(error) = std::fs::remove_dir_all(&before) {
-            tracing::warn!("{} stays: {error}", before.display());
+        if let Err(error) = directory::remove(&before, directory::Removal::ReplacedByUpgrade) {
+            tracing::warn!("{} stays: {}", before.display(), error.source);
         }
         Ok(copied)
     }

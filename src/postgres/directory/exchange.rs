@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with, statx};
 
-use crate::postgres::directory::{outside, with_suffix};
+use crate::postgres::directory::{Removal, outside, remove, with_suffix};
 use crate::postgres::files::write::{FileError, sync_directory};
 
 /// What the other files are.
@@ -129,7 +129,7 @@ impl Occasion {
     /// # Errors
     /// It cannot be removed.
     pub fn clear(self, data_dir: &Path) -> Result<(), FileError> {
-        remove(&self.grows(data_dir))
+        remove(&self.grows(data_dir), Removal::UnusedReplacement)
     }
 
     /// Removes from a copy of a data directory what that has kept in it.
@@ -137,7 +137,7 @@ impl Occasion {
     /// # Errors
     /// It cannot be removed.
     pub fn clear_copy(self, copy: &Path) -> Result<(), FileError> {
-        remove(&copy.join(self.kept()))
+        remove(&copy.join(self.kept()), Removal::ReplacedByUpgrade)
     }
 
     /// Makes an empty directory for the files that are to take this one's place, if they will be able to.
@@ -228,20 +228,12 @@ impl Occasion {
     /// Nothing has changed then, or all but the name of the other one, or [`contents::resume`] completes it.
     pub fn take_back(self, data_dir: &Path) -> Result<(), FileError> {
         let (unfinished, kept) = (self.grows(data_dir), self.keeps(data_dir));
-        remove(&unfinished)?;
+        remove(&unfinished, Removal::UnusedReplacement)?;
         if self.is_inside(data_dir) {
             return contents::exchange(data_dir, self.growing(), self.kept());
         }
         swap(data_dir, &kept)?;
         fs::rename(&kept, &unfinished).map_err(FileError::wrap("rename", &kept))
-    }
-}
-
-/// Removes a directory that may be missing.
-pub(in crate::postgres) fn remove(path: &Path) -> Result<(), FileError> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(FileError::wrap("remove", path)),
     }
 }
 

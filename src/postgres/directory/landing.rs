@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::clock;
 use crate::postgres::directory::lock;
 use crate::postgres::directory::outside::{self, STAGE, entries};
-use crate::postgres::directory::{self, Filling, free_space, size};
+use crate::postgres::directory::{self, Filling, Removal, free_space, remove, size};
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
@@ -136,7 +136,7 @@ impl Landing {
     /// Removes what a broken copy has left.
     pub(in crate::postgres) fn clear(&self) -> Result<(), FileError> {
         let mut stages = self.places.iter().map(|place| place.join(STAGE));
-        stages.try_for_each(|stage| remove(&stage))
+        stages.try_for_each(|stage| remove(&stage, Removal::CloneStaging))
     }
 }
 
@@ -158,7 +158,7 @@ impl Place {
         given_up: bool,
     ) -> Result<PathBuf, LandingError> {
         let stage = self.path.join(STAGE);
-        remove(&stage)?;
+        remove(&stage, Removal::CloneStaging)?;
         let mut left = entries(&self.path)?;
         left.retain(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -192,7 +192,7 @@ impl Place {
             self.on_source
         );
         let seen = session.simple(&seen).await;
-        remove(&stage)?;
+        remove(&stage, Removal::CloneStaging)?;
         let rows = seen.map_err(|error| unknown(error.to_string()))?;
         Ok(rows.iter().flatten().any(Option::is_some))
     }
@@ -201,7 +201,9 @@ impl Place {
         let place = self.path.display();
         if given_up {
             tracing::warn!("removing what a data directory that is gone has left in {place}");
-            return Ok(left.iter().try_for_each(|path| remove(path))?);
+            return Ok(left
+                .iter()
+                .try_for_each(|path| remove(path, Removal::OrphanedAndReinitialised))?);
         }
         let remains = self.path.join(REMAINS);
         let used: u64 = left.iter().map(|path| size(path)).sum();
@@ -210,7 +212,7 @@ impl Place {
         if free.saturating_add(size(&remains)) < used.saturating_add(used / 10) {
             return Err(LandingError::NoRoom(self.path.clone()));
         }
-        remove(&remains)?;
+        remove(&remains, Removal::OlderRemains)?;
         fs::create_dir(&remains).map_err(FileError::wrap("create", &remains))?;
         for path in left {
             let to = remains.join(path.file_name().unwrap_or_default());
@@ -263,14 +265,4 @@ fn unescape(name: &str) -> String {
 
 fn escape(name: &str) -> String {
     name.replace('=', "\\=")
-}
-
-/// Removes a file or a whole directory, if it is there.
-fn remove(path: &Path) -> Result<(), FileError> {
-    let removed = match path.is_dir() && !path.is_symlink() {
-        true => fs::remove_dir_all(path),
-        false if path.is_symlink() || path.exists() => fs::remove_file(path),
-        false => Ok(()),
-    };
-    removed.map_err(FileError::wrap("remove", path))
 }

@@ -1,0 +1,145 @@
+//! The only place that deletes a data directory, a copy of one, or its WAL directory and tablespaces (safety rule S4).
+//!
+//! [`Removal`] lists every reason. To see when one applies, search for its name.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use super::outside;
+use crate::postgres::files::write::FileError;
+
+/// Why data may be deleted. Only the first three can apply to the member's data directory as a whole, and their names appear in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    /// A bootstrap or clone of ours did not finish.
+    OwnUnfinished,
+    /// An operator asked for a reinitialisation, or for a major upgrade, after which each replica needs a new copy.
+    Reinitialise,
+    /// The configuration allows it, as with `remove_data_directory_on_rewind_failure` or `remove_data_directory_on_diverged_timelines`.
+    Configured,
+    /// A directory that was set aside earlier (`.failed`, `.diverged`) makes way for a newer one of the same name.
+    OlderSetAside,
+    /// A restore or an upgrade prepared this directory to replace the data directory, and it is not going to.
+    UnusedReplacement,
+    /// These are the files of the old major version, and the upgraded ones have taken their place.
+    ReplacedByUpgrade,
+    /// This is the working directory of a trial restore or of an upgrade.
+    Scratch,
+    /// A clone uses this staging directory for its WAL or a tablespace, and no finished clone is in it.
+    CloneStaging,
+    /// A lost data directory left this WAL or tablespace behind, and an operator asked for a reinitialisation.
+    OrphanedAndReinitialised,
+    /// What an earlier lost data directory left behind (`howdah-remains`) makes way for what the latest one left.
+    OlderRemains,
+    /// Before PostgreSQL 11, pg_rewind copies the source's replication slots, which would hold back WAL here.
+    SlotsOfRewindSource,
+}
+
+/// Deletes `path`, which may be missing. The reason decides how far that reaches: only the first three follow the links to the WAL
+/// directory and the tablespaces, because the links in any other copy may lead to files that are in use.
+///
+/// # Errors
+/// Something could not be removed.
+pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
+    match why {
+        Removal::OwnUnfinished | Removal::Reinitialise | Removal::Configured => {
+            remove_with_linked_parts(path, why)
+        }
+        Removal::OlderSetAside => remove_tree(path),
+        Removal::UnusedReplacement | Removal::ReplacedByUpgrade | Removal::Scratch => {
+            remove_if_present(path)
+        }
+        Removal::CloneStaging | Removal::OrphanedAndReinitialised | Removal::OlderRemains => {
+            remove_file_or_directory(path)
+        }
+        Removal::SlotsOfRewindSource => empty_directory(path),
+    }
+}
+
+/// Removes the data directory with what it has in the WAL directory and the tablespaces that its links lead to, and nothing of another
+/// cluster there. A link or a file in its place is just removed. A mount point stays, empty.
+fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
+    tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
+    if data_dir.is_symlink() || data_dir.is_file() {
+        return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
+    }
+    if !data_dir.exists() {
+        return Ok(());
+    }
+    for part in outside::parts(data_dir)? {
+        let is_wal = part.link.parent() == Some(data_dir);
+        let mut own = part.own.iter();
+        let removed = own.try_for_each(|own| match *own == part.place {
+            // It may be a mount point.
+            true => empty_directory(own),
+            false => remove_tree(own),
+        });
+        match removed {
+            Err(error) if is_wal => return Err(error),
+            Err(error) => tracing::warn!(%error, "a tablespace could not be removed"),
+            Ok(()) => {}
+        }
+    }
+    remove_tree(data_dir)
+}
+
+/// Removes everything in a directory except `lost+found`.
+fn empty_directory(directory: &Path) -> Result<(), FileError> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(FileError::wrap("read", directory)(error)),
+    };
+    for entry in entries {
+        let entry = entry.map_err(FileError::wrap("read", directory))?;
+        if entry.file_name() == "lost+found" {
+            continue;
+        }
+        let path = entry.path();
+        let is_directory = entry
+            .file_type()
+            .map_err(FileError::wrap("read", &path))?
+            .is_dir();
+        let removed = if is_directory {
+            fs::remove_dir_all(&path)
+        } else {
+            fs::remove_file(&path)
+        };
+        removed.map_err(FileError::wrap("remove", &path))?;
+    }
+    Ok(())
+}
+
+/// Removes a directory; one that cannot go because it is a mount point or its parent is not ours stays empty.
+fn remove_tree(directory: &Path) -> Result<(), FileError> {
+    empty_directory(directory)?;
+    match fs::remove_dir(directory) {
+        Err(error) => match error.kind() {
+            io::ErrorKind::NotFound
+            | io::ErrorKind::ResourceBusy
+            | io::ErrorKind::PermissionDenied
+            | io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            _ => Err(FileError::wrap("remove", directory)(error)),
+        },
+        Ok(()) => Ok(()),
+    }
+}
+
+/// Removes a directory that may be missing.
+fn remove_if_present(path: &Path) -> Result<(), FileError> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(FileError::wrap("remove", path)),
+    }
+}
+
+/// Removes a file or a whole directory, if it is there.
+fn remove_file_or_directory(path: &Path) -> Result<(), FileError> {
+    let removed = match path.is_dir() && !path.is_symlink() {
+        true => fs::remove_dir_all(path),
+        false if path.is_symlink() || path.exists() => fs::remove_file(path),
+        false => Ok(()),
+    };
+    removed.map_err(FileError::wrap("remove", path))
+}

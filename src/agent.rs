@@ -5,10 +5,10 @@
 
 mod act;
 mod backups;
+mod blocking_worker;
 mod callbacks;
 mod citus;
 mod commands;
-mod contact;
 mod cut;
 mod disk;
 pub(crate) mod effective;
@@ -18,17 +18,19 @@ mod following;
 mod forgotten;
 mod instance;
 mod job;
-mod lane;
 mod lead;
+mod leader_monitor;
 mod lease;
 mod leftover;
 mod lifeline;
 mod lineage;
 mod live;
+mod log_dedup;
 mod measure;
 mod namesake;
 mod observe;
 mod own_slot;
+mod peer_heartbeat;
 mod peers;
 mod plan;
 mod pooler;
@@ -37,8 +39,6 @@ mod publish;
 mod reconnect;
 mod refusals;
 mod run;
-mod said;
-mod sentry;
 mod server;
 mod server_files;
 mod serving;
@@ -106,12 +106,12 @@ pub struct Agent {
     store_error: Option<String>,
     /// It answers, and lets this member read nothing: what a watch has told before says nothing of that.
     store_refuses: bool,
-    complaints: said::Complaints,
+    logged: log_dedup::LoggedProblems,
 
     instance: instance::Instance,
     role: Role,
     job: job::JobSlot,
-    patience: job::Patience,
+    backoff: job::RetryBackoff,
     /// The plan that the running job writes.
     job_plan: Option<Arc<plan::Plan>>,
     peers: peers::Peers,
@@ -120,8 +120,8 @@ pub struct Agent {
     pledge: failsafe::Pledge,
     /// The members' word given to this leader.
     agreement: failsafe::Agreement,
-    contact: contact::Contact,
-    sentry: sentry::Sentry,
+    peer_heartbeat: peer_heartbeat::PeerHeartbeat,
+    leader_monitor: leader_monitor::LeaderMonitor,
     lifeline: lifeline::Lifeline,
     reconnection: reconnect::Reconnection,
     /// When the store last answered a question that no cache can answer: when it was asked.
@@ -207,7 +207,7 @@ struct Signals {
 
 /// What a signal asks for.
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
+enum SignalRequest {
     Stop,
     Reload,
 }
@@ -222,20 +222,20 @@ impl Signals {
         })
     }
 
-    async fn next(&mut self) -> Told {
+    async fn next(&mut self) -> SignalRequest {
         tokio::select! {
-            _ = self.terminate.recv() => Told::Stop,
-            _ = self.interrupt.recv() => Told::Stop,
-            _ = self.quit.recv() => Told::Stop,
-            _ = self.hangup.recv() => Told::Reload,
+            _ = self.terminate.recv() => SignalRequest::Stop,
+            _ = self.interrupt.recv() => SignalRequest::Stop,
+            _ = self.quit.recv() => SignalRequest::Stop,
+            _ = self.hangup.recv() => SignalRequest::Reload,
         }
     }
 
     /// Resolves when told to stop; a reload meanwhile has nothing to reload yet.
     async fn stop(&mut self) {
-        while self.next().await != Told::Stop {}
+        while self.next().await != SignalRequest::Stop {}
     }
 }
 
-/// How long a turn waits for the few small files that it reads and writes itself (`lane`).
+/// How long a turn waits for the few small files that it reads and writes itself (`blocking_worker`).
 const FILES_LIMIT: Duration = Duration::from_secs(3);

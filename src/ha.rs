@@ -44,7 +44,7 @@ pub use facts::lease::lease_term;
 pub use failsafe::ATTEMPTS;
 pub use observation::{Memory, Observation};
 pub use race::passed_over;
-pub use word::{Listener, Objection, Plea, objection};
+pub use word::{FailsafeRequest, Listener, Objection, objection};
 
 use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
@@ -212,6 +212,6 @@ pub fn outlived(observation: &Observation) -> Option<&crate::cluster::Leader> {
 /// Whom a leader listens to (name and api_url), because without a word from any of them, and from the store, its commits are held.
 /// Empty: nobody.
 #[must_use]
-pub fn company(observation: &Observation) -> Vec<(crate::types::MemberName, String)> {
-    isolation::company(observation)
+pub fn heartbeat_peers(observation: &Observation) -> Vec<(crate::types::MemberName, String)> {
+    isolation::heartbeat_peers(observation)
 }

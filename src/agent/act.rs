@@ -60,11 +60,11 @@ impl Agent {
             Step::Write(write) => self.write(write, obs).await,
             Step::Start(job) => {
                 if obs.postgres.process == (Process::Down { crashed: true }) {
-                    self.patience.crashed(clock::now());
+                    self.backoff.crashed(clock::now());
                 }
                 // Whoever has asked for a start waits for it, and not for the pause after earlier ones.
                 let is_asked = self.restarting.is_some();
-                if let Some(at) = self.patience.not_before(&job, clock::now())
+                if let Some(at) = self.backoff.not_before(&job, clock::now())
                     && !is_asked
                 {
                     tracing::debug!(job = ?job, "has just failed; waiting");
@@ -125,20 +125,20 @@ impl Agent {
 
     fn note<T>(&mut self, what: &str, write: &dcs::Write<T>) {
         match write {
-            dcs::Write::Done(_) => self.complaints.write.forget(),
+            dcs::Write::Done(_) => self.logged.write.forget(),
             dcs::Write::Refused(dcs::Refusal::Precondition) => {
                 tracing::debug!("{what}: refused, the store holds something else")
             }
             dcs::Write::Refused(dcs::Refusal::Rejected(text)) => {
                 let line = format!("{what}: rejected by the store: {text}");
-                if self.complaints.write.is_news(&line) {
+                if self.logged.write.is_news(&line) {
                     tracing::error!("{line}");
                 }
             }
             dcs::Write::Unknown(error) => {
                 self.counters.dcs_failures += 1;
                 let line = format!("{what}: outcome unknown: {error}");
-                if self.complaints.write.is_news(&line) {
+                if self.logged.write.is_news(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -149,7 +149,7 @@ impl Agent {
     fn note_renewal(&mut self, renewal: &dcs::Write) {
         let why = match renewal {
             dcs::Write::Done(()) => {
-                self.complaints.lock.forget();
+                self.logged.lock.forget();
                 return;
             }
             dcs::Write::Refused(dcs::Refusal::Precondition) => "it is not ours".to_owned(),
@@ -161,7 +161,7 @@ impl Agent {
                 format!("outcome unknown: {error}")
             }
         };
-        if self.complaints.lock.is_news(&why) {
+        if self.logged.lock.is_news(&why) {
             tracing::error!("failed to update leader lock: {why}");
         }
     }

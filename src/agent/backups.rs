@@ -39,7 +39,7 @@ use crate::postgres::upgrade::marks;
 use crate::types::{Moment, PgState, Role, SystemId, WallTime};
 use crate::{causes, clock};
 
-use super::said::Said;
+use super::log_dedup::LogDedup;
 use away::Away;
 use delegate::Delegate;
 use histories::Histories;
@@ -141,8 +141,8 @@ pub(super) fn start(
         tried: None,
         away: Away::default(),
         histories: Histories::default(),
-        said: Said::default(),
-        waits: Said::default(),
+        said: LogDedup::default(),
+        waits: LogDedup::default(),
     };
     tokio::task::spawn_local(desk.run());
     Backups {
@@ -169,9 +169,9 @@ struct Desk {
     tried: Option<Tried>,
     away: Away,
     histories: Histories,
-    said: Said,
+    said: LogDedup,
     /// Like `said`, for WAL that waits.
-    waits: Said,
+    waits: LogDedup,
 }
 
 /// What only the leader does.

@@ -92,8 +92,8 @@ impl Citus {
     }
 
     /// What tells the coordinator of this node; the coordinator itself tells nobody.
-    pub(super) fn herald(&self, settings: &observation::Settings) -> Option<Herald> {
-        (self.group != COORDINATOR).then(|| Herald {
+    pub(super) fn notifier(&self, settings: &observation::Settings) -> Option<CoordinatorNotifier> {
+        (self.group != COORDINATOR).then(|| CoordinatorNotifier {
             group: self.group,
             me: self.me.clone(),
             store: Arc::clone(&self.store),
@@ -139,13 +139,13 @@ fn answer(reply: oneshot::Sender<()>) {
 
 impl Agent {
     /// `None`: this node does not lead a worker's group.
-    fn herald(&self) -> Option<Herald> {
+    fn notifier(&self) -> Option<CoordinatorNotifier> {
         let citus = self.citus.as_ref().filter(|_| self.lead.is_held())?;
-        citus.herald(&self.settings)
+        citus.notifier(&self.settings)
     }
 
     /// What this job of a leader tells the coordinator with; `None`: it has nothing to tell.
-    pub(super) fn herald_for(&self, job: &Job) -> Option<Herald> {
+    pub(super) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
         let primary = matches!(self.role, Role::Primary | Role::Promoted);
         let tells = match job {
             Job::Promote => true,
@@ -164,26 +164,26 @@ impl Agent {
             | Job::Rewind { .. }
             | Job::Replace { .. } => false,
         };
-        self.herald().filter(|_| tells)
+        self.notifier().filter(|_| tells)
     }
 
     /// The store has been told this state of this node: a primary that runs, and that no job is about to stop, is news to the coordinator.
     pub(super) fn announce_primary(&mut self, state: PgState, role: Role) {
-        let herald = self.herald();
+        let notifier = self.notifier();
         let idle = self.job.running().is_none();
         let Some(citus) = &mut self.citus else { return };
         let runs = idle && state == PgState::Running && role == Role::Primary;
         let news = runs && !std::mem::replace(&mut citus.announced, runs);
         citus.announced = runs;
-        if let (true, Some(herald)) = (news, herald) {
-            tokio::task::spawn_local(async move { herald.tell(Phase::AfterPromote).await });
+        if let (true, Some(notifier)) = (news, notifier) {
+            tokio::task::spawn_local(async move { notifier.tell(Phase::AfterPromote).await });
         }
     }
 }
 
 /// Tells the coordinator's leader what happens to this one.
 #[derive(Clone)]
-pub(super) struct Herald {
+pub(super) struct CoordinatorNotifier {
     group: u32,
     me: MemberName,
     store: Store,
@@ -194,7 +194,7 @@ pub(super) struct Herald {
     order: Arc<Mutex<()>>,
 }
 
-impl Herald {
+impl CoordinatorNotifier {
     /// Tells it. Before a primary stops that takes until the traffic waits, for which queries that are running are given `retry_timeout`.
     pub(super) async fn tell(&self, phase: Phase) {
         let patience = match phase {

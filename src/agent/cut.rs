@@ -53,7 +53,7 @@ impl Agent {
         let limit = self.budget(PATIENCE);
         let writing = self
             .instance
-            .lane
+            .blocking_worker
             .run(limit, move || cut::write(&data_dir, from));
         if let Err(error) = flat(writing.await) {
             tracing::error!("{error}");
@@ -83,7 +83,7 @@ impl Agent {
         let limit = self.budget(PATIENCE);
         let removing = self
             .instance
-            .lane
+            .blocking_worker
             .run(limit, move || cut::remove(&data_dir));
         if let Err(error) = flat(removing.await) {
             tracing::error!("{error}");

@@ -15,8 +15,8 @@ use crate::ha::observation::{Directory, Observation, Outcome};
 use crate::postgres::process;
 use crate::types::Moment;
 
+use super::blocking_worker::BlockingWorker;
 use super::callbacks::Known;
-use super::lane::Lane;
 use super::{Agent, FILES_LIMIT};
 
 /// The trial's file, in each place.
@@ -25,9 +25,9 @@ const TRIAL: &str = ".howdah-trial";
 /// What goes on at the disk beside the loop's own reads and writes.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    trial: Lane,
+    trial: BlockingWorker,
     /// For looking at processes, whose working directory may be asked for.
-    pub(super) killing: Lane,
+    pub(super) killing: BlockingWorker,
     last_trial: Option<Moment>,
 }
 
@@ -49,8 +49,11 @@ impl Agent {
             self.disk.last_trial = Some(now);
             self.disk.trial.begin(move || try_out(&data_dir));
         }
-        let lanes = [&self.disk.trial, &self.instance.lane];
-        lanes.into_iter().filter_map(Lane::at_work_since).min()
+        let blocking_workers = [&self.disk.trial, &self.instance.blocking_worker];
+        blocking_workers
+            .into_iter()
+            .filter_map(BlockingWorker::at_work_since)
+            .min()
     }
 
     /// The data is this cluster's, and nobody replaces it now: what fills or rewinds a directory stumbles over files that come and go.

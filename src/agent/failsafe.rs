@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::dcs::{Freshness, Store};
 use crate::ha::decision::Asked;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
-use crate::ha::{ATTEMPTS, Listener, Objection, Plea, objection};
+use crate::ha::{ATTEMPTS, FailsafeRequest, Listener, Objection, objection};
 use crate::node::{
     Command, CommandReceiver, FailsafeOutcome, FailsafePing, FailsafeRelease, NodeView,
     ViewReceiver, Xlog,
@@ -127,7 +127,7 @@ impl Pledge {
 }
 
 /// Answers leaders that ask for this member's word, or give it back, and hands everything else on to the loop.
-pub(super) fn clerk(
+pub(super) fn spawn_responder(
     mut commands: CommandReceiver,
     pledge: Pledge,
     view: ViewReceiver,
@@ -245,7 +245,7 @@ fn answer(
     // Older than one ttl the store's word says nothing of who leads.
     let told = heard.snapshot.as_ref();
     let told = told.filter(|(_, read_at)| now.since(*read_at) < view.settings.ttl);
-    let plea = Plea {
+    let request = FailsafeRequest {
         leader: &ping.name,
         api_url: &ping.api_url,
         refused: ping.refused,
@@ -258,7 +258,7 @@ fn answer(
             answers: heard.answers,
             lists_the_silent: heard.lists_the_silent,
         };
-        objection(&plea, &listener)
+        objection(&request, &listener)
     });
     if let Some(objection) = objection {
         let outcome = match objection {

@@ -31,11 +31,11 @@ use crate::postgres::wal::missing_wal::Missing;
 use crate::types::{Lsn, MemberName, Moment, PgVersion, Role, SystemId, Timeline};
 
 use super::FILES_LIMIT;
+use super::blocking_worker::BlockingWorker;
 use super::callbacks::{Caller, Due, Known};
 use super::files::Files;
-use super::lane::Lane;
-use super::lineage::Place;
-use super::plan::{Plan, Way, address_of};
+use super::lineage::DataPosition;
+use super::plan::{Plan, StartAs, address_of};
 use super::refusals::Refusals;
 use super::server::Server;
 
@@ -66,7 +66,7 @@ pub(super) struct Instance {
     /// What the files said when the disk last answered.
     pub(super) files: Files,
     /// Where the loop reads and writes them.
-    pub(super) lane: Lane,
+    pub(super) blocking_worker: BlockingWorker,
     pub(super) postmaster: Option<Postmaster>,
     /// The same for the jobs.
     pub(super) server: Server,
@@ -127,7 +127,7 @@ impl Instance {
             refusal: None,
             control: None,
             files: Files::unseen(),
-            lane: Lane::default(),
+            blocking_worker: BlockingWorker::default(),
             postmaster: None,
             server: Server::default(),
             lock,
@@ -205,7 +205,7 @@ impl Instance {
             let settings = self.plan.effective.settings.clone();
             let runtime = Handle::current();
             let burying = move || runtime.block_on(crate::postgres::stop::bury(&settings));
-            self.unburied = self.lane.run(limit, burying).await.is_err();
+            self.unburied = self.blocking_worker.run(limit, burying).await.is_err();
         }
         !self.unburied
     }
@@ -218,7 +218,7 @@ impl Instance {
         let runtime = Handle::current();
         let me = self.plan.me.clone();
         let looking = move || Files::look(&runtime, &settings, &me, &server);
-        match self.lane.run(limit, looking).await {
+        match self.blocking_worker.run(limit, looking).await {
             Ok(files) => self.files = files,
             Err(error) => {
                 tracing::debug!("the data directory: {error}");
@@ -258,7 +258,7 @@ impl Instance {
     async fn write(&self, wanted: &Wanted, limit: Duration) -> anyhow::Result<Written> {
         let (settings, wanted) = (self.plan.effective.settings.clone(), wanted.clone());
         let writing = move || write::write(&settings, &wanted);
-        Ok(self.lane.run(limit, writing).await??)
+        Ok(self.blocking_worker.run(limit, writing).await??)
     }
 
     /// One statement over the kept connection, within `limit`; `checkpointer`: it shall say what that is doing.
@@ -332,9 +332,9 @@ impl Instance {
             .is_some_and(|sample| sample.in_recovery);
         let way = match (&self.follows, standby) {
             // It was promoted with recovery settings; to take them away asks for a restart.
-            (_, false) => Way::RunningPrimary,
-            (Some(upstream), true) => Way::Standby(upstream),
-            (None, true) => Way::AnyStandby,
+            (_, false) => StartAs::RunningPrimary,
+            (Some(upstream), true) => StartAs::Standby(upstream),
+            (None, true) => StartAs::AnyStandby,
         };
         let layout = self.plan.layout(self.version(), &way, limits);
         let value = layout
@@ -362,12 +362,12 @@ impl Instance {
     }
 
     /// Where the data here stands; `None`: there are none, or a copy that has yet to be recovered.
-    pub(super) fn place(&self) -> Option<Place> {
+    pub(super) fn place(&self) -> Option<DataPosition> {
         if let Some(sample) = self.sample.as_ref().filter(|sample| sample.in_recovery)
             && let Some(timeline) = sample.timeline()
         {
             let reached = sample.received_effectively().max(sample.replayed);
-            return Some(Place {
+            return Some(DataPosition {
                 timeline,
                 reached: Some(reached),
             });
@@ -384,7 +384,7 @@ impl Instance {
         );
         // The record of the checkpoint begins there.
         let reached = Lsn(control.checkpoint.0 + 1).max(control.min_recovery_end);
-        Some(Place {
+        Some(DataPosition {
             timeline: control.latest_timeline(),
             reached: is_end_known.then_some(reached),
         })
@@ -605,14 +605,14 @@ impl Instance {
         let limits = self.control.as_ref().map(|control| control.limits);
         let layout = self
             .plan
-            .layout(self.version(), &Way::Standby(upstream), limits);
+            .layout(self.version(), &StartAs::Standby(upstream), limits);
         self.write(&layout.wanted, limit).await?;
         self.reload()?;
         self.tell(|known| known.followed(role, Event::OnReload, true));
         if *upstream != Upstream::Nobody {
             let data_dir = self.plan.effective.settings.data_dir.clone();
             let removing = move || former_primary::remove(&data_dir);
-            self.lane.run(limit, removing).await??;
+            self.blocking_worker.run(limit, removing).await??;
         }
         self.follows = Some(upstream.clone());
         self.missing_wal = None;
@@ -703,10 +703,10 @@ impl Instance {
             .as_ref()
             .is_some_and(|sample| sample.in_recovery);
         let way = match (&self.follows, standby) {
-            (_, false) => Way::RunningPrimary,
-            (Some(upstream), true) => Way::Standby(upstream),
+            (_, false) => StartAs::RunningPrimary,
+            (Some(upstream), true) => StartAs::Standby(upstream),
             // Whom it follows is not ours to guess: its recovery settings stay.
-            (None, true) => Way::AnyStandby,
+            (None, true) => StartAs::AnyStandby,
         };
         let previous = self
             .applied
@@ -771,9 +771,9 @@ impl Instance {
             return;
         };
         let way = if sample.in_recovery {
-            Way::AnyStandby
+            StartAs::AnyStandby
         } else {
-            Way::RunningPrimary
+            StartAs::RunningPrimary
         };
         let limits = self.control.as_ref().map(|control| control.limits);
         let settings = &self.plan.effective.settings;
@@ -823,7 +823,11 @@ impl Instance {
             let modified = metadata.and_then(|it| it.modified().ok());
             Some((comparison::read_history(&path)?, modified))
         };
-        let (entries, modified) = self.lane.run(FILES_LIMIT, reading).await.ok()??;
+        let (entries, modified) = self
+            .blocking_worker
+            .run(FILES_LIMIT, reading)
+            .await
+            .ok()??;
         let written = modified.map(|time| {
             chrono::DateTime::<chrono::Local>::from(time)
                 .to_rfc3339_opts(chrono::SecondsFormat::Micros, false)

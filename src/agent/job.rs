@@ -323,7 +323,7 @@ impl JobSlot {
 /// What fails at once is not begun again at once, whoever wakes the loop: twice the time after each failure, up to a limit. A server that
 /// ends by itself soon after its start has failed, too. Stops and promotions never wait.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct RetryBackoff {
     /// Each kind of job that has failed: until when it waits, and how long that is.
     failed: HashMap<Discriminant<Job>, (Moment, Duration)>,
     /// When a job last saw the server up, until that has ended.
@@ -332,7 +332,7 @@ pub(super) struct Patience {
     ended: Option<(Moment, Duration)>,
 }
 
-impl Patience {
+impl RetryBackoff {
     const FIRST: Duration = Duration::from_secs(1);
     /// A crash may have been the only one, and nobody serves meanwhile.
     const FIRST_AFTER_CRASH: Duration = Duration::from_millis(100);
@@ -424,7 +424,7 @@ mod tests {
             checkpoint: false,
             purpose: StopPurpose::Shutdown,
         };
-        let mut patience = Patience::default();
+        let mut patience = RetryBackoff::default();
         assert_eq!(patience.not_before(&start, at(0)), None);
         patience.note(&start, true, at(0));
         assert_eq!(patience.not_before(&start, at(10)), Some(at(1000)));
@@ -450,7 +450,7 @@ mod tests {
         let compare = Job::CheckDivergence {
             with: Upstream::Nobody,
         };
-        let mut patience = Patience::default();
+        let mut patience = RetryBackoff::default();
         for (now, until) in [(0, 1000), (1000, 3000), (3000, 7000)] {
             for job in [&Job::CrashRecovery, &compare] {
                 assert_eq!(patience.not_before(job, at(now)), None);
@@ -467,7 +467,7 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut patience = Patience::default();
+        let mut patience = RetryBackoff::default();
         let mut now = 0;
         for wait in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
             patience.note(&start, false, at(now));
@@ -488,7 +488,7 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut patience = Patience::default();
+        let mut patience = RetryBackoff::default();
         for now in (0..20_000).step_by(2000) {
             patience.note(&start, false, at(now));
             patience.crashed(at(now + 1500));

@@ -39,7 +39,7 @@ pub(super) async fn remote_timeline(settings: &Settings, remote: &Upstream) -> O
 
 /// Where the data of this member stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct DataPosition {
     pub(super) timeline: Timeline,
     /// It has nothing beyond; `None`: not known, after a crash as a primary.
     pub(super) reached: Option<Lsn>,
@@ -49,7 +49,7 @@ pub(super) struct Place {
 fn newest(
     led: Option<Timeline>,
     history: Option<&History>,
-    here: Option<Place>,
+    here: Option<DataPosition>,
 ) -> Option<Timeline> {
     let Some(here) = here else {
         return led;
@@ -131,7 +131,7 @@ impl Agent {
         );
         let writing = move || write::limit_histories(&settings, newest);
         let limit = self.budget(FILES_LIMIT);
-        let written = self.instance.lane.run(limit, writing).await;
+        let written = self.instance.blocking_worker.run(limit, writing).await;
         if let Err(error) = written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             tracing::warn!("the archive may lead this standby to a foreign timeline: {error}");
         }
@@ -150,7 +150,7 @@ impl Agent {
         let me = self.me.clone();
         let writing = move || former_primary::write_opener(&data_dir, &me, timeline);
         let limit = self.budget(FILES_LIMIT);
-        let written = self.instance.lane.run(limit, writing).await;
+        let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             Ok(()) => self.instance.files.opener = Some((timeline, self.me.clone())),
             Err(error) => tracing::warn!(
@@ -180,7 +180,7 @@ mod tests {
         let place = |timeline, reached: Option<u64>| {
             let reached = reached.map(Lsn);
             let timeline = Timeline(timeline);
-            Some(Place { timeline, reached })
+            Some(DataPosition { timeline, reached })
         };
         let cases = [
             (

@@ -24,7 +24,7 @@ impl Agent {
                 }
             }
             Some(Position::Standby { .. }) if !leads && self.memory.suspects().is_some() => {
-                let silence = self.sentry.silence();
+                let silence = self.leader_monitor.silence();
                 self.leaderless_since = silence.map(|silence| silence.since);
             }
             Some(Position::Standby { .. }) if leads || unlocked => {

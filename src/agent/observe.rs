@@ -373,9 +373,12 @@ impl Agent {
                 .and_then(|cluster| Some(cluster.leader.as_ref()?.name.clone())),
             system_id: (self.last_cluster.as_ref())
                 .and_then(|cluster| cluster.system_id().cloned()),
-            citus: self.herald_for(&job),
+            citus: self.notifier_for(&job),
             gate: Gate::default(),
-            lanes: [self.instance.lane.clone(), self.disk.killing.clone()],
+            blocking_workers: [
+                self.instance.blocking_worker.clone(),
+                self.disk.killing.clone(),
+            ],
         };
         let (task, gate) = (job.clone(), work.gate.clone());
         self.job
@@ -421,7 +424,7 @@ impl Agent {
         }
         let done = matches!(ended.end, JobEnd::Done | JobEnd::StoppedAt(_));
         let failed = matches!(ended.end, JobEnd::Failed(_));
-        self.patience.note(job, failed, clock::now());
+        self.backoff.note(job, failed, clock::now());
         match job {
             Job::StartPrimary { .. }
             | Job::StartStandby { .. }

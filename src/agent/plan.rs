@@ -71,7 +71,7 @@ impl Citus {
 
 /// How the server is about to run.
 #[derive(Debug, Clone)]
-pub(super) enum Way<'a> {
+pub(super) enum StartAs<'a> {
     /// Out of recovery.
     Primary,
     /// As a standby of this server.
@@ -118,7 +118,7 @@ impl Plan {
     pub(super) fn layout(
         &self,
         version: PgVersion,
-        way: &Way<'_>,
+        way: &StartAs<'_>,
         limits: Option<Limits>,
     ) -> Layout {
         let major = version.first_of_major();
@@ -138,12 +138,15 @@ impl Plan {
             known_names: self.known_names.as_deref(),
             synchronous_names: self.synchronous_names(),
             control: match way {
-                Way::Primary | Way::RunningPrimary | Way::Restored(_) => None,
-                Way::Standby(_) | Way::AnyStandby => limits,
+                StartAs::Primary | StartAs::RunningPrimary | StartAs::Restored(_) => None,
+                StartAs::Standby(_) | StartAs::AnyStandby => limits,
             },
             without_hot_standby: match way {
-                Way::Restored(restored) => restored.without_hot_standby(version),
-                Way::Primary | Way::RunningPrimary | Way::Standby(_) | Way::AnyStandby => false,
+                StartAs::Restored(restored) => restored.without_hot_standby(version),
+                StartAs::Primary
+                | StartAs::RunningPrimary
+                | StartAs::Standby(_)
+                | StartAs::AnyStandby => false,
             },
             force_feedback: self.feedback,
             own_slot: &self.slot,
@@ -152,10 +155,10 @@ impl Plan {
         let mut problems = refused;
         problems.extend(server.problems.iter().map(ToString::to_string));
         let (recovery, passwords) = match way {
-            Way::Primary => (Recovery::Removed, None),
-            Way::RunningPrimary | Way::AnyStandby => (Recovery::Untouched, None),
-            Way::Restored(Restored { keep: true, .. }) => (Recovery::Untouched, None),
-            Way::Restored(Restored {
+            StartAs::Primary => (Recovery::Removed, None),
+            StartAs::RunningPrimary | StartAs::AnyStandby => (Recovery::Untouched, None),
+            StartAs::Restored(Restored { keep: true, .. }) => (Recovery::Untouched, None),
+            StartAs::Restored(Restored {
                 recovery_conf: Some(recovery_conf),
                 ..
             }) => {
@@ -164,8 +167,8 @@ impl Plan {
                 problems.extend(settings.problems.iter().map(ToString::to_string));
                 (Recovery::Set(settings), None)
             }
-            Way::Restored(_) => (Recovery::Removed, None),
-            Way::Standby(upstream) => {
+            StartAs::Restored(_) => (Recovery::Removed, None),
+            StartAs::Standby(upstream) => {
                 let (settings, passwords) = self.recovery(major, upstream);
                 problems.extend(without_refused(&self.effective.recovery_conf, &self.refused).1);
                 problems.extend(settings.problems.iter().map(ToString::to_string));
@@ -189,10 +192,13 @@ impl Plan {
                 ident: self.effective.pg_ident.clone(),
                 recovery,
                 passwords,
-                keep_auto_conf: matches!(way, Way::Restored(Restored { keep: true, .. })),
+                keep_auto_conf: matches!(way, StartAs::Restored(Restored { keep: true, .. })),
                 bootstrap_hba: match way {
-                    Way::Restored(restored) => Some(self.bootstrap_hba(restored)),
-                    Way::Primary | Way::RunningPrimary | Way::Standby(_) | Way::AnyStandby => None,
+                    StartAs::Restored(restored) => Some(self.bootstrap_hba(restored)),
+                    StartAs::Primary
+                    | StartAs::RunningPrimary
+                    | StartAs::Standby(_)
+                    | StartAs::AnyStandby => None,
                 },
             },
         }

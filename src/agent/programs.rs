@@ -45,12 +45,12 @@ impl Agent {
                 "the data are of PostgreSQL {}, and no programs of that version are found here",
                 major.major()
             );
-            if self.complaints.programs.is_news(&line) {
+            if self.logged.programs.is_news(&line) {
                 tracing::error!("{line}");
             }
             return;
         };
-        self.complaints.programs.forget();
+        self.logged.programs.forget();
         tracing::info!(
             "PostgreSQL {} goes on in {}",
             major.major(),
@@ -85,7 +85,7 @@ impl Agent {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let limit = self.budget(FILES_LIMIT);
         let taking_back = move || marks::take_back(&data_dir);
-        let done = self.instance.lane.run(limit, taking_back).await;
+        let done = self.instance.blocking_worker.run(limit, taking_back).await;
         let done = done.map_err(anyhow::Error::from);
         match done.and_then(|done| Ok(done?)) {
             Ok(()) => {

@@ -15,7 +15,7 @@ use crate::slots;
 use crate::types::{Lsn, Moment, PgState, Role};
 
 use super::Agent;
-use super::said::without_times;
+use super::log_dedup::without_times;
 
 /// A member key that could not be written is not left until the next regular turn: it may have been renewed two turns ago.
 const WRITE_AGAIN: Duration = Duration::from_secs(2);
@@ -38,11 +38,11 @@ impl Agent {
         if took > self.settings.loop_wait {
             self.counters.overruns += 1;
             let line = format!("Loop time exceeded: this turn took {} ms", took.as_millis());
-            if self.complaints.turn.is_news(&line) {
+            if self.logged.turn.is_news(&line) {
                 tracing::warn!("{line}");
             }
         } else {
-            self.complaints.turn.forget();
+            self.logged.turn.forget();
         }
         // A moment that has passed already must not make the loop spin.
         let soonest = now + Duration::from_millis(20);
@@ -79,7 +79,7 @@ impl Agent {
         }
         let now = clock::now();
         if *why == Why::CommitsWait {
-            if self.complaints.standbys.is_news(&line) {
+            if self.logged.standbys.is_news(&line) {
                 tracing::warn!("{line}");
             }
             self.last_line = Some((line, now));
@@ -87,7 +87,7 @@ impl Agent {
         }
         // One that has just connected may not count yet.
         if has_standby(obs) {
-            self.complaints.standbys.forget();
+            self.logged.standbys.forget();
         }
         let every =
             (!self.loaded.config.log.deduplicate_heartbeat_logs).then_some(self.settings.loop_wait);
@@ -179,13 +179,13 @@ impl Agent {
         let sent = clock::now();
         match self.patiently(budget, self.store.put_member(&value)).await {
             Ok(Write::Done(())) => {
-                self.complaints.member.forget();
+                self.logged.member.forget();
                 self.counters.dcs_times.observe(clock::now().since(sent));
                 self.announce_primary(obs.postgres.state, obs.postgres.role);
             }
             Ok(Write::Refused(refusal)) => {
                 let line = format!("the store refuses my member key: {refusal:?}");
-                if self.complaints.member.is_news(&line) {
+                if self.logged.member.is_news(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -201,7 +201,7 @@ impl Agent {
 
     fn member_is_unwritten(&mut self, line: &str) {
         self.counters.dcs_failures += 1;
-        if self.complaints.member.is_news(line) {
+        if self.logged.member.is_news(line) {
             tracing::warn!("{line}");
         }
         self.wake_by(clock::now() + WRITE_AGAIN);

@@ -97,13 +97,13 @@ impl Agent {
         tokio::select! {
             biased;
             told = self.signals.next() => match told {
-                super::Told::Stop => Wake::Stop,
-                super::Told::Reload => Wake::Reload,
+                super::SignalRequest::Stop => Wake::Stop,
+                super::SignalRequest::Reload => Wake::Reload,
             },
             () = postmaster => Wake::PostmasterExit,
             () = self.job.changed() => Wake::Job,
-            () = self.contact.fell_silent() => Wake::Silence,
-            () = self.sentry.changed() => Wake::Alarm,
+            () = self.peer_heartbeat.fell_silent() => Wake::Silence,
+            () = self.leader_monitor.changed() => Wake::Alarm,
             () = self.lifeline.changed() => Wake::Alarm,
             Some(command) = self.commands.recv() => Wake::Command(command),
             changed = self.changes.changed() => {
@@ -199,7 +199,7 @@ impl Agent {
     ) -> Result<F::Output, Duration> {
         let began = clock::now();
         let alone = async {
-            self.contact.silence().await;
+            self.peer_heartbeat.silence().await;
             tokio::time::sleep(WHEN_ALONE).await;
         };
         tokio::select! {
@@ -232,7 +232,7 @@ impl Agent {
             }
         };
         self.counters.dcs_failures += 1;
-        if self.complaints.store.is_news(&error) {
+        if self.logged.store.is_news(&error) {
             if self.store_error.is_none() {
                 tracing::error!("Error communicating with DCS: {error}");
             } else {
@@ -257,7 +257,7 @@ impl Agent {
         self.store_refuses = false;
         if self.store_error.take().is_some() {
             tracing::info!(store = self.store.store(), "the store answers again");
-            self.complaints.store.forget();
+            self.logged.store.forget();
         }
     }
 
@@ -269,7 +269,7 @@ impl Agent {
         };
         let leader = other(&cluster);
         if leader.is_some() && self.last_cluster.as_deref().and_then(other) != leader {
-            self.patience.leader_changed();
+            self.backoff.leader_changed();
         }
         self.choose_slot(&cluster);
         let cluster = Arc::new(cluster);
@@ -292,10 +292,10 @@ impl Agent {
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
         // What a take-over rests on, and what ends a cut, is what the store says at this moment.
-        let alarmed = self.sentry.silence().is_some()
+        let alarmed = self.leader_monitor.silence().is_some()
             || self.instance.cut().is_some()
             || self.knows_of_death();
-        let is_watched = !self.contact.is_silent() && !self.store_refuses;
+        let is_watched = !self.peer_heartbeat.is_silent() && !self.store_refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
         } else {
@@ -324,14 +324,15 @@ impl Agent {
             obs.lease = self.lead.view();
             obs.failsafe = self.failsafe_view(obs.now);
             obs.heard = self.heard();
-            obs.silence = self.sentry.silence();
+            obs.silence = self.leader_monitor.silence();
             obs.death = self.lifeline.death();
             // Not only at the end: a turn may wait long for a store that does not answer.
             let members = self.members();
-            let company = ha::company(&obs).into_iter();
-            let company = company.map(|(name, api_url)| (members.sought(&name), api_url));
-            self.contact.listen_to(company.collect());
-            self.sentry.listen_to(ha::watched(&obs), &members);
+            let heartbeat_peers = ha::heartbeat_peers(&obs).into_iter();
+            let heartbeat_peers =
+                heartbeat_peers.map(|(name, api_url)| (members.sought(&name), api_url));
+            self.peer_heartbeat.listen_to(heartbeat_peers.collect());
+            self.leader_monitor.listen_to(ha::watched(&obs), &members);
             if let Some(cluster) = obs.cluster() {
                 self.lifeline.watch(ha::outlived(&obs), cluster, &members);
             }
@@ -406,7 +407,7 @@ impl Agent {
             agent_since: self.started,
             ailment: self.serving.ailment(),
             disk_hangs_since: self.disk_hangs_since(),
-            silence: self.sentry.silence(),
+            silence: self.leader_monitor.silence(),
             death: self.lifeline.death(),
         }
     }
@@ -424,7 +425,7 @@ impl Agent {
     fn heard(&self) -> Heard {
         Heard {
             store: self.store_answered,
-            members: self.contact.heard(),
+            members: self.peer_heartbeat.heard(),
             standbys: self.standbys_heard,
         }
     }

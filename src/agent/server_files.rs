@@ -15,7 +15,7 @@ use crate::postgres::Settings;
 use crate::postgres::files::write;
 
 use super::effective::Effective;
-use super::plan::Way;
+use super::plan::StartAs;
 use super::{Agent, FILES_LIMIT};
 
 /// Those of the controlled ones that are no setting of `postgresql.parameters`.
@@ -122,7 +122,7 @@ impl Agent {
             (taken, statements(&settings, custom.as_deref()))
         };
         let limit = self.budget(FILES_LIMIT);
-        match self.instance.lane.run(limit, reading).await {
+        match self.instance.blocking_worker.run(limit, reading).await {
             Ok((taken, found)) => {
                 if let Err(error) = taken {
                     tracing::warn!("{error}");
@@ -140,7 +140,7 @@ impl Agent {
     /// Names each setting in a file that the server does not go by.
     fn name_unused(&mut self) {
         let plan = self.instance.plan();
-        let used = plan.layout(self.instance.version(), &Way::Primary, None);
+        let used = plan.layout(self.instance.version(), &StartAs::Primary, None);
         let used = &used.wanted.parameters;
         let base = &plan.effective.settings.config_base_name;
         let mut unused = BTreeSet::new();

@@ -17,7 +17,7 @@ use crate::clock;
 use crate::config::dynamic::Dynamic;
 use crate::types::Moment;
 
-use super::lane::Lane;
+use super::blocking_worker::BlockingWorker;
 
 /// Between two looks, while something is wrong.
 const PERIOD: Duration = Duration::from_secs(3);
@@ -118,13 +118,13 @@ async fn look_again_and_again(
     mut wanted: watch::Receiver<Checks>,
     found: watch::Sender<Option<String>>,
 ) {
-    let (mut own_api, lane) = (OwnApi::default(), Lane::default());
+    let (mut own_api, blocking_worker) = (OwnApi::default(), BlockingWorker::default());
     loop {
         let checks = wanted.borrow_and_update().clone();
         let calm = checks.period;
         let ailment = if checks.on {
             let api = own_api.look(*api.borrow(), clock::now()).await;
-            files(checks, &lane).await.or(api)
+            files(checks, &blocking_worker).await.or(api)
         } else {
             None
         };
@@ -163,9 +163,12 @@ async fn answers(api: SocketAddr) -> bool {
     matches!(tokio::time::timeout(API_LIMIT, exchange).await, Ok(Ok(_)))
 }
 
-async fn files(checks: Checks, lane: &Lane) -> Option<String> {
+async fn files(checks: Checks, blocking_worker: &BlockingWorker) -> Option<String> {
     let data_dir = checks.data_dir.clone();
-    match lane.run(FILES_LIMIT, move || wrong_with(&checks)).await {
+    match blocking_worker
+        .run(FILES_LIMIT, move || wrong_with(&checks))
+        .await
+    {
         Ok(ailment) => ailment,
         Err(error) if error.kind() == ErrorKind::TimedOut => Some(format!(
             "the file system of {} does not answer",

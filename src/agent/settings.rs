@@ -195,7 +195,7 @@ impl Agent {
         };
         let limit = self.budget(FILES_LIMIT);
         let known = &mut self.loaded.config.postgresql.authentication;
-        match self.instance.lane.run(limit, reading).await {
+        match self.instance.blocking_worker.run(limit, reading).await {
             Ok(Ok(found)) if found != *known => {
                 *known = found;
                 tracing::info!(
@@ -218,7 +218,10 @@ impl Agent {
             let settings = self.instance.plan().effective.settings.clone();
             let asking = move || ready::is_where_configured(&settings);
             let limit = self.budget(FILES_LIMIT);
-            if !matches!(self.instance.lane.run(limit, asking).await, Ok(true)) {
+            if !matches!(
+                self.instance.blocking_worker.run(limit, asking).await,
+                Ok(true)
+            ) {
                 new.conn_url.clone_from(&self.addresses.conn_url);
             }
         }
@@ -337,7 +340,7 @@ impl Agent {
             Ok(true)
         };
         let limit = self.budget(FILES_LIMIT);
-        let written = self.instance.lane.run(limit, writing).await;
+        let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
             Ok(true) => self.cached_document = Some(self.dynamic.document.clone()),
             Ok(false) => {}

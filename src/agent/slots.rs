@@ -29,7 +29,7 @@ use crate::slots::{
 use crate::types::{Lsn, MemberName, PgVersion, Timeline};
 
 use super::Agent;
-use super::lane::Lane;
+use super::blocking_worker::BlockingWorker;
 use super::plan::address_of;
 
 /// How long the statements about physical slots and drops of one turn may take together.
@@ -56,7 +56,7 @@ pub(super) struct Slots {
     /// WAL may have been fetched for a copy that nobody wants any more.
     fetched: bool,
     /// What was complained about last, so that it is said once.
-    complaints: BTreeSet<String>,
+    logged: BTreeSet<String>,
     /// The same for slots that the server has refused to make.
     refusals: Rc<RefCell<BTreeSet<String>>>,
     /// What went wrong with the last statements.
@@ -125,12 +125,12 @@ impl Slots {
     }
 
     /// Says it once, and again when it has been otherwise.
-    fn complain(&mut self, complaints: Vec<String>) {
-        let complaints: BTreeSet<String> = complaints.into_iter().collect();
-        for complaint in complaints.difference(&self.complaints) {
+    fn complain(&mut self, logged: Vec<String>) {
+        let logged: BTreeSet<String> = logged.into_iter().collect();
+        for complaint in logged.difference(&self.logged) {
             tracing::error!("{complaint}");
         }
-        self.complaints = complaints;
+        self.logged = logged;
     }
 
     /// Takes the results of tasks that have ended. What was seen of the server before says nothing of what they did: the next turn plans anew.
@@ -290,7 +290,7 @@ impl Agent {
         let configured = self.logical_slots();
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
-        let mut complaints = complaints_about(&desired, &taken, &configured, version);
+        let mut logged = complaints_about(&desired, &taken, &configured, version);
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
@@ -300,7 +300,7 @@ impl Agent {
             let absent = slots::awaited(awaited)
                 .filter(|name| *name != own_slot && !is_there(name))
                 .filter(|name| !desired.slots.contains_key(*name));
-            complaints.extend(absent.map(of_awaited));
+            logged.extend(absent.map(of_awaited));
         }
 
         let ignored: Vec<IgnoreSlot> = self.ignored_slots();
@@ -349,7 +349,7 @@ impl Agent {
                 })
                 .zip(feedback_slot);
             let slots = &mut self.slots;
-            slots.take_in(found, address.as_ref(), &present, &logical, &mut complaints);
+            slots.take_in(found, address.as_ref(), &present, &logical, &mut logged);
             let copies = slots::copies(&present, &logical, published, &slots.broken, replayed);
             slots.missing = copies.missing;
             copy.behind = copies.behind;
@@ -363,9 +363,10 @@ impl Agent {
                 self.wake_by(clock::now());
             }
         }
-        self.slots.complain(complaints);
+        self.slots.complain(logged);
         if !matches!(obs.job, JobView::Running { .. }) {
-            self.slots.forget_fetched(&settings, &self.instance.lane);
+            self.slots
+                .forget_fetched(&settings, &self.instance.blocking_worker);
         }
         self.slots.carry_out(settings, version, actions, published);
     }
@@ -398,7 +399,7 @@ impl Slots {
         leader: Option<&(conninfo::Upstream, String)>,
         present: &[PresentSlot],
         logical: &BTreeMap<String, LogicalSlot>,
-        complaints: &mut Vec<String>,
+        logged: &mut Vec<String>,
     ) {
         let copies = present.iter().map(|slot| slot.name.as_str());
         self.readiness
@@ -414,7 +415,7 @@ impl Slots {
                     tracing::info!("Logical slot {name} is safe to be used after a failover");
                 }
             }
-            Seen::NoFeedback if found.feedback_is_off => complaints.push(
+            Seen::NoFeedback if found.feedback_is_off => logged.push(
                 "Logical slot failover requires \"hot_standby_feedback\". Please check postgresql.auto.conf"
                     .to_owned(),
             ),
@@ -422,13 +423,14 @@ impl Slots {
         }
     }
 
-    fn forget_fetched(&mut self, settings: &Settings, lane: &Lane) {
+    fn forget_fetched(&mut self, settings: &Settings, blocking_worker: &BlockingWorker) {
         let of_no_use = self.fetched && self.missing.is_empty();
         self.fetched = !self.missing.is_empty();
         if of_no_use {
-            let (lane, data_dir) = (lane.clone(), settings.data_dir.clone());
+            let (blocking_worker, data_dir) = (blocking_worker.clone(), settings.data_dir.clone());
             tokio::task::spawn_local(async move {
-                let discarding = lane.run(LOGICAL_LIMIT, move || older_wal::discard(&data_dir));
+                let discarding =
+                    blocking_worker.run(LOGICAL_LIMIT, move || older_wal::discard(&data_dir));
                 if let Ok(Err(error)) = discarding.await {
                     tracing::warn!("{error}");
                 }
@@ -688,15 +690,15 @@ fn complaints_about(
     let taken = taken.iter().map(|slot| {
         format!("the permanent logical replication slot {slot:?} has the name of a member's slot and is not created; give it another one in slots")
     });
-    let mut complaints: Vec<String> = shared.chain(taken).collect();
+    let mut logged: Vec<String> = shared.chain(taken).collect();
     if !logical.is_empty() && !version.at_least(11) {
-        complaints.push(format!(
+        logged.push(format!(
             "Permanent logical replication slots are supported only from PostgreSQL 11 on; this is {}.{}",
             version.0 / 10_000,
             version.0 % 10_000 / 100
         ));
     }
-    complaints
+    logged
 }
 
 fn present_slot(slot: &Slot) -> PresentSlot {

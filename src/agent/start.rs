@@ -154,7 +154,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             *view = Arc::new(next);
         });
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = super::failsafe::clerk(commands, pledge.clone(), view, store);
+        commands = super::failsafe::spawn_responder(commands, pledge.clone(), view, store);
     }
     let free = namesake::refuse_a_taken_name(&store, &client, identity, leftover, &pledge);
     let predecessor = tokio::select! {
@@ -242,13 +242,13 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let leaving = Arc::clone(&store);
     if !gives_its_word {
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = super::failsafe::clerk(commands, pledge.clone(), view, store);
+        commands = super::failsafe::spawn_responder(commands, pledge.clone(), view, store);
     }
     let citus = config.citus.as_ref().map(|citus| {
         let (views, settings) = (view.subscribe(), live_settings.subscribe());
         super::citus::Citus::start(citus, &config.name, &store, &client, views, settings)
     });
-    let sentry = super::sentry::Sentry::new(client.clone());
+    let leader_monitor = super::leader_monitor::LeaderMonitor::new(client.clone());
     let agent = Agent {
         me: config.name.clone(),
         addresses: Addresses::of(&config),
@@ -274,15 +274,18 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         store_heard_wall: WallTime(0),
         store_error: None,
         store_refuses: false,
-        complaints: super::said::Complaints::default(),
+        logged: super::log_dedup::LoggedProblems::default(),
         instance,
         role: Role::Uninitialized,
         job: JobSlot::new(),
-        patience: super::job::Patience::default(),
+        backoff: super::job::RetryBackoff::default(),
         job_plan: None,
-        contact: super::contact::Contact::new(client.clone()),
-        reconnection: super::reconnect::Reconnection::new(client.clone(), sentry.forgotten()),
-        sentry,
+        peer_heartbeat: super::peer_heartbeat::PeerHeartbeat::new(client.clone()),
+        reconnection: super::reconnect::Reconnection::new(
+            client.clone(),
+            leader_monitor.forgotten(),
+        ),
+        leader_monitor,
         lifeline: super::lifeline::Lifeline::new(client.clone()),
         peers: Peers::new(client),
         namesakes: Namesakes::new(instance_id, &predecessor),

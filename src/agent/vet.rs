@@ -15,7 +15,7 @@ use crate::types::{PgVersion, Role};
 
 use super::Agent;
 use super::effective::Effective;
-use super::plan::{Plan, Way};
+use super::plan::{Plan, StartAs};
 use super::refusals::{Refusal, Refusals};
 
 impl Plan {
@@ -44,7 +44,7 @@ impl Plan {
             restore_command: None,
         };
         let wanted = everything
-            .layout(version, &Way::Standby(&upstream), None)
+            .layout(version, &StartAs::Standby(&upstream), None)
             .wanted;
         let recovery = match &wanted.recovery {
             Recovery::Set(recovery) if version.at_least(12) => Some(&recovery.parameters),

@@ -64,17 +64,17 @@ use crate::{causes, clock};
 
 use super::Authority;
 use super::backups::reached;
+use super::blocking_worker::BlockingWorker;
 use super::callbacks::{Caller, Known};
-use super::citus::Herald;
+use super::citus::CoordinatorNotifier;
 use super::job::{Ended, Gate, Reporter};
-use super::lane::Lane;
 use super::lineage::remote_timeline;
-use super::plan::{Layout, Plan, Restored, Way, address_of};
+use super::plan::{Layout, Plan, Restored, StartAs, address_of};
 use super::server::Server;
 use super::server_files::ServerFiles;
 
 /// A start that takes longer than this without a timeout of its own is given up (spec/postgres-management.md §3.3: pg_ctl_timeout).
-const CRASH_RECOVERY_LIMIT: Duration = Duration::from_secs(300);
+const STANDBY_START_LIMIT: Duration = Duration::from_secs(300);
 
 /// How long the leader may take to hand out its slots.
 const COPY_LIMIT: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ const ARCHIVE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Who has brought the data of a new cluster.
 #[derive(Debug, Clone, Copy)]
-enum Bringer<'a> {
+enum DataOrigin<'a> {
     /// A method of the configuration.
     Method,
     /// A backup. The recovery has to come to the `end` at least.
@@ -155,11 +155,11 @@ pub(super) struct Work {
     /// The permanent logical slots of the configuration.
     pub(super) logical_slots: BTreeMap<String, LogicalSlot>,
     /// A worker's leader tells the coordinator what this job does.
-    pub(super) citus: Option<Herald>,
+    pub(super) citus: Option<CoordinatorNotifier>,
     /// Whether it has been cancelled.
     pub(super) gate: Gate,
     /// Where the loop ends what a server has left behind.
-    pub(super) lanes: [Lane; 2],
+    pub(super) blocking_workers: [BlockingWorker; 2],
 }
 
 impl Work {
@@ -168,8 +168,8 @@ impl Work {
         // Those two are for a server that runs, and has it.
         if !matches!(job, Job::Stop { .. } | Job::Promote) {
             // A new server must not be taken for what was left of the last.
-            for lane in &self.lanes {
-                lane.settled().await;
+            for blocking_worker in &self.blocking_workers {
+                blocking_worker.settled().await;
             }
             // One that was killed may be on its way out; PostgreSQL does not start beside it.
             if let Some(last) = self.server.last().filter(Postmaster::is_doomed) {
@@ -221,7 +221,7 @@ impl Work {
     }
 
     /// Writes the files and starts the server; returns when it accepts connections.
-    async fn start(&self, way: &Way<'_>, limit: Duration) -> anyhow::Result<PendingRestart> {
+    async fn start(&self, way: &StartAs<'_>, limit: Duration) -> anyhow::Result<PendingRestart> {
         let settings = self.settings();
         let limits = control::read(settings)
             .await
@@ -252,7 +252,7 @@ impl Work {
 
     async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
         let settings = self.settings();
-        let postmaster = self.set_off(layout).await?;
+        let postmaster = self.spawn_postmaster(layout).await?;
         match tokio::time::timeout(limit, ready::wait(settings, &postmaster)).await {
             Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
             Ok(Readiness::Stopping | Readiness::Exited) => {
@@ -278,7 +278,7 @@ impl Work {
     }
 
     /// Writes the files and starts the postmaster.
-    async fn set_off(&self, layout: &Layout) -> anyhow::Result<Postmaster> {
+    async fn spawn_postmaster(&self, layout: &Layout) -> anyhow::Result<Postmaster> {
         let settings = self.settings();
         contents::resume(&settings.data_dir)?;
         directory::check_startable(&settings.data_dir)?;
@@ -413,7 +413,7 @@ impl Work {
         }
         write::bring_to_config_dir(settings)?;
         if let Some(section) = &self.plan.bootstrap.custom {
-            return self.finish_custom(section, Bringer::Method).await;
+            return self.finish_custom(section, DataOrigin::Method).await;
         }
         let hba_is_ours = self.plan.effective.pg_hba.is_some()
             || self.plan.effective.parameters.get("hba_file").is_some();
@@ -435,15 +435,16 @@ impl Work {
         let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
         // Who waits for the image `postgres` waits for the second start.
         let bootstrap = &self.plan.bootstrap;
-        let is_furnished = bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
-        if is_furnished {
-            self.furnish(&scripts, limit).await?;
+        let has_initial_contents =
+            bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
+        if has_initial_contents {
+            self.initialize_contents(&scripts, limit).await?;
         }
         let raised = self
             .with_server_files()?
-            .start(&Way::Primary, limit)
+            .start(&StartAs::Primary, limit)
             .await?;
-        if !is_furnished {
+        if !has_initial_contents {
             self.populate(settings, true).await?;
         }
         if let Some(citus) = &self.plan.citus {
@@ -488,9 +489,13 @@ impl Work {
     }
 
     /// Everything that a client may count on, on a server that no client reaches yet; then that server is stopped.
-    async fn furnish(&self, scripts: &[PathBuf], limit: Duration) -> anyhow::Result<()> {
+    async fn initialize_contents(
+        &self,
+        scripts: &[PathBuf],
+        limit: Duration,
+    ) -> anyhow::Result<()> {
         let closed = provision::Closed::prepare(self.settings())?;
-        let mut layout = self.plan.layout(self.version, &Way::Primary, None);
+        let mut layout = self.plan.layout(self.version, &StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
         layout.output = Output::StandardOutput;
         self.launch(&layout, limit).await?;
@@ -569,7 +574,7 @@ impl Work {
     async fn finish_custom(
         &self,
         section: &serde_json::Map<String, Value>,
-        bringer: Bringer<'_>,
+        origin: DataOrigin<'_>,
     ) -> anyhow::Result<PendingRestart> {
         let settings = self.settings();
         let recovery_conf = section
@@ -600,11 +605,11 @@ impl Work {
         )?;
         let mut layout = self
             .plan
-            .layout(self.version, &Way::Restored(&restored), None);
+            .layout(self.version, &StartAs::Restored(&restored), None);
         // What the original does to the world around it is in the data, too.
         let is_copy = matches!(
-            bringer,
-            Bringer::Backup {
+            origin,
+            DataOrigin::Backup {
                 replaces: false,
                 ..
             }
@@ -617,14 +622,14 @@ impl Work {
         write::back_up(settings, &Parameters::new(), custom_conf)?;
         // It may be long until it accepts even the first connection: everything since the backup comes from the archive.
         let recovered = async {
-            self.set_off(&layout).await?;
+            self.spawn_postmaster(&layout).await?;
             self.end_of_recovery().await?;
-            match (bringer, command_to_the_end(section)) {
-                (Bringer::Backup { end: Some(end), .. }, _) => {
+            match (origin, command_to_the_end(section)) {
+                (DataOrigin::Backup { end: Some(end), .. }, _) => {
                     reached::check(settings, end).await?;
                 }
-                (Bringer::Method, Some(command)) => reached::probe(settings, command).await?,
-                (Bringer::Backup { end: None, .. }, _) | (Bringer::Method, None) => {}
+                (DataOrigin::Method, Some(command)) => reached::probe(settings, command).await?,
+                (DataOrigin::Backup { end: None, .. }, _) | (DataOrigin::Method, None) => {}
             }
             // Before the hook, which may enable them.
             if is_copy {
@@ -638,7 +643,7 @@ impl Work {
         recovered?;
 
         // A primary does without `hot_standby`. Patroni restarts the server for it, and whoever has connected by then is thrown out.
-        let is_for_method = matches!(bringer, Bringer::Method);
+        let is_for_method = matches!(origin, DataOrigin::Method);
         let restart = (is_for_method && restored.without_hot_standby(self.version))
             || is_copy
             || self.plan.effective.parameters.get("hba_file").is_some()
@@ -649,9 +654,9 @@ impl Work {
         let raised = if restart {
             stop::stop(settings, &postmaster, Mode::Fast, None, &mut ()).await?;
             let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
-            self.start(&Way::Primary, limit).await?
+            self.start(&StartAs::Primary, limit).await?
         } else {
-            let layout = self.plan.layout(self.version, &Way::Primary, None);
+            let layout = self.plan.layout(self.version, &StartAs::Primary, None);
             write::write(settings, &layout.wanted)?;
             process::reload(&postmaster)?;
             layout.raised
@@ -748,7 +753,7 @@ impl Work {
         }
         let begins_there = matches!(methods.first(), Some(clone::Method::BaseBackup(_)));
         let is_unasked = because.is_some_and(|because| !because.on_request());
-        self.knock_at(from, is_unasked || (replace.is_some() && begins_there))
+        self.check_source(from, is_unasked || (replace.is_some() && begins_there))
             .await?;
         let followed = self.followed_backup(from).await?;
         let follows_archive = followed.is_some();
@@ -798,7 +803,9 @@ impl Work {
             // Once it is promoted it would write into the place of the other.
             archive::forget_commands(settings)?;
         }
-        let layout = self.plan.layout(self.version, &Way::Standby(from), None);
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::Standby(from), None);
         write::restore(
             settings,
             &layout.wanted.parameters,
@@ -815,7 +822,7 @@ impl Work {
 
     /// Whether the source of a copy lets this node in, and has this cluster's data: what is here is not given up for a copy that will never
     /// begin, nor for another cluster's. One that does not answer is an obstacle only if it `must_answer`.
-    async fn knock_at(&self, source: &Upstream, must_answer: bool) -> anyhow::Result<()> {
+    async fn check_source(&self, source: &Upstream, must_answer: bool) -> anyhow::Result<()> {
         let Some(address) = address_of(source) else {
             return Ok(());
         };
@@ -842,7 +849,7 @@ impl Work {
     }
 
     async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
-        let raised = self.start(&Way::Primary, limit).await?;
+        let raised = self.start(&StartAs::Primary, limit).await?;
         Ok(Ended {
             raised: Some(raised),
             ..JobEnd::Done.into()
@@ -863,8 +870,8 @@ impl Work {
         if self.plan.bootstrap.is_alone && matches!(of, Upstream::Nobody) {
             self.lower_limits(of).await;
         }
-        let limit = self.settings().pg_ctl_timeout.max(CRASH_RECOVERY_LIMIT);
-        let raised = self.start(&Way::Standby(of), limit).await?;
+        let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_LIMIT);
+        let raised = self.start(&StartAs::Standby(of), limit).await?;
         Ok(Ended {
             raised: Some(raised),
             follows: Some(of.clone()),
@@ -877,7 +884,7 @@ impl Work {
         let Ok(control) = control::read(self.settings()).await else {
             return;
         };
-        let way = Way::Standby(of);
+        let way = StartAs::Standby(of);
         let layout = self.plan.layout(self.version, &way, Some(control.limits));
         let is_standby = directory::is_standby(&self.settings().data_dir);
         if control.state != ControlState::ShutDown || is_standby || layout.raised.is_empty() {
@@ -885,7 +892,7 @@ impl Work {
         }
         let arguments = self
             .plan
-            .layout(self.version, &Way::Primary, None)
+            .layout(self.version, &StartAs::Primary, None)
             .arguments;
         match single_user::lower_limits(self.settings(), &arguments).await {
             Ok(()) => tracing::info!("{} lowered", names_of(&layout.raised)),
@@ -932,9 +939,9 @@ impl Work {
             },
         };
         let way = match (&self.restart_upstream, standby) {
-            (_, false) => Way::Primary,
-            (Some(upstream), true) => Way::Standby(upstream),
-            (None, true) => Way::AnyStandby,
+            (_, false) => StartAs::Primary,
+            (Some(upstream), true) => StartAs::Standby(upstream),
+            (None, true) => StartAs::AnyStandby,
         };
         self.caller.known().starting(Event::OnRestart);
         // With the files that it had, if the others could not be put in their place.
@@ -988,10 +995,10 @@ impl Work {
             Err(error) => Err(anyhow::Error::from(error)),
         };
         let way = match &self.restart_upstream {
-            Some(upstream) => Way::Standby(upstream),
-            None => Way::AnyStandby,
+            Some(upstream) => StartAs::Standby(upstream),
+            None => StartAs::AnyStandby,
         };
-        let limit = settings.pg_ctl_timeout.max(CRASH_RECOVERY_LIMIT);
+        let limit = settings.pg_ctl_timeout.max(STANDBY_START_LIMIT);
         let raised = self.start(&way, limit).await?;
         tracing::info!(slots = ?installed?, "copied logical replication slots");
         Ok(Ended {
@@ -1045,7 +1052,9 @@ impl Work {
             Promoted::InProduction => {}
             Promoted::Exited => bail!("PostgreSQL ended while it was being promoted"),
         }
-        let layout = self.plan.layout(self.version, &Way::RunningPrimary, None);
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::RunningPrimary, None);
         write::write(settings, &layout.wanted)?;
         process::reload(&postmaster)?;
         self.supply_histories().await;
@@ -1084,7 +1093,7 @@ impl Work {
         let settings = self.settings();
         let mut layout = self.plan.layout(
             self.version,
-            &Way::Standby(&Upstream::Nobody),
+            &StartAs::Standby(&Upstream::Nobody),
             control::read(settings).await.ok().map(|c| c.limits),
         );
         conflicts::forbid_delay(&mut layout.wanted.parameters);
@@ -1101,15 +1110,17 @@ impl Work {
 
     /// Whatever comes of it, the job goes on.
     pub(super) async fn tell_citus(&self, phase: Phase) {
-        if let Some(herald) = &self.citus {
-            herald.tell(phase).await;
+        if let Some(notifier) = &self.citus {
+            notifier.tell(phase).await;
         }
     }
 
     /// What the stopped server here has for this setting; `None`: nothing, or an empty text. The configuration of this node is not all that
     /// it reads: `custom_conf`, the original configuration file and `ALTER SYSTEM` have a say, too.
     async fn setting_of_server(&self, name: &str) -> Option<String> {
-        let layout = self.plan.layout(self.version, &Way::RunningPrimary, None);
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::RunningPrimary, None);
         let asked = match write::write(self.settings(), &layout.wanted) {
             Ok(_) => inquire::value_by_files(self.settings(), name)
                 .await
@@ -1262,7 +1273,9 @@ impl Work {
             });
         };
         if self.version.at_least(13) {
-            let mut layout = self.plan.layout(self.version, &Way::RunningPrimary, None);
+            let mut layout = self
+                .plan
+                .layout(self.version, &StartAs::RunningPrimary, None);
             let parameters = &mut layout.wanted.parameters;
             parameters.set("restore_command", command);
             write::write(self.settings(), &layout.wanted)?;
@@ -1346,7 +1359,7 @@ impl Work {
         because: ReplaceReason,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        self.knock_at(from, !because.on_request()).await?;
+        self.check_source(from, !because.on_request()).await?;
         if let Some(postmaster) = self.postmaster() {
             let limit = Some(Duration::from_secs(10));
             self.stop_server(

@@ -22,7 +22,7 @@ const SILENCE: Duration = Duration::from_millis(1500);
 const LISTEN_AGAIN_MILLIS: u64 = 1000;
 
 /// Whom a leader listens to, with their addresses; empty: its commits are never held, or wait already.
-pub(super) fn company(obs: &Observation) -> Vec<(MemberName, String)> {
+pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     let settings = &obs.settings;
     // An agent that has just been started has the key of the one before, and has yet to hear from the store that it may keep it.
     let mine = |cluster: &Cluster| cluster.is_led_by(&obs.me);
@@ -59,7 +59,7 @@ pub(super) fn listen(turn: &mut Turn<'_>) {
     // Nobody may have answered since this agent was started.
     let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= SILENCE);
     let heard = &turn.obs.heard;
-    if !silent(heard.members) || company(turn.obs).is_empty() {
+    if !silent(heard.members) || heartbeat_peers(turn.obs).is_empty() {
         return;
     }
     match heard.standbys.filter(|_| !silent(heard.standbys)) {
@@ -73,7 +73,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let busy = matches!(obs.job, JobView::Running { .. });
     let idle = !busy && !obs.stopping && obs.tried.names.is_none();
-    if !idle || !is_primary(obs) || company(obs).is_empty() {
+    if !idle || !is_primary(obs) || heartbeat_peers(obs).is_empty() {
         return PASS;
     }
     let last = last_word(obs)?;
@@ -92,7 +92,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
 /// How long until silence is to be called so, if nobody says a word; `None`: commits are not held for silence here and now.
 pub(super) fn silence_in(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
-    let last = last_word(obs).filter(|_| !company(obs).is_empty())?;
+    let last = last_word(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
     Some(obs.now.until(last + SILENCE))
 }
 

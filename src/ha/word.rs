@@ -10,7 +10,7 @@ use crate::types::MemberName;
 
 /// A leader that asks for this member's word.
 #[derive(Debug, Clone, Copy)]
-pub struct Plea<'a> {
+pub struct FailsafeRequest<'a> {
     /// Its name.
     pub leader: &'a MemberName,
     /// Where it says that it answers.
@@ -47,21 +47,25 @@ pub enum Objection {
 
 /// Why this member does not give its word, if its store says anything against it.
 #[must_use]
-pub fn objection(plea: &Plea<'_>, listener: &Listener<'_>) -> Option<Objection> {
+pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Option<Objection> {
     let cluster = listener.cluster;
     if let Some(leader) = &cluster.leader
-        && leader.name != *plea.leader
+        && leader.name != *request.leader
     {
         return Some(Objection::AnotherLeads(leader.name.clone()));
     }
     let is_listed = || {
-        let member = cluster.members.get(plea.leader);
-        member.is_some_and(|it| it.api_url.as_deref().is_none_or(|url| url == plea.api_url))
+        let member = cluster.members.get(request.leader);
+        member.is_some_and(|it| {
+            it.api_url
+                .as_deref()
+                .is_none_or(|url| url == request.api_url)
+        })
     };
     if listener.lists_the_silent && !is_listed() {
         return Some(Objection::Removed);
     }
-    (plea.refused && listener.answers && may_lead(listener)).then_some(Objection::Refused)
+    (request.refused && listener.answers && may_lead(listener)).then_some(Objection::Refused)
 }
 
 /// A refused leader is better than none: only who may take its place objects to it.
@@ -99,7 +103,7 @@ mod tests {
         change: impl Fn(&mut Listener<'_>),
     ) -> Option<Objection> {
         let (leader, me, tags) = (name("a"), name("b"), Tags::default());
-        let plea = Plea {
+        let request = FailsafeRequest {
             leader: &leader,
             api_url: "http://a/patroni",
             refused,
@@ -112,7 +116,7 @@ mod tests {
             lists_the_silent: false,
         };
         change(&mut listener);
-        objection(&plea, &listener)
+        objection(&request, &listener)
     }
 
     #[test]
@@ -136,7 +140,7 @@ mod tests {
         };
         let (me, cluster) = (name("b"), led_by("a"));
         let leader = name("a");
-        let plea = Plea {
+        let request = FailsafeRequest {
             leader: &leader,
             api_url: "http://a/patroni",
             refused: true,
@@ -148,7 +152,7 @@ mod tests {
             answers: true,
             lists_the_silent: false,
         };
-        assert_eq!(objection(&plea, &listener), None);
+        assert_eq!(objection(&request, &listener), None);
         let synchronous = |standby: &str| Cluster {
             sync: SyncState {
                 leader: Some(name("a")),

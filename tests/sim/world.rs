@@ -2,17 +2,17 @@
 //! order that depends on the seed alone.
 
 mod agent;
-mod contact;
 mod disk;
 mod failsafe;
 mod job;
+mod leader_monitor;
 mod lifeline;
 mod logical;
 mod network;
 mod node;
+mod peer_heartbeat;
 mod replication;
 mod room;
-mod sentry;
 mod server;
 mod slots;
 mod turn;

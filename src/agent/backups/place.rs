@@ -20,7 +20,7 @@ use crate::peers::{Client, Members};
 use crate::timestamps::{self, Parsed};
 
 use super::REFRESH;
-use crate::agent::said::Said;
+use crate::agent::log_dedup::LogDedup;
 
 /// For another member to say what it sees: it asks its repository before that.
 const ANSWER: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ pub(super) async fn watch(
     client: Client,
 ) {
     let mut reports = report.subscribe();
-    let mut said = Said::default();
+    let mut said = LogDedup::default();
     let count = |report: &Report| report.inventory.as_ref().map(|it| it.backups().len());
     loop {
         let seen = reports.borrow_and_update().clone();

@@ -25,7 +25,7 @@ use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 use crate::{causes, clock};
 
-use super::{Bringer, Work};
+use super::{DataOrigin, Work};
 
 impl Work {
     /// The files that were restored beside the data directory take its place, with the settings of today: a member that starts without its
@@ -112,8 +112,8 @@ impl Work {
         let end = found.newest.as_ref();
         let end = end.filter(|_| found.restore.target == Target::End);
         let replaces = restore.replaces;
-        let bringer = Bringer::Backup { end, replaces };
-        match self.finish_custom(&section, bringer).await {
+        let origin = DataOrigin::Backup { end, replaces };
+        match self.finish_custom(&section, origin).await {
             Ok(raised) => {
                 memory.forget();
                 if let Err(error) = program::forget_source(data_dir) {

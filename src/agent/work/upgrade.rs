@@ -122,7 +122,7 @@ impl Work {
         let settings = self.settings();
         let data_dir = &settings.data_dir;
         let because = ReplaceReason::Upgraded;
-        self.knock_at(from, true).await?;
+        self.check_source(from, true).await?;
         if let Some(reason) = no_place_beside(data_dir) {
             tracing::warn!("the data from before the upgrade are given up first: {reason}");
             return self.replace(from, because, reporter).await;

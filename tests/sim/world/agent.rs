@@ -12,11 +12,11 @@ use howdah::ha::observation::{
 use howdah::slots::Retention;
 use howdah::types::{Lsn, MemberName, Moment};
 
-use super::contact::Contact;
-use super::failsafe::{Agreement, Plea, Pledge};
+use super::failsafe::{Agreement, FailsafeRequest, Pledge};
 use super::job::Running;
+use super::leader_monitor::LeaderMonitor;
 use super::lifeline::Lifeline;
-use super::sentry::Sentry;
+use super::peer_heartbeat::PeerHeartbeat;
 use super::{Event, LOOP_WAIT, TTL, World};
 use crate::observation::member;
 use crate::store::{Dynamic, Op, Reply};
@@ -52,7 +52,7 @@ pub(super) enum AgentEvent {
     },
     /// A leader asks for this agent's word.
     Asked {
-        plea: Plea,
+        request: FailsafeRequest,
         id: u64,
     },
     /// A former primary needs this agent's word no more.
@@ -140,8 +140,8 @@ pub(super) struct Agent {
     pub(super) names: Option<StandbyNames>,
     pub(super) pledge: Pledge,
     pub(super) agreement: Agreement,
-    pub(super) contact: Contact,
-    pub(super) sentry: Sentry,
+    pub(super) peer_heartbeat: PeerHeartbeat,
+    pub(super) leader_monitor: LeaderMonitor,
     pub(super) lifeline: Lifeline,
     /// Whose slots it keeps, while it leads.
     pub(super) retention: Retention,
@@ -179,8 +179,8 @@ impl Agent {
             names: None,
             pledge: Pledge::default(),
             agreement: Agreement::default(),
-            contact: Contact::default(),
-            sentry: Sentry::default(),
+            peer_heartbeat: PeerHeartbeat::default(),
+            leader_monitor: LeaderMonitor::default(),
             lifeline: Lifeline::default(),
             retention: Retention::default(),
             missing_slots: Vec::new(),
@@ -290,7 +290,7 @@ impl World {
                     self.question(node, id, &whom, attempt);
                 }
             }
-            AgentEvent::Asked { plea, id } => self.asked(node, plea, id),
+            AgentEvent::Asked { request, id } => self.asked(node, request, id),
             AgentEvent::Released { by, leadership } => self.released(node, &by, leadership),
             AgentEvent::Word { id, whom, yes } => {
                 if self.is_waiting(node, id) {
@@ -374,8 +374,8 @@ impl World {
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
         let knows_of_death = agent.lifeline.death.is_some();
-        let alarmed = cut || agent.sentry.silence().is_some() || knows_of_death;
-        let latest = (agent.held.is_none() && !led) || agent.contact.silent || alarmed;
+        let alarmed = cut || agent.leader_monitor.silence().is_some() || knows_of_death;
+        let latest = (agent.held.is_none() && !led) || agent.peer_heartbeat.silent || alarmed;
         self.send(node, Op::Load { latest });
     }
 

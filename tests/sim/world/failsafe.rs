@@ -54,7 +54,7 @@ pub(super) struct Agreement {
 
 /// What a leader says when it asks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Plea {
+pub(super) struct FailsafeRequest {
     by: usize,
     refused: bool,
     leadership: u64,
@@ -176,12 +176,12 @@ impl World {
             return;
         };
         if let Some(delay) = self.between_agents() {
-            let plea = Plea {
+            let request = FailsafeRequest {
                 by: node,
                 refused,
                 leadership,
             };
-            self.agent_at(member, delay, AgentEvent::Asked { plea, id });
+            self.agent_at(member, delay, AgentEvent::Asked { request, id });
         }
     }
 
@@ -192,8 +192,8 @@ impl World {
     }
 
     /// A member hears a leader that asks for its word, whatever its loop is waiting for.
-    pub(super) fn asked(&mut self, node: usize, plea: Plea, id: u64) {
-        let by = plea.by;
+    pub(super) fn asked(&mut self, node: usize, request: FailsafeRequest, id: u64) {
+        let by = request.by;
         let leader = &self.nodes[by].name;
         let promise = Promise {
             leader: leader.clone(),
@@ -201,7 +201,7 @@ impl World {
             api_url: format!("http://{leader}:8008/patroni"),
             until: self.local(node) + TTL,
         };
-        let yes = self.gives_word(node, promise, plea);
+        let yes = self.gives_word(node, promise, request);
         self.say(|| {
             let answer = if yes { "gives" } else { "refuses" };
             format!("n{node}: {answer} its word to n{by}")
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    fn gives_word(&mut self, node: usize, promise: Promise, plea: Plea) -> bool {
+    fn gives_word(&mut self, node: usize, promise: Promise, request: FailsafeRequest) -> bool {
         let now = self.local(node);
         let answers = self.hears_store(node);
         let role = self.nodes[node]
@@ -229,10 +229,10 @@ impl World {
         let recent = agent.heard.is_some_and(|heard| now.since(heard) < TTL);
         let known = agent.last.as_ref().filter(|_| recent);
         let objects = known.is_some_and(|cluster| {
-            let asks = howdah::ha::Plea {
+            let asks = howdah::ha::FailsafeRequest {
                 leader: &promise.leader,
                 api_url: &promise.api_url,
-                refused: plea.refused,
+                refused: request.refused,
             };
             let listener = Listener {
                 me: &n.name,
@@ -249,7 +249,7 @@ impl World {
         let before = agent.pledge.word(now);
         let first = before.is_none_or(|word| word.leader != promise.leader);
         agent.pledge.word = Some(promise);
-        agent.pledge.leadership = plea.leadership;
+        agent.pledge.leadership = request.leadership;
         if first {
             self.wake(node);
         }

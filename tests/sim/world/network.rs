@@ -10,7 +10,7 @@ use howdah::ha::observation::{Outcome, Peer};
 use howdah::types::Moment;
 
 use super::agent::{AgentEvent, Phase};
-use super::contact::WHEN_ALONE;
+use super::peer_heartbeat::WHEN_ALONE;
 use super::{Event, RETRY, TTL, World};
 use crate::store::{Dynamic, Op, Reply};
 
@@ -169,7 +169,7 @@ impl World {
         agent.waiting = id;
         agent.sent = (now, local);
         agent.recent = op == (Op::Load { latest: false });
-        let timeout = if agent.contact.silent {
+        let timeout = if agent.peer_heartbeat.silent {
             timeout.min(WHEN_ALONE)
         } else {
             timeout

@@ -44,7 +44,7 @@ impl World {
             }
         }
         self.tend_remote();
-        self.tend_sentries();
+        self.tend_leader_monitors();
         self.tend_lifelines();
         invariants::look_around(self);
         for node in 0..self.nodes.len() {

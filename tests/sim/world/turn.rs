@@ -65,7 +65,7 @@ impl World {
             agent.session = reply.session;
             agent.heard = Some(now);
             if !agent.recent {
-                agent.contact.store = agent.contact.store.max(Some(agent.sent.1));
+                agent.peer_heartbeat.store = agent.peer_heartbeat.store.max(Some(agent.sent.1));
             }
             // What it publishes at the end of a turn tells it nothing.
             if !matches!(agent.phase, Phase::Publishing) {
@@ -275,8 +275,12 @@ impl World {
             let Some(agent) = self.nodes[node].agent.as_ref() else {
                 return;
             };
-            let (lease, view, heard) = (agent.lease(), agent.job_view(), agent.contact.heard());
-            let silence = agent.sentry.silence();
+            let (lease, view, heard) = (
+                agent.lease(),
+                agent.job_view(),
+                agent.peer_heartbeat.heard(),
+            );
+            let silence = agent.leader_monitor.silence();
             let death = agent.lifeline.death.clone();
             let failsafe = self.failsafe_view(node);
             let (watchdog, stop_margin) = (self.watchdog_view(node), self.stop_margin(node));
@@ -295,7 +299,7 @@ impl World {
             obs.death = death;
             obs.watchdog = watchdog;
             obs.settings.stop_margin = stop_margin;
-            let whom = howdah::ha::company(obs);
+            let whom = howdah::ha::heartbeat_peers(obs);
             let watched = howdah::ha::watched(obs).map(|leader| leader.name.clone());
             let outlived = howdah::ha::outlived(obs).cloned();
             let decision = core(obs, &agent.memory);

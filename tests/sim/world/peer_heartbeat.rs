@@ -17,7 +17,7 @@ pub(super) const WHEN_ALONE: u64 = 500;
 
 /// What an agent has heard, by its own clock.
 #[derive(Debug, Default)]
-pub(super) struct Contact {
+pub(super) struct PeerHeartbeat {
     whom: Vec<MemberName>,
     round: u64,
     members: Option<Moment>,
@@ -29,7 +29,7 @@ pub(super) struct Contact {
     looked: Option<(Moment, BTreeMap<usize, u64>)>,
 }
 
-impl Contact {
+impl PeerHeartbeat {
     pub(super) fn heard(&self) -> Heard {
         Heard {
             store: self.store,
@@ -47,12 +47,12 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
-        let contact = &mut agent.contact;
-        if contact.whom == whom {
+        let peer_heartbeat = &mut agent.peer_heartbeat;
+        if peer_heartbeat.whom == whom {
             return;
         }
-        contact.silent &= !whom.is_empty();
-        (contact.whom, contact.round) = (whom, round);
+        peer_heartbeat.silent &= !whom.is_empty();
+        (peer_heartbeat.whom, peer_heartbeat.round) = (whom, round);
         self.agent_at(node, 1, AgentEvent::Listen { round });
     }
 
@@ -66,17 +66,22 @@ impl World {
                 runs && self.reaches(node, other)
             })
         };
-        let contact = self.nodes[node].agent.as_ref().map(|agent| &agent.contact);
-        let Some(contact) = contact.filter(|contact| contact.round == round) else {
+        let peer_heartbeat = self.nodes[node]
+            .agent
+            .as_ref()
+            .map(|agent| &agent.peer_heartbeat);
+        let Some(peer_heartbeat) =
+            peer_heartbeat.filter(|peer_heartbeat| peer_heartbeat.round == round)
+        else {
             return;
         };
-        if contact.whom.is_empty() {
+        if peer_heartbeat.whom.is_empty() {
             return;
         }
-        if answers(&contact.whom) {
+        if answers(&peer_heartbeat.whom) {
             if let Some(agent) = self.nodes[node].agent.as_mut() {
-                agent.contact.members = Some(now);
-                agent.contact.silent = false;
+                agent.peer_heartbeat.members = Some(now);
+                agent.peer_heartbeat.silent = false;
             }
             self.agent_at(node, BEAT, AgentEvent::Listen { round });
         } else {
@@ -89,10 +94,10 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
-        if agent.contact.round != round {
+        if agent.peer_heartbeat.round != round {
             return;
         }
-        let first = !std::mem::replace(&mut agent.contact.silent, true);
+        let first = !std::mem::replace(&mut agent.peer_heartbeat.silent, true);
         let id = agent.waiting;
         let calls = match agent.phase {
             Phase::Loading | Phase::Acting(_) | Phase::LookingAgain | Phase::Publishing => {
@@ -113,7 +118,7 @@ impl World {
     /// Members are asked, and there may have been silence before.
     pub(super) fn expect_silence(&mut self, node: usize) {
         let agent = self.nodes[node].agent.as_ref();
-        if let Some(agent) = agent.filter(|agent| agent.contact.silent) {
+        if let Some(agent) = agent.filter(|agent| agent.peer_heartbeat.silent) {
             let id = agent.waiting;
             self.agent_at(node, WHEN_ALONE, AgentEvent::Alone { id });
         }
@@ -148,16 +153,16 @@ impl World {
         let Some(agent) = n.agent.as_mut() else {
             return;
         };
-        let before = agent.contact.looked.take();
+        let before = agent.peer_heartbeat.looked.take();
         if let Some((at, before)) = before {
             let spoke = |(standby, flushed): (&usize, &u64)| {
                 before.get(standby).is_some_and(|before| before < flushed)
             };
             if flushed.iter().any(spoke) {
-                agent.contact.standbys = agent.contact.standbys.max(Some(at));
+                agent.peer_heartbeat.standbys = agent.peer_heartbeat.standbys.max(Some(at));
             }
         }
-        agent.contact.looked = Some((now, flushed));
+        agent.peer_heartbeat.looked = Some((now, flushed));
     }
 
     /// It leads, and by all that its agent can know its commits are to be held once it hears nobody.

@@ -12,14 +12,14 @@ const MISSED: u32 = 4;
 
 /// What an agent has heard of its leader, by its own clock.
 #[derive(Debug, Default)]
-pub(super) struct Sentry {
+pub(super) struct LeaderMonitor {
     of: Option<MemberName>,
     heard: Option<Moment>,
     missed: u32,
     gone: bool,
 }
 
-impl Sentry {
+impl LeaderMonitor {
     pub(super) fn silence(&self) -> Option<Silence> {
         (self.missed >= MISSED).then_some(())?;
         Some(Silence {
@@ -37,21 +37,21 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
-        if agent.sentry.of != of {
+        if agent.leader_monitor.of != of {
             let heard = of.is_some().then_some(now);
-            agent.sentry = Sentry {
+            agent.leader_monitor = LeaderMonitor {
                 of,
                 heard,
-                ..Sentry::default()
+                ..LeaderMonitor::default()
             };
         }
     }
 
-    pub(super) fn tend_sentries(&mut self) {
+    pub(super) fn tend_leader_monitors(&mut self) {
         for node in 0..self.nodes.len() {
             let now = self.local(node);
             let agent = self.nodes[node].agent.as_ref();
-            let of = agent.and_then(|agent| agent.sentry.of.as_ref());
+            let of = agent.and_then(|agent| agent.leader_monitor.of.as_ref());
             let Some(leader) = of.and_then(|of| self.index(of)) else {
                 continue;
             };
@@ -66,15 +66,19 @@ impl World {
             let Some(agent) = self.nodes[node].agent.as_mut() else {
                 continue;
             };
-            let sentry = &mut agent.sentry;
-            let before = (sentry.missed >= MISSED, sentry.gone);
+            let leader_monitor = &mut agent.leader_monitor;
+            let before = (leader_monitor.missed >= MISSED, leader_monitor.gone);
             if there {
-                (sentry.heard, sentry.missed, sentry.gone) = (Some(now), 0, false);
+                (
+                    leader_monitor.heard,
+                    leader_monitor.missed,
+                    leader_monitor.gone,
+                ) = (Some(now), 0, false);
             } else {
-                sentry.missed += 1;
-                sentry.gone = gone;
+                leader_monitor.missed += 1;
+                leader_monitor.gone = gone;
             }
-            if (sentry.missed >= MISSED, sentry.gone) != before {
+            if (leader_monitor.missed >= MISSED, leader_monitor.gone) != before {
                 self.wake(node);
             }
         }

@@ -11,7 +11,7 @@ use crate::types::Moment;
 
 /// One thread at a time, and none while there is nothing to do.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lane {
+pub(super) struct BlockingWorker {
     turn: Arc<tokio::sync::Mutex<()>>,
     began: Arc<Mutex<Option<Moment>>>,
 }
@@ -32,7 +32,7 @@ impl Drop for AtWork {
     }
 }
 
-impl Lane {
+impl BlockingWorker {
     /// Does it and waits for the result.
     ///
     /// # Errors
@@ -98,36 +98,36 @@ mod tests {
 
     #[tokio::test]
     async fn what_hangs_is_not_waited_for_and_comes_before_what_follows() {
-        let lane = Lane::default();
+        let blocking_worker = BlockingWorker::default();
         let (answer, disk) = mpsc::channel::<()>();
         let written = Arc::new(Mutex::new(Vec::new()));
         let old = Arc::clone(&written);
-        let late = lane.run(Duration::from_millis(10), move || {
+        let late = blocking_worker.run(Duration::from_millis(10), move || {
             disk.recv().unwrap();
             old.lock().unwrap().push("old");
         });
         assert_eq!(late.await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(lane.at_work_since().is_some());
-        lane.begin(|| unreachable!("something is at work"));
-        let never = lane.run(Duration::from_millis(10), || {
+        assert!(blocking_worker.at_work_since().is_some());
+        blocking_worker.begin(|| unreachable!("something is at work"));
+        let never = blocking_worker.run(Duration::from_millis(10), || {
             unreachable!("given up before")
         });
         assert!(never.await.is_err());
 
         answer.send(()).unwrap();
         let new = Arc::clone(&written);
-        let done = lane.run(LONG, move || new.lock().unwrap().push("new"));
+        let done = blocking_worker.run(LONG, move || new.lock().unwrap().push("new"));
         done.await.unwrap();
-        lane.settled().await;
+        blocking_worker.settled().await;
         assert_eq!(*written.lock().unwrap(), ["old", "new"]);
     }
 
     #[tokio::test]
     async fn a_fault_in_the_work_leaves_the_lane_open() {
-        let lane = Lane::default();
-        let fault = lane.run(LONG, || panic!("a fault that this test has planted"));
+        let blocking_worker = BlockingWorker::default();
+        let fault = blocking_worker.run(LONG, || panic!("a fault that this test has planted"));
         assert!(fault.await.is_err());
-        assert!(lane.at_work_since().is_none());
-        assert_eq!(lane.run(LONG, || 7).await.unwrap(), 7);
+        assert!(blocking_worker.at_work_since().is_none());
+        assert_eq!(blocking_worker.run(LONG, || 7).await.unwrap(), 7);
     }
 }

@@ -5,9 +5,9 @@ const REMEMBERED: usize = 16;
 
 /// What was complained of one thing since it was last in order: of two troubles that take turns, each is said once.
 #[derive(Debug, Default)]
-pub(super) struct Said(Vec<String>);
+pub(super) struct LogDedup(Vec<String>);
 
-impl Said {
+impl LogDedup {
     /// Whether this was not said yet.
     pub(super) fn is_news(&mut self, line: &str) -> bool {
         let line = without_times(line);
@@ -29,21 +29,21 @@ impl Said {
 
 /// What the loop complains of.
 #[derive(Debug, Default)]
-pub(super) struct Complaints {
+pub(super) struct LoggedProblems {
     /// The store cannot be read.
-    pub(super) store: Said,
+    pub(super) store: LogDedup,
     /// The leader key cannot be renewed.
-    pub(super) lock: Said,
+    pub(super) lock: LogDedup,
     /// Another document cannot be written.
-    pub(super) write: Said,
+    pub(super) write: LogDedup,
     /// Nor this member's.
-    pub(super) member: Said,
+    pub(super) member: LogDedup,
     /// A turn takes too long.
-    pub(super) turn: Said,
+    pub(super) turn: LogDedup,
     /// Commits wait for a standby.
-    pub(super) standbys: Said,
+    pub(super) standbys: LogDedup,
     /// Nothing here can serve the data.
-    pub(super) programs: Said,
+    pub(super) programs: LogDedup,
 }
 
 /// The line without the numbers of milliseconds and seconds in it.
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_line_is_not_repeated_because_of_the_time_in_it() {
-        let mut said = Said::default();
+        let mut said = LogDedup::default();
         assert!(said.is_news("etcd3: no answer within 998 ms"));
         assert!(!said.is_news("etcd3: no answer within 1002 ms"));
         assert!(said.is_news("etcd3 http://127.0.0.1:2379: no answer within 855.4ms"));

@@ -51,7 +51,7 @@ impl Watched {
 }
 
 /// The listening task's handle; it ends with it.
-pub(super) struct Sentry {
+pub(super) struct LeaderMonitor {
     whom: watch::Sender<Option<Watched>>,
     silence: watch::Receiver<Option<Silence>>,
     forgotten: watch::Receiver<Option<Forgotten>>,
@@ -63,7 +63,7 @@ struct Findings {
     forgotten: watch::Sender<Option<Forgotten>>,
 }
 
-impl Sentry {
+impl LeaderMonitor {
     pub(super) fn new(client: Client) -> Self {
         let (whom, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
@@ -73,7 +73,7 @@ impl Sentry {
             forgotten: lost,
         };
         tokio::spawn(listen(client, watched, findings));
-        Sentry {
+        LeaderMonitor {
             whom,
             silence,
             forgotten,
@@ -264,8 +264,10 @@ mod tests {
     }
 
     /// Until it says this of the leader.
-    async fn says(sentry: &mut Sentry, wanted: impl Fn(Option<&Silence>) -> bool) {
-        let told = sentry.silence.wait_for(|silence| wanted(silence.as_ref()));
+    async fn says(leader_monitor: &mut LeaderMonitor, wanted: impl Fn(Option<&Silence>) -> bool) {
+        let told = leader_monitor
+            .silence
+            .wait_for(|silence| wanted(silence.as_ref()));
         let told = tokio::time::timeout(Duration::from_secs(10), told).await;
         assert!(
             told.is_ok_and(|told| told.is_ok()),
@@ -277,26 +279,32 @@ mod tests {
     async fn one_that_is_gone_is_told_from_one_that_stands_still() {
         let client = Client::new(&ClientSettings::default()).unwrap();
         let members = Members::new(client.clone(), "demo", Vec::new());
-        let mut sentry = Sentry::new(client);
+        let mut leader_monitor = LeaderMonitor::new(client);
         let (api, api_address) = port().await;
         let (server, server_address) = port().await;
-        sentry.listen_to(Some(&leader(&api_address, &server_address)), &members);
+        leader_monitor.listen_to(Some(&leader(&api_address, &server_address)), &members);
         // Both accept connections, and answer nothing.
-        says(&mut sentry, |silence| silence.is_some_and(|it| !it.gone)).await;
+        says(&mut leader_monitor, |silence| {
+            silence.is_some_and(|it| !it.gone)
+        })
+        .await;
         // PostgreSQL answers, the agent does not.
         let (mut asked, _) = server.accept().await.unwrap();
         asked.write_all(b"N").await.unwrap();
         drop((api, server));
-        says(&mut sentry, |silence| silence.is_some_and(|it| it.gone)).await;
-        sentry.listen_to(None, &members);
-        says(&mut sentry, |silence| silence.is_none()).await;
+        says(&mut leader_monitor, |silence| {
+            silence.is_some_and(|it| it.gone)
+        })
+        .await;
+        leader_monitor.listen_to(None, &members);
+        says(&mut leader_monitor, |silence| silence.is_none()).await;
     }
 
     #[tokio::test]
     async fn another_clusters_member_at_its_address_is_silence() {
         let client = Client::new(&ClientSettings::default()).unwrap();
         let members = Members::new(client.clone(), "demo", Vec::new());
-        let mut sentry = Sentry::new(client);
+        let mut leader_monitor = LeaderMonitor::new(client);
         let (api, api_address) = port().await;
         let (server, server_address) = port().await;
         let answer = |listener: TcpListener, answer: &'static str| async move {
@@ -310,7 +318,10 @@ mod tests {
         let status: &'static str = format!("HTTP/1.0 200 OK\r\n\r\n{status}").leak();
         tokio::spawn(answer(api, status));
         tokio::spawn(answer(server, "N"));
-        sentry.listen_to(Some(&leader(&api_address, &server_address)), &members);
-        says(&mut sentry, |silence| silence.is_some_and(|it| !it.gone)).await;
+        leader_monitor.listen_to(Some(&leader(&api_address, &server_address)), &members);
+        says(&mut leader_monitor, |silence| {
+            silence.is_some_and(|it| !it.gone)
+        })
+        .await;
     }
 }

@@ -33,17 +33,17 @@ struct Round {
 }
 
 /// The listening task's handle; it ends with it.
-pub(super) struct Contact {
+pub(super) struct PeerHeartbeat {
     whom: watch::Sender<Vec<(Sought, String)>>,
     round: watch::Receiver<Round>,
 }
 
-impl Contact {
+impl PeerHeartbeat {
     pub(super) fn new(client: Client) -> Self {
         let (whom, asked) = watch::channel(Vec::new());
         let (sender, round) = watch::channel(Round::default());
         tokio::spawn(listen(client, asked, sender));
-        Contact { whom, round }
+        PeerHeartbeat { whom, round }
     }
 
     /// Whom to listen to from now on; nobody: rest.

@@ -140,14 +140,14 @@ pub enum Verify {
 /// The way to other nodes. Its clones are one client: what one of them is told, all follow.
 #[derive(Clone)]
 pub struct Client {
-    papers: Arc<RwLock<Papers>>,
+    client_credentials: Arc<RwLock<ClientCredentials>>,
     /// It talks to this member only.
     only: Option<Arc<Sought>>,
 }
 
 /// What a client shows of itself, and whom it believes.
 #[derive(Clone)]
-struct Papers {
+struct ClientCredentials {
     settings: ClientSettings,
     authorization: Option<String>,
     /// The certificates as they were when they were last read.
@@ -155,9 +155,9 @@ struct Papers {
     tls: TlsConnector,
 }
 
-impl Papers {
-    fn new(settings: &ClientSettings) -> Result<Papers, TlsError> {
-        Ok(Papers {
+impl ClientCredentials {
+    fn new(settings: &ClientSettings) -> Result<ClientCredentials, TlsError> {
+        Ok(ClientCredentials {
             settings: settings.clone(),
             authorization: settings.credentials.as_ref().map(BasicAuth::header),
             files: settings.files(),
@@ -208,7 +208,7 @@ impl Client {
     /// A file that is missing, unreadable or no PEM.
     pub fn new(settings: &ClientSettings) -> Result<Client, TlsError> {
         Ok(Client {
-            papers: Arc::new(RwLock::new(Papers::new(settings)?)),
+            client_credentials: Arc::new(RwLock::new(ClientCredentials::new(settings)?)),
             only: None,
         })
     }
@@ -217,33 +217,42 @@ impl Client {
     #[must_use]
     pub fn only(&self, member: Sought) -> Client {
         Client {
-            papers: Arc::clone(&self.papers),
+            client_credentials: Arc::clone(&self.client_credentials),
             only: Some(Arc::new(member)),
         }
     }
 
     /// New settings, for its clones, too.
     pub fn follow(&self, settings: &ClientSettings) {
-        let mut papers = self.papers.write().unwrap_or_else(PoisonError::into_inner);
-        papers.settings = settings.clone();
-        papers.authorization = settings.credentials.as_ref().map(BasicAuth::header);
-        papers.renew();
+        let mut client_credentials = self
+            .client_credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        client_credentials.settings = settings.clone();
+        client_credentials.authorization = settings.credentials.as_ref().map(BasicAuth::header);
+        client_credentials.renew();
     }
 
-    fn papers(&self) -> Papers {
-        let papers = self.papers.read().unwrap_or_else(PoisonError::into_inner);
-        papers.clone()
+    fn client_credentials(&self) -> ClientCredentials {
+        let client_credentials = self
+            .client_credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        client_credentials.clone()
     }
 
     /// For a new connection: certificates are renewed without anybody telling.
     fn tls(&self) -> TlsConnector {
-        let papers = self.papers();
-        if papers.files == papers.settings.files() {
-            return papers.tls;
+        let client_credentials = self.client_credentials();
+        if client_credentials.files == client_credentials.settings.files() {
+            return client_credentials.tls;
         }
-        let mut papers = self.papers.write().unwrap_or_else(PoisonError::into_inner);
-        papers.renew();
-        papers.tls.clone()
+        let mut client_credentials = self
+            .client_credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        client_credentials.renew();
+        client_credentials.tls.clone()
     }
 
     /// One request to `<scheme and authority of api_url>/<endpoint>`, over a connection of its own; to one member ([`Client::only`]) after it
@@ -295,7 +304,7 @@ impl Client {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("/{}", endpoint.trim_start_matches('/')));
-        if let Some(authorization) = self.papers().authorization {
+        if let Some(authorization) = self.client_credentials().authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
         if body.is_some() {

@@ -29,7 +29,7 @@ use crate::types::Moment;
 use crate::{causes, clock};
 
 pub(crate) use pause::Primary;
-use pause::{Order, Pause};
+use pause::{AdminCommand, Pause};
 pub use program::{LEASHED, leash};
 use settings::Settings;
 
@@ -219,11 +219,13 @@ fn announce(title: &str, settings: &Settings, home: &Home) {
 }
 
 /// The signals do what `PAUSE` and `RESUME` do on its console.
-fn give(order: Order, primary: Primary, process: &Process) {
+fn give(order: AdminCommand, primary: Primary, process: &Process) {
     let (signal, what) = match (order, primary) {
-        (Order::Pause, _) => (Signal::USR1, "clients wait: the primary is about to stop"),
-        (Order::Resume, Primary::Serves) => (Signal::USR2, "clients go on: there is a primary"),
-        (Order::Resume, _) => (
+        (AdminCommand::Pause, _) => (Signal::USR1, "clients wait: the primary is about to stop"),
+        (AdminCommand::Resume, Primary::Serves) => {
+            (Signal::USR2, "clients go on: there is a primary")
+        }
+        (AdminCommand::Resume, _) => (
             Signal::USR2,
             "clients wait no longer, although there is no primary",
         ),

@@ -42,7 +42,7 @@ pub struct Finding {
 
 /// What is wanted.
 #[derive(Debug)]
-pub enum Order {
+pub enum UpgradeRequest {
     /// Rebuild what sorts text by other rules than the server has. A sentence for each part of it, or why that cannot be.
     Rebuild(oneshot::Sender<Result<Vec<String>, String>>),
     /// Look again which programs there are.
@@ -64,12 +64,12 @@ pub struct Upgrades {
     /// What is known.
     pub report: watch::Receiver<Arc<Report>>,
     /// What is wanted.
-    pub orders: mpsc::Sender<Order>,
+    pub requests: mpsc::Sender<UpgradeRequest>,
 }
 
 impl PartialEq for Upgrades {
     /// The same way.
     fn eq(&self, other: &Self) -> bool {
-        self.orders.same_channel(&other.orders)
+        self.requests.same_channel(&other.requests)
     }
 }

@@ -6,13 +6,13 @@ mod away;
 mod delegate;
 mod histories;
 mod in_place;
-mod papers;
 mod place;
 pub(super) mod program;
 pub(super) mod reached;
 mod scratch;
 pub(super) mod source;
 mod standby;
+mod tls_identity;
 mod trial;
 mod waiting;
 
@@ -26,8 +26,8 @@ use tokio::task::spawn_blocking;
 use crate::backup::inventory::{DISPROVEN, Inventory, Kind, Made, PROVEN, Repository};
 use crate::backup::options::{self, Address};
 use crate::backup::planning;
-use crate::backup::report::{self, Backups, Order, Report, Taken};
-use crate::backup::restoring::Wish;
+use crate::backup::report::{self, BackupRequest, Backups, Report, Taken};
+use crate::backup::restoring::RestoreSpec;
 use crate::config::backup::Source;
 use crate::config::{Backup, Config};
 use crate::node::{CommandSender, NodeView, ViewReceiver};
@@ -61,7 +61,7 @@ pub(super) fn configure(config: &Config) {
     };
     let makes_none = |backup: &Backup| backup.from == Source::Leader;
     if config.backup.as_ref().is_none_or(makes_none)
-        && let Err(error) = papers::forget(data_dir)
+        && let Err(error) = tls_identity::forget(data_dir)
     {
         tracing::warn!("the key for backups by replicas is not removed: {error}");
     }
@@ -100,42 +100,51 @@ pub(super) fn follow_archive(config: &mut Config) {
 /// The method that makes a replica of a backup.
 pub(super) const SEED: &str = "backup";
 
-/// Starts the task; it ends with the agent. `wishes`: the configuration, which may change.
+/// Starts the task; it ends with the agent. `backup_config`: the configuration, which may change.
 /// `commands`: the way to the loop, which alone stops and starts the server.
 pub(super) fn start(
-    wishes: watch::Receiver<Option<Arc<Backup>>>,
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
     view: ViewReceiver,
     settings: watch::Receiver<Settings>,
     commands: CommandSender,
     client: Client,
 ) -> Backups {
     let (report, reports) = watch::channel(Arc::default());
-    let watching = place::watch(wishes.clone(), view.clone(), report.clone(), client.clone());
+    let watching = place::watch(
+        backup_config.clone(),
+        view.clone(),
+        report.clone(),
+        client.clone(),
+    );
     tokio::task::spawn_local(watching);
-    let (keeper, papers) = watch::channel(None);
-    tokio::task::spawn_local(papers::keep(wishes.clone(), view.clone(), keeper));
-    let (tasks, requests) = mpsc::channel(4);
-    let maker = standby::Maker {
-        wishes: wishes.clone(),
+    let (keeper, tls_identity) = watch::channel(None);
+    tokio::task::spawn_local(tls_identity::keep(
+        backup_config.clone(),
+        view.clone(),
+        keeper,
+    ));
+    let (tasks, replica_requests) = mpsc::channel(4);
+    let replica_worker = standby::ReplicaBackupWorker {
+        backup_config: backup_config.clone(),
         view: view.clone(),
         settings: settings.clone(),
-        papers: papers.clone(),
+        tls_identity: tls_identity.clone(),
     };
-    tokio::task::spawn_local(maker.run(requests));
+    tokio::task::spawn_local(replica_worker.run(replica_requests));
     let delegate = Delegate {
         view: view.clone(),
         client,
-        papers: papers.clone(),
+        tls_identity: tls_identity.clone(),
     };
-    let (sender, orders) = mpsc::channel(16);
-    let desk = Desk {
-        wishes,
+    let (sender, requests) = mpsc::channel(16);
+    let worker = BackupWorker {
+        backup_config,
         view,
         settings,
         commands,
         delegate,
         report,
-        orders,
+        requests,
         asked: None,
         failed: 0,
         tried: None,
@@ -144,23 +153,23 @@ pub(super) fn start(
         said: LogDedup::default(),
         waits: LogDedup::default(),
     };
-    tokio::task::spawn_local(desk.run());
+    tokio::task::spawn_local(worker.run());
     Backups {
         report: reports,
-        orders: sender,
+        requests: sender,
         tasks,
-        papers,
+        tls_identity,
     }
 }
 
-struct Desk {
-    wishes: watch::Receiver<Option<Arc<Backup>>>,
+struct BackupWorker {
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
     view: ViewReceiver,
     settings: watch::Receiver<Settings>,
     commands: CommandSender,
     delegate: Delegate,
     report: watch::Sender<Arc<Report>>,
-    orders: mpsc::Receiver<Order>,
+    requests: mpsc::Receiver<BackupRequest>,
     /// Somebody waits for whether this begins.
     asked: Option<(Asked, oneshot::Sender<Taken>)>,
     /// How many attempts in a row have failed.
@@ -180,7 +189,7 @@ enum Asked {
     /// A backup; `None`: of the kind that is due.
     Backup(Option<Kind>),
     /// The way back to an earlier moment.
-    Restore(Wish),
+    Restore(RestoreSpec),
 }
 
 /// What came of a restore that was tried.
@@ -201,7 +210,7 @@ impl Tried {
 
 /// Why there is no new backup.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum BackupError {
     #[error(transparent)]
     Program(#[from] ProgramError),
     #[error("repository {number}: {reason}")]
@@ -228,16 +237,16 @@ enum Trouble {
     OwnCommand,
 }
 
-impl Desk {
+impl BackupWorker {
     async fn run(mut self) {
         // An agent that was killed could not.
         let settings = self.settings.borrow().clone();
         in_place::clear(&settings).await;
         loop {
-            let wishes = self.wishes.borrow_and_update().clone();
-            let Some(backup) = wishes else {
+            let backup_config = self.backup_config.borrow_and_update().clone();
+            let Some(backup) = backup_config else {
                 self.report.send_replace(Arc::default());
-                if self.wishes.changed().await.is_err() {
+                if self.backup_config.changed().await.is_err() {
                     return;
                 }
                 continue;
@@ -252,7 +261,7 @@ impl Desk {
     }
 
     /// Says what went wrong, once; how long nothing is to be done now. `done`: whether this member has the duty.
-    fn judge(&mut self, backup: &Backup, done: Result<bool, Trouble>) -> Duration {
+    fn judge(&mut self, backup: &Backup, done: Result<bool, BackupError>) -> Duration {
         let on_duty = matches!(done, Ok(true));
         let trouble = done.err().map(|trouble| causes::line(&trouble.into()));
         if let Some((_, reply)) = self.asked.take() {
@@ -289,21 +298,21 @@ impl Desk {
         let mut glance = clock::beat(Duration::ZERO);
         loop {
             tokio::select! {
-                order = self.orders.recv() => {
-                    match order {
-                        Some(Order::Look(reply)) => self.look(reply).await,
-                        Some(Order::Make(kind, reply)) => {
+                request = self.requests.recv() => {
+                    match request {
+                        Some(BackupRequest::Look(reply)) => self.look(reply).await,
+                        Some(BackupRequest::Make(kind, reply)) => {
                             self.asked = Some((Asked::Backup(kind), reply));
                             return true;
                         }
-                        Some(Order::Restore(wish, reply)) => {
-                            self.asked = Some((Asked::Restore(wish), reply));
+                        Some(BackupRequest::Restore(restore_spec, reply)) => {
+                            self.asked = Some((Asked::Restore(restore_spec), reply));
                             return true;
                         }
                         None => return false,
                     }
                 }
-                changed = self.wishes.changed() => return changed.is_ok(),
+                changed = self.backup_config.changed() => return changed.is_ok(),
                 changed = self.view.changed() => {
                     if changed.is_err() {
                         return false;
@@ -359,10 +368,10 @@ impl Desk {
 
     /// Somebody wants to know what there is.
     async fn look(&mut self, reply: oneshot::Sender<()>) {
-        let wishes = self.wishes.borrow().clone();
+        let backup_config = self.backup_config.borrow().clone();
         // While the question waited the answer may have come.
         let is_fresh = self.report.borrow().is_fresh(clock::wall());
-        if let (Some(backup), false) = (wishes, is_fresh) {
+        if let (Some(backup), false) = (backup_config, is_fresh) {
             let settings = self.settings.borrow().clone();
             if let Err(error) = self.read(&backup, &settings).await {
                 tracing::debug!("no news of the backups: {error}");
@@ -405,7 +414,7 @@ impl Desk {
     }
 
     /// Looks at what there is, and does what is due if this member leads; whether it does.
-    async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, Trouble> {
+    async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, BackupError> {
         self.tell(|report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
@@ -537,7 +546,7 @@ impl Desk {
         settings: &Settings,
         inventory: Inventory,
         ours: SystemId,
-    ) -> Result<Option<in_place::Restored>, Trouble> {
+    ) -> Result<Option<in_place::Restored>, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
         // Without any of them nothing is to be done, and the archiver would give a worse reason.
         let troubles = inventory.repositories.iter();
@@ -545,14 +554,14 @@ impl Desk {
         if let Some(troubles) = troubles.collect::<Option<Vec<_>>>()
             && let Some((number, reason)) = troubles.into_iter().next()
         {
-            return Err(Trouble::Repository { number, reason });
+            return Err(BackupError::Repository { number, reason });
         }
         let inventory = self.admit(backup, settings, inventory, &ours).await?;
         keep_wal(backup, settings, options::Archive::Kept).await;
         let mut trouble = match check_archiving(&address, settings).await {
             Ok(()) => None,
             // One that refuses does not keep the others from having their backups. Nothing is restored meanwhile: it would lack for ever what waits.
-            Err(refused @ Trouble::Program(_))
+            Err(refused @ BackupError::Program(_))
                 if inventory.repositories.len() > 1
                     && !matches!(self.asked, Some((Asked::Restore(_), _))) =>
             {
@@ -562,8 +571,8 @@ impl Desk {
         };
         let is_alone = inventory.repositories.len() == 1;
         let wanted = match self.asked.take() {
-            Some((Asked::Restore(wish), reply)) => {
-                return Ok(self.restore(backup, settings, &wish, reply).await);
+            Some((Asked::Restore(restore_spec), reply)) => {
+                return Ok(self.restore(backup, settings, &restore_spec, reply).await);
             }
             Some((Asked::Backup(wanted), reply)) => Some((wanted, reply)),
             None => None,
@@ -573,7 +582,7 @@ impl Desk {
         let (wanted, mut reply) = wanted.unzip();
         for there in &inventory.repositories {
             if let Some(reason) = &there.trouble {
-                trouble = Some(Trouble::Repository {
+                trouble = Some(BackupError::Repository {
                     number: there.number,
                     reason: reason.clone(),
                 });
@@ -587,13 +596,13 @@ impl Desk {
             }
             match self.make(backup, settings, there, kind, is_alone).await {
                 Ok(None) => {}
-                Ok(Some((wish, reply))) => {
+                Ok(Some((restore_spec, reply))) => {
                     self.tell(|report| report.running = None);
-                    return Ok(self.restore(backup, settings, &wish, reply).await);
+                    return Ok(self.restore(backup, settings, &restore_spec, reply).await);
                 }
                 Err(error) if is_alone => return Err(error),
                 Err(error) => {
-                    trouble = Some(Trouble::Repository {
+                    trouble = Some(BackupError::Repository {
                         number: there.number,
                         reason: causes::line(&error.into()),
                     });
@@ -614,7 +623,7 @@ impl Desk {
         settings: &Settings,
         inventory: Inventory,
         ours: &SystemId,
-    ) -> Result<Inventory, Trouble> {
+    ) -> Result<Inventory, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
         let predecessor = marks::predecessor(&settings.data_dir);
         let (mut is_new, mut is_older) = (false, false);
@@ -629,7 +638,7 @@ impl Desk {
                 Some(theirs) => {
                     // PostgreSQL would keep its WAL for an archive that never takes it, until the disk is full.
                     keep_wal(backup, settings, options::Archive::Dropped).await;
-                    return Err(Trouble::Foreign {
+                    return Err(BackupError::Foreign {
                         stanza: backup.stanza.as_str().to_owned(),
                         repository: named(backup, there.number),
                         theirs: theirs.clone(),
@@ -669,9 +678,9 @@ impl Desk {
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                Some(order) = self.orders.recv() => match order {
-                    Order::Look(reply) => self.look(reply).await,
-                    Order::Make(_, reply) | Order::Restore(_, reply) => {
+                Some(request) = self.requests.recv() => match request {
+                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) => {
                         let _gone = reply.send(busy.clone()).is_err();
                     }
                 },
@@ -687,7 +696,7 @@ impl Desk {
         there: &Repository,
         kind: Kind,
         is_alone: bool,
-    ) -> Result<Option<(Wish, oneshot::Sender<Taken>)>, Trouble> {
+    ) -> Result<Option<(RestoreSpec, oneshot::Sender<Taken>)>, BackupError> {
         let began = clock::now();
         self.tell(|report| {
             report.running = Some((kind, clock::wall()));
@@ -696,7 +705,7 @@ impl Desk {
         tracing::info!("backups: making one, {}", kind.word());
         let address = Address::of(backup, &settings.data_dir);
         let kept = planning::kept(backup, there, kind, clock::wall());
-        let order = delegate::Order {
+        let spec = delegate::BackupSpec {
             backup,
             settings,
             there,
@@ -706,7 +715,7 @@ impl Desk {
         let delegate = self.delegate.clone();
         let making = async {
             let making = async {
-                if delegate.make(order).await {
+                if delegate.make(spec).await {
                     return Ok(());
                 }
                 program::make(&address, settings, there.number, kind, kept, None).await
@@ -724,14 +733,14 @@ impl Desk {
         let made = loop {
             tokio::select! {
                 made = &mut making => break made,
-                Some(order) = self.orders.recv() => match order {
-                    Order::Look(reply) => self.look(reply).await,
-                    Order::Make(_, reply) => {
+                Some(request) = self.requests.recv() => match request {
+                    BackupRequest::Look(reply) => self.look(reply).await,
+                    BackupRequest::Make(_, reply) => {
                         let _gone = reply.send(Taken::Busy(kind)).is_err();
                     }
-                    Order::Restore(wish, reply) => {
+                    BackupRequest::Restore(restore_spec, reply) => {
                         tracing::warn!("backups: the {} one is given up for a restore", kind.word());
-                        return Ok(Some((wish, reply)));
+                        return Ok(Some((restore_spec, reply)));
                     }
                 },
                 () = tokio::time::sleep_until(glance) => {
@@ -853,7 +862,7 @@ async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archiv
 }
 
 /// Without WAL a backup is worth nothing, and would wait for it in vain.
-async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), Trouble> {
+async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), BackupError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let row = session
         .query_one(
@@ -868,10 +877,10 @@ async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), T
     let (mode, command, refused): (String, String, Option<String>) =
         (row.get(0), row.get(1), row.get(2));
     if mode == "off" {
-        return Err(Trouble::NotArchiving);
+        return Err(BackupError::NotArchiving);
     }
     if !command.contains(options::PROGRAM) {
-        return Err(Trouble::OwnCommand);
+        return Err(BackupError::OwnCommand);
     }
     match refused {
         Some(name) => Ok(program::push(address, settings, &name).await?),

@@ -44,7 +44,7 @@ pub(super) struct Citus {
     client: Client,
     scope: String,
     /// Of a node of the coordinator's group.
-    desk: Option<mpsc::Sender<Asked>>,
+    coordinator_task: Option<mpsc::Sender<Asked>>,
     /// The store shows this node as a running primary.
     announced: bool,
     /// What is told is told in its order.
@@ -65,9 +65,9 @@ impl Citus {
         settings: watch::Receiver<Settings>,
     ) -> Citus {
         let scope = view.borrow().scope.clone();
-        let desk = (configured.group == COORDINATOR).then(|| {
+        let coordinator_task = (configured.group == COORDINATOR).then(|| {
             let (sender, events) = mpsc::channel(64);
-            let desk = Desk {
+            let coordinator_task = CoordinatorTask {
                 database: configured.database.clone(),
                 store: Arc::clone(store),
                 view,
@@ -76,7 +76,7 @@ impl Citus {
                 session: None,
                 complaint: None,
             };
-            tokio::task::spawn_local(desk.run(events));
+            tokio::task::spawn_local(coordinator_task.run(events));
             sender
         });
         Citus {
@@ -85,7 +85,7 @@ impl Citus {
             store: Arc::clone(store),
             client: client.clone(),
             scope,
-            desk,
+            coordinator_task,
             announced: false,
             order: Arc::default(),
         }
@@ -108,7 +108,9 @@ impl Citus {
     /// `POST /citus`. What holds traffic is answered when it does, everything else at once; so is everything that this node can do
     /// nothing about.
     pub(super) fn take(&self, event: CitusEvent, reply: oneshot::Sender<()>) {
-        let (Some(desk), Some(phase)) = (&self.desk, Phase::by_name(&event.kind)) else {
+        let (Some(coordinator_task), Some(phase)) =
+            (&self.coordinator_task, Phase::by_name(&event.kind))
+        else {
             answer(reply);
             return;
         };
@@ -126,7 +128,7 @@ impl Citus {
                 None
             }
         };
-        if desk.try_send((event, ticket)).is_err() {
+        if coordinator_task.try_send((event, ticket)).is_err() {
             tracing::warn!("citus: too many events wait for the coordinator; one is dropped");
         }
     }
@@ -251,7 +253,7 @@ impl CoordinatorNotifier {
 }
 
 /// Keeps the table, while this node is the coordinator's leader.
-struct Desk {
+struct CoordinatorTask {
     database: String,
     store: Store,
     view: ViewReceiver,
@@ -263,7 +265,7 @@ struct Desk {
     complaint: Option<String>,
 }
 
-impl Desk {
+impl CoordinatorTask {
     async fn run(mut self, mut events: mpsc::Receiver<Asked>) {
         let mut settle_at = clock::now();
         loop {
@@ -330,7 +332,7 @@ impl Desk {
     }
 
     /// Says once what went wrong, until it is something else. After an error nothing is known of the session.
-    fn complain(&mut self, done: Result<(), Trouble>, doing: &str) {
+    fn complain(&mut self, done: Result<(), UpdateError>, doing: &str) {
         match done {
             Ok(()) => self.complaint = None,
             Err(trouble) => {
@@ -357,7 +359,7 @@ impl Desk {
     }
 
     /// Carries out what an event asks for, if it comes from the one who leads that group.
-    async fn serve(&mut self, event: &Event, until: Moment) -> Result<(), Trouble> {
+    async fn serve(&mut self, event: &Event, until: Moment) -> Result<(), UpdateError> {
         let groups = self.groups(until).await?;
         let Some(address) = groups
             .get(&event.group)
@@ -409,7 +411,7 @@ impl Desk {
 
     /// Brings every group up to date in which nothing is going on. Trouble with one does not keep the others; an event does until the
     /// next time.
-    async fn settle(&mut self, events: &mpsc::Receiver<Asked>) -> Result<(), Trouble> {
+    async fn settle(&mut self, events: &mpsc::Receiver<Asked>) -> Result<(), UpdateError> {
         let groups = self.groups(clock::now() + COOLDOWN).await?;
         let mut trouble = None;
         for (group, cluster) in &groups {
@@ -430,7 +432,11 @@ impl Desk {
         trouble.map_or(Ok(()), Err)
     }
 
-    async fn settle_group(&mut self, group: u32, wanted: &citus::Wanted) -> Result<(), Trouble> {
+    async fn settle_group(
+        &mut self,
+        group: u32,
+        wanted: &citus::Wanted,
+    ) -> Result<(), UpdateError> {
         let until = clock::now() + COOLDOWN + MARGIN;
         self.connect().await?;
         let rows = self.rows(group, until).await?;
@@ -447,16 +453,16 @@ impl Desk {
         Ok(())
     }
 
-    async fn groups(&self, until: Moment) -> Result<BTreeMap<u32, Cluster>, Trouble> {
+    async fn groups(&self, until: Moment) -> Result<BTreeMap<u32, Cluster>, UpdateError> {
         let left = clock::now().until(until);
         match tokio::time::timeout(left, self.store.load_groups()).await {
             Ok(groups) => Ok(groups?),
-            Err(_) => Err(Trouble::Late("the store")),
+            Err(_) => Err(UpdateError::Late("the store")),
         }
     }
 
     /// Opens a transaction that the server ends by itself should this process not come to it.
-    async fn begin(&mut self, until: Moment) -> Result<(), Trouble> {
+    async fn begin(&mut self, until: Moment) -> Result<(), UpdateError> {
         self.connect().await?;
         let left = clock::now().until(until).as_millis().max(1);
         let idle = left + MARGIN.as_millis();
@@ -471,7 +477,7 @@ impl Desk {
         changes: &[Change],
         cooldown: Duration,
         until: Moment,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), UpdateError> {
         let cooldown = u32::try_from(cooldown.as_millis()).unwrap_or(u32::MAX);
         for change in changes {
             let statement = change.sql(cooldown);
@@ -482,11 +488,11 @@ impl Desk {
     }
 
     /// The group's rows as they are, in an open transaction as it has left them.
-    async fn rows(&self, group: u32, until: Moment) -> Result<Vec<Row>, Trouble> {
+    async fn rows(&self, group: u32, until: Moment) -> Result<Vec<Row>, UpdateError> {
         let reading = self.live()?.query(citus::READ, &[]);
         let answer = match tokio::time::timeout(clock::now().until(until), reading).await {
             Ok(answer) => answer?,
-            Err(_) => return Err(Trouble::Late("PostgreSQL")),
+            Err(_) => return Err(UpdateError::Late("PostgreSQL")),
         };
         let unexpected = |error: tokio_postgres::Error| SqlError::Unexpected(error.to_string());
         let mut rows = Vec::new();
@@ -510,21 +516,21 @@ impl Desk {
         Ok(rows)
     }
 
-    async fn execute(&self, statements: &str, until: Moment) -> Result<(), Trouble> {
+    async fn execute(&self, statements: &str, until: Moment) -> Result<(), UpdateError> {
         let executing = self.live()?.execute(statements);
         match tokio::time::timeout(clock::now().until(until), executing).await {
             Ok(done) => Ok(done?),
-            Err(_) => Err(Trouble::Late("PostgreSQL")),
+            Err(_) => Err(UpdateError::Late("PostgreSQL")),
         }
     }
 
     /// The session there is. Within a transaction there is no other: a statement on a new one would be committed by itself.
-    fn live(&self) -> Result<&Session, Trouble> {
-        self.session.as_ref().ok_or(Trouble::NotConnected)
+    fn live(&self) -> Result<&Session, UpdateError> {
+        self.session.as_ref().ok_or(UpdateError::NotConnected)
     }
 
     /// Makes the session, anew when it is gone or its settings have changed. Never within a transaction.
-    async fn connect(&mut self) -> Result<(), Trouble> {
+    async fn connect(&mut self) -> Result<(), UpdateError> {
         let stale = |session: &Session| session.is_closed();
         if self.session.as_ref().is_none_or(stale) || self.settings.has_changed().unwrap_or(false) {
             self.session = None;
@@ -541,7 +547,7 @@ impl Desk {
 
 /// Why the table is not as it should be.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum UpdateError {
     #[error("{0}")]
     Store(#[from] crate::dcs::DcsError),
     #[error("{0}")]

@@ -14,7 +14,7 @@ use crate::postgres::pooler::{ROLE, provide_role};
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// The role's password; `None`: no pooler is known of here.
-pub(super) fn wish(config: &Config) -> Option<Secret> {
+pub(super) fn lookup_password(config: &Config) -> Option<Secret> {
     let pooler = &config.pooler;
     let replication = &config.postgresql.authentication.replication;
     let password = pooler.password(replication.password.as_ref());
@@ -24,7 +24,7 @@ pub(super) fn wish(config: &Config) -> Option<Secret> {
 
 /// Goes on until the agent ends.
 pub(super) async fn provide(
-    mut wishes: watch::Receiver<Option<Secret>>,
+    mut passwords: watch::Receiver<Option<Secret>>,
     mut view: ViewReceiver,
     settings: watch::Receiver<Settings>,
 ) {
@@ -38,8 +38,8 @@ pub(super) async fn provide(
         if view.wait_for(leads).await.is_err() {
             return;
         }
-        let wish = wishes.borrow_and_update().clone();
-        if let Some(password) = wish {
+        let pooler_password = passwords.borrow_and_update().clone();
+        if let Some(password) = pooler_password {
             let current = settings.borrow().clone();
             let provided = provide_role(&current, &password);
             match provided.await {
@@ -58,7 +58,7 @@ pub(super) async fn provide(
         }
         complaint = None;
         tokio::select! {
-            changed = wishes.changed() => if changed.is_err() { return },
+            changed = passwords.changed() => if changed.is_err() { return },
             ended = view.wait_for(|view| !leads(view)) => if ended.is_err() { return },
         }
     }

@@ -152,15 +152,15 @@ impl Agent {
 
     /// What I show to the member with which I make a backup.
     fn certificate(&self) -> Option<String> {
-        let papers = self
+        let tls_identity = self
             .view
             .borrow()
             .backups
             .as_ref()?
-            .papers
+            .tls_identity
             .borrow()
             .clone()?;
-        Some(papers.certificate.clone())
+        Some(tls_identity.certificate.clone())
     }
 
     /// My tags; a standby that wants to be released from synchronous duty says so (spec/ha.md §12.8).

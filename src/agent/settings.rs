@@ -167,7 +167,7 @@ impl Agent {
         let backup = config.backup.clone().map(Arc::new);
         self.backup
             .send_if_modified(|old| std::mem::replace(old, backup.clone()) != backup);
-        let pooler = super::pooler::wish(config);
+        let pooler = super::pooler::lookup_password(config);
         self.pooler
             .send_if_modified(|old| std::mem::replace(old, pooler.clone()) != pooler);
         self.store.reconfigure(&config.dcs);

@@ -211,16 +211,17 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let checks = Checks::of(&dynamic, &config.postgresql.data_dir);
     let (live_settings, live_watch) = watch::channel(effective.settings.clone());
     let live = super::live::start(live_watch);
-    let (backup, wishes) = watch::channel(config.backup.clone().map(Arc::new));
-    let (pooler, wish) = watch::channel(super::pooler::wish(&config));
-    let provided = super::pooler::provide(wish, view.subscribe(), live_settings.subscribe());
+    let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
+    let (pooler, pooler_password) = watch::channel(super::pooler::lookup_password(&config));
+    let provided =
+        super::pooler::provide(pooler_password, view.subscribe(), live_settings.subscribe());
     tokio::task::spawn_local(provided);
     let settings_watch = live_settings.subscribe();
     let ways = (view.subscribe(), live_settings.subscribe());
     let upgrades = super::upgrade::start(ways.0, ways.1, sender.clone(), client.clone());
     let view_of_backups = view.subscribe();
     let backups = super::backups::start(
-        wishes,
+        backup_config,
         view_of_backups,
         settings_watch,
         sender,

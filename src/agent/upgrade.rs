@@ -23,7 +23,7 @@ use crate::postgres::upgrade::{self, Prepared};
 use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, directory};
 use crate::types::{Moment, PgState, PgVersion, Role};
-use crate::upgrade::{Finding, Order, Report, Upgrade, Upgrades};
+use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use rebuild::rebuild_indexes;
 
@@ -44,47 +44,47 @@ pub(super) fn start(
     let (report, reports) = watch::channel(Arc::default());
     let watching = collations::watch(view.clone(), settings.clone(), report.clone());
     tokio::task::spawn_local(watching);
-    let (sender, orders) = mpsc::channel(16);
-    let desk = Desk {
+    let (sender, requests) = mpsc::channel(16);
+    let worker = UpgradeWorker {
         view,
         settings,
         commands,
         client,
         report,
-        orders,
+        requests,
         looked: None,
     };
-    tokio::task::spawn_local(desk.run());
+    tokio::task::spawn_local(worker.run());
     Upgrades {
         report: reports,
-        orders: sender,
+        requests: sender,
     }
 }
 
-struct Desk {
+struct UpgradeWorker {
     view: ViewReceiver,
     settings: watch::Receiver<Settings>,
     commands: CommandSender,
     client: Client,
     report: watch::Sender<Arc<Report>>,
-    orders: mpsc::Receiver<Order>,
+    requests: mpsc::Receiver<UpgradeRequest>,
     /// When it last looked which programs there are.
     looked: Option<Moment>,
 }
 
-impl Desk {
+impl UpgradeWorker {
     async fn run(mut self) {
         self.look().await;
         // An agent that was killed right after an upgrade could not.
         self.tidy().await;
-        while let Some(order) = self.orders.recv().await {
-            match order {
-                Order::Look(reply) => {
+        while let Some(request) = self.requests.recv().await {
+            match request {
+                UpgradeRequest::Look(reply) => {
                     self.look().await;
                     let _gone = reply.send(()).is_err();
                 }
-                Order::Rebuild(reply) => self.rebuild(reply).await,
-                Order::Upgrade { to, check, reply } => self.take(to, check, reply).await,
+                UpgradeRequest::Rebuild(reply) => self.rebuild(reply).await,
+                UpgradeRequest::Upgrade { to, check, reply } => self.take(to, check, reply).await,
             }
         }
     }
@@ -171,14 +171,14 @@ impl Desk {
         loop {
             tokio::select! {
                 done = &mut work => return done,
-                Some(order) = self.orders.recv() => match order {
-                    Order::Look(reply) => {
+                Some(request) = self.requests.recv() => match request {
+                    UpgradeRequest::Look(reply) => {
                         let _gone = reply.send(()).is_err();
                     }
-                    Order::Rebuild(reply) => {
+                    UpgradeRequest::Rebuild(reply) => {
                         let _gone = reply.send(Err(busy.to_owned())).is_err();
                     }
-                    Order::Upgrade { reply, .. } => {
+                    UpgradeRequest::Upgrade { reply, .. } => {
                         let text = busy.to_owned();
                         let _gone = reply.send(vec![Finding { text, blocks: true }]).is_err();
                     }

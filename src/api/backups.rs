@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::backup::inventory::{Kind, Made};
 use crate::backup::replica::Task;
-use crate::backup::report::{Backups, Order, Report, Restoration, Taken};
-use crate::backup::restoring::Wish;
+use crate::backup::report::{BackupRequest, Backups, Report, Restoration, Taken};
+use crate::backup::restoring::RestoreSpec;
 use crate::clock;
 use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
 use crate::node::NodeView;
@@ -119,7 +119,11 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     if !is_fresh {
         let (reply, answer) = oneshot::channel();
         let looking = async {
-            backups.orders.send(Order::Look(reply)).await.ok()?;
+            backups
+                .requests
+                .send(BackupRequest::Look(reply))
+                .await
+                .ok()?;
             answer.await.ok()
         };
         // What was known before is as good as it gets without an answer; the document says how old it is.
@@ -142,7 +146,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             Some(kind.ok_or_else(wrong)?)
         }
     };
-    let taken = wish_for(&backups, PATIENCE, |reply| Order::Make(kind, reply)).await;
+    let taken = submit(&backups, PATIENCE, |reply| BackupRequest::Make(kind, reply)).await;
     Ok(answer_to(&api, taken))
 }
 
@@ -167,13 +171,16 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
 /// configuration. Or `undo` alone: back to how it was before the last restore.
 pub(super) async fn restore(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
-    let wish = wish(&body).map_err(|wrong| api.text(400, &wrong))?;
+    let restore_spec = parse_restore(&body).map_err(|wrong| api.text(400, &wrong))?;
     let backups = api.backups()?;
-    let taken = wish_for(&backups, EXAMINATION, |reply| Order::Restore(wish, reply)).await;
+    let taken = submit(&backups, EXAMINATION, |reply| {
+        BackupRequest::Restore(restore_spec, reply)
+    })
+    .await;
     Ok(answer_to(&api, taken))
 }
 
-fn wish(body: &Map<String, Value>) -> Result<Wish, String> {
+fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
     let text = |name: &str| match body.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -182,7 +189,7 @@ fn wish(body: &Map<String, Value>) -> Result<Wish, String> {
     };
     let others = ["target_inclusive", "target_timeline", "backup"];
     if body.get("undo") == Some(&Value::Bool(true)) && body.len() == 1 {
-        return Ok(Wish::undo());
+        return Ok(RestoreSpec::undo());
     }
     let known = |name: &str| TARGETS.contains(&name) || others.contains(&name);
     if let Some(unknown) = body.keys().find(|name| !known(name)) {
@@ -210,7 +217,7 @@ fn wish(body: &Map<String, Value>) -> Result<Wish, String> {
         Some(word) => crate::config::value::parse_bool(word)
             .ok_or("target_inclusive should be true or false")?,
     };
-    Ok(Wish {
+    Ok(RestoreSpec {
         target,
         inclusive,
         backup: text("backup")?,
@@ -219,14 +226,14 @@ fn wish(body: &Map<String, Value>) -> Result<Wish, String> {
 }
 
 /// What becomes of a wish; `None`: nobody has said so in time.
-async fn wish_for(
+async fn submit(
     backups: &Backups,
     patience: Duration,
-    order: impl FnOnce(oneshot::Sender<Taken>) -> Order,
+    worker_request: impl FnOnce(oneshot::Sender<Taken>) -> BackupRequest,
 ) -> Option<Taken> {
     let (reply, answer) = oneshot::channel();
     let asking = async {
-        backups.orders.send(order(reply)).await.ok()?;
+        backups.requests.send(worker_request(reply)).await.ok()?;
         answer.await.ok()
     };
     tokio::time::timeout(patience, asking).await.ok()?
@@ -255,11 +262,11 @@ mod tests {
 
     #[test]
     fn a_restore_has_one_target() {
-        let read = |body: Value| wish(body.as_object().unwrap());
-        let wished = read(json!({"target_xid": 7, "target_inclusive": "off"})).unwrap();
-        assert_eq!(wished.target, Target::Transaction(7));
-        assert!(!wished.inclusive && wished.timeline == "latest");
-        assert_eq!(read(json!({"undo": true})).unwrap(), Wish::undo());
+        let read = |body: Value| parse_restore(body.as_object().unwrap());
+        let submitted = read(json!({"target_xid": 7, "target_inclusive": "off"})).unwrap();
+        assert_eq!(submitted.target, Target::Transaction(7));
+        assert!(!submitted.inclusive && submitted.timeline == "latest");
+        assert_eq!(read(json!({"undo": true})).unwrap(), RestoreSpec::undo());
         for (body, reason) in [
             (json!({}), "exactly one target"),
             (

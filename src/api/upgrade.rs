@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::timestamps::iso_utc;
 use crate::types::PgVersion;
-use crate::upgrade::{Finding, Order, Report, Upgrade, Upgrades};
+use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
 use super::{Api, Need, read_object};
@@ -62,7 +62,11 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
     let upgrades = api.upgrades()?;
     let (reply, answer) = oneshot::channel();
     let looking = async {
-        upgrades.orders.send(Order::Look(reply)).await.ok()?;
+        upgrades
+            .requests
+            .send(UpgradeRequest::Look(reply))
+            .await
+            .ok()?;
         answer.await.ok()
     };
     // What was known before is as good as it gets without an answer.
@@ -74,12 +78,12 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
 /// `{"to": "18"}`; with `"check": true` nothing is changed. Answers with what was found, and whether the upgrade has begun (202).
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
-    let (to, check) = wish(&body).map_err(|wrong| api.text(400, wrong))?;
+    let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
     let (reply, answer) = oneshot::channel();
-    let order = Order::Upgrade { to, check, reply };
+    let worker_request = UpgradeRequest::Upgrade { to, check, reply };
     let asking = async {
-        upgrades.orders.send(order).await.ok()?;
+        upgrades.requests.send(worker_request).await.ok()?;
         answer.await.ok()
     };
     let found = tokio::time::timeout(EXAMINATION, asking).await;
@@ -100,7 +104,11 @@ pub(super) async fn reindex(State(api): State<Arc<Api>>) -> Answer {
     let upgrades = api.upgrades()?;
     let (reply, answer) = oneshot::channel();
     let asking = async {
-        upgrades.orders.send(Order::Rebuild(reply)).await.ok()?;
+        upgrades
+            .requests
+            .send(UpgradeRequest::Rebuild(reply))
+            .await
+            .ok()?;
         answer.await.ok()
     };
     match tokio::time::timeout(SURVEY, asking).await {
@@ -111,7 +119,7 @@ pub(super) async fn reindex(State(api): State<Arc<Api>>) -> Answer {
     }
 }
 
-fn wish(body: &Map<String, Value>) -> Result<(PgVersion, bool), &'static str> {
+fn parse_request(body: &Map<String, Value>) -> Result<(PgVersion, bool), &'static str> {
     if body.keys().any(|key| key != "to" && key != "check") {
         return Err("only \"to\" and \"check\" are known here");
     }
@@ -136,7 +144,7 @@ mod tests {
 
     #[test]
     fn an_upgrade_has_a_major_version() {
-        let read = |body: Value| wish(body.as_object().unwrap());
+        let read = |body: Value| parse_request(body.as_object().unwrap());
         assert_eq!(read(json!({"to": "18"})), Ok((PgVersion(180_000), false)));
         assert_eq!(
             read(json!({"to": 17, "check": true})),

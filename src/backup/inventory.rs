@@ -225,7 +225,7 @@ struct Stanza {
     archive: Vec<Wal>,
     backup: Vec<Entry>,
     db: Vec<Database>,
-    repo: Vec<Place>,
+    repo: Vec<RepoEntry>,
 }
 
 #[derive(Deserialize)]
@@ -245,7 +245,9 @@ struct Database {
 }
 
 #[derive(Deserialize)]
-struct Place {
+// The error about unreadable output of pgBackRest repeats this name.
+#[serde(expecting = "struct Place")]
+struct RepoEntry {
     #[serde(default = "first")]
     key: u32,
     status: Status,
@@ -374,7 +376,7 @@ fn trouble(message: &str) -> String {
     )
 }
 
-fn repository(place: &Place, stanza: &Stanza) -> Repository {
+fn repository(place: &RepoEntry, stanza: &Stanza) -> Repository {
     let number = place.key;
     let is_silent = !ANSWERS.contains(&place.status.code);
     let mut databases: Vec<&Database> = (stanza.db.iter())

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use super::inventory::Made;
-use crate::config::backup::{Backup, Place, Repository, Stanza};
+use crate::config::backup::{Backup, Location, Repository, Stanza};
 use crate::config::restore::Restore;
 
 /// What this member keeps for pgBackRest, in a directory beside its data: the one of this cluster's own repository.
@@ -36,7 +36,7 @@ impl Home {
 
     /// Certificates and a key, while a replica makes a backup.
     #[must_use]
-    pub fn papers(&self) -> PathBuf {
+    pub fn tls_identity(&self) -> PathBuf {
         self.0.join("tls")
     }
 
@@ -92,11 +92,11 @@ fn file(from: &Repository, stanza: &Stanza, data_dir: &Path, more: &[&str]) -> S
 
 fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
     match &repository.place {
-        Place::Directory(path) => {
+        Location::Directory(path) => {
             set("repo1-type", "posix");
             set("repo1-path", &text(path));
         }
-        Place::S3 {
+        Location::S3 {
             bucket,
             path,
             region,
@@ -123,7 +123,7 @@ fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
                 None => set("repo1-s3-key-type", "auto"),
             }
         }
-        Place::Azure {
+        Location::Azure {
             container,
             path,
             account,
@@ -138,7 +138,7 @@ fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
                 None => set("repo1-azure-key-type", "auto"),
             }
         }
-        Place::Gcs {
+        Location::Gcs {
             bucket,
             path,
             key_file,

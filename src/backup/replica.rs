@@ -15,7 +15,7 @@ use crate::types::{MemberName, PgState, ReplicationState, Role};
 /// What a member proves itself with when two of them make a backup. Only the certificate is published, in its document in the store: whoever may
 /// write there is of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Papers {
+pub struct TlsIdentity {
     /// The host by which others reach this member, and which the certificate is for.
     pub host: String,
     /// In PEM.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::inventory::{Inventory, Kind};
-use super::replica::{Papers, Progress, Task};
-use super::restoring::Wish;
+use super::replica::{Progress, Task, TlsIdentity};
+use super::restoring::RestoreSpec;
 use crate::timestamps::iso_utc;
 use crate::types::WallTime;
 
@@ -235,13 +235,13 @@ mod tests {
 
 /// What somebody wants of whoever makes the backups.
 #[derive(Debug)]
-pub enum Order {
+pub enum BackupRequest {
     /// To know what there is now; answered when the report says it.
     Look(oneshot::Sender<()>),
     /// A backup now; `None`: of the kind that is due.
     Make(Option<Kind>, oneshot::Sender<Taken>),
     /// The whole cluster back to an earlier moment.
-    Restore(Wish, oneshot::Sender<Taken>),
+    Restore(RestoreSpec, oneshot::Sender<Taken>),
 }
 
 /// What becomes of a wish.
@@ -265,16 +265,16 @@ pub struct Backups {
     /// What they are like.
     pub report: watch::Receiver<Arc<Report>>,
     /// Where to ask.
-    pub orders: mpsc::Sender<Order>,
+    pub requests: mpsc::Sender<BackupRequest>,
     /// Where a leader asks a replica to make one.
     pub tasks: mpsc::Sender<(Task, oneshot::Sender<Progress>)>,
     /// What this member proves itself with then; `None`: it has no part in that.
-    pub papers: watch::Receiver<Option<Arc<Papers>>>,
+    pub tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
 impl PartialEq for Backups {
     /// The same way.
     fn eq(&self, other: &Self) -> bool {
-        self.orders.same_channel(&other.orders)
+        self.requests.same_channel(&other.requests)
     }
 }

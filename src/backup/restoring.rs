@@ -65,7 +65,7 @@ pub enum Unreachable {
 
 /// How far a running cluster is to go back.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wish {
+pub struct RestoreSpec {
     /// The moment.
     pub target: Target,
     /// The target itself stays.
@@ -79,11 +79,11 @@ pub struct Wish {
 /// The timeline that the last restore has left.
 pub const LEFT: &str = "left";
 
-impl Wish {
+impl RestoreSpec {
     /// Back to how the cluster was before the last restore.
     #[must_use]
-    pub fn undo() -> Wish {
-        Wish {
+    pub fn undo() -> RestoreSpec {
+        RestoreSpec {
             target: Target::End,
             inclusive: true,
             backup: None,
@@ -379,7 +379,7 @@ mod tests {
         }
     }
 
-    fn wish(target: Target, backup: Option<&str>) -> Restore {
+    fn restore_spec(target: Target, backup: Option<&str>) -> Restore {
         let variables = [("PATRONI_SCOPE", "copy"), ("PATRONI_RESTORE_FROM", "/b")];
         let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
         Restore {
@@ -398,13 +398,13 @@ mod tests {
             timeline: Timeline(2),
         };
         for backup in [None, Some("a")] {
-            let restore = wish(Target::End, backup);
+            let restore = restore_spec(Target::End, backup);
             let refused = choose(&restore, &part, Some(&epoch), None);
             assert_eq!(refused, Err(no_history.clone()));
         }
         // It begins where the history would lead.
         part.backups[1].timeline = Timeline(2);
-        let restore = wish(Target::End, None);
+        let restore = restore_spec(Target::End, None);
         let made = choose(&restore, &part, Some(&epoch), None).unwrap();
         assert_eq!(made.label, "b");
     }
@@ -425,7 +425,7 @@ mod tests {
             (Target::Position(Lsn(0x600_0000)), "a", "2"),
             (Target::Name("sale".to_owned()), "a", "2"),
         ] {
-            let restore = wish(target, None);
+            let restore = restore_spec(target, None);
             let epoch = epoch(&restore, &part);
             let made = choose(&restore, &part, epoch, None).unwrap();
             let settled = settled(&restore, made, epoch);
@@ -441,10 +441,10 @@ mod tests {
             );
         }
         // A backup that is named brings its own history, if the target can be there.
-        let restore = wish(Target::End, Some("b"));
+        let restore = restore_spec(Target::End, Some("b"));
         let its = epoch(&restore, &part);
         assert_eq!(its.unwrap().timeline, Timeline(1));
-        let restore = wish(time(35_000), Some("b"));
+        let restore = restore_spec(time(35_000), Some("b"));
         let refused = choose(&restore, &part, epoch(&restore, &part), None).unwrap_err();
         assert!(
             refused

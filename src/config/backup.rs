@@ -51,7 +51,7 @@ pub enum Source {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repository {
     /// Where it is.
-    pub place: Place,
+    pub place: Location,
     /// Encrypts what lies there.
     pub passphrase: Option<Secret>,
     /// The authorities of its server's certificate.
@@ -60,7 +60,7 @@ pub struct Repository {
 
 /// Where a repository is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     /// A directory that all members see.
     Directory(PathBuf),
     /// S3, or what speaks its protocol.
@@ -98,16 +98,16 @@ pub enum Place {
     },
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     /// As it is configured.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Directory(path) => write!(f, "{}", path.display()),
-            Place::S3 { bucket, path, .. } => write!(f, "s3://{bucket}{path}"),
-            Place::Azure {
+            Location::Directory(path) => write!(f, "{}", path.display()),
+            Location::S3 { bucket, path, .. } => write!(f, "s3://{bucket}{path}"),
+            Location::Azure {
                 container, path, ..
             } => write!(f, "azure://{container}{path}"),
-            Place::Gcs { bucket, path, .. } => write!(f, "gs://{bucket}{path}"),
+            Location::Gcs { bucket, path, .. } => write!(f, "gs://{bucket}{path}"),
         }
     }
 }
@@ -174,7 +174,7 @@ pub(super) fn section(
     data_dir: Option<&Path>,
 ) -> Option<Backup> {
     let repository = repository(reader, "backup.repository", "backup.passphrase")?;
-    if let (Place::Directory(directory), Some(data_dir)) = (&repository.place, data_dir)
+    if let (Location::Directory(directory), Some(data_dir)) = (&repository.place, data_dir)
         && directory.starts_with(data_dir)
     {
         reader.fault(
@@ -257,9 +257,9 @@ pub(super) fn repository(
     })
 }
 
-fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Place> {
+fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Location> {
     if text.starts_with('/') {
-        return Some(Place::Directory(PathBuf::from(text)));
+        return Some(Location::Directory(PathBuf::from(text)));
     }
     let (scheme, rest) = text.split_once("://").unwrap_or_default();
     let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -279,7 +279,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Place> {
                     format!("is given without PATRONI_BACKUP_{missing}; both belong together"),
                 );
             }
-            return Some(Place::S3 {
+            return Some(Location::S3 {
                 bucket,
                 path,
                 region: plain(reader, "backup.s3_region").unwrap_or_default(),
@@ -296,7 +296,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Place> {
                     "is required for a repository in Azure",
                 );
             }
-            return Some(Place::Azure {
+            return Some(Location::Azure {
                 container: bucket,
                 path,
                 account: account?,
@@ -304,7 +304,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Place> {
             });
         }
         "gs" => {
-            return Some(Place::Gcs {
+            return Some(Location::Gcs {
                 bucket,
                 path,
                 key_file: plain(reader, "backup.gcs_key_path").map(PathBuf::from),

@@ -54,7 +54,7 @@ struct Target {
 
 impl Restore {
     /// What the leader is asked for, and the target for people.
-    fn wish(&self) -> (Value, String) {
+    fn request_body(&self) -> (Value, String) {
         let target = &self.target;
         if target.undo {
             let shown = "how it was before the last restore".to_owned();
@@ -66,25 +66,25 @@ impl Restore {
             ("target_lsn", &target.to_lsn, "position "),
             ("target_xid", &target.to_xid, "transaction "),
         ];
-        let mut wish = Map::new();
+        let mut request_body = Map::new();
         let mut shown = String::new();
         for (name, text, what) in given {
             if let Some(text) = text {
-                wish.insert(name.to_owned(), text.as_str().into());
+                request_body.insert(name.to_owned(), text.as_str().into());
                 shown = format!("{what}{text}");
             }
         }
         if self.exclusive {
-            wish.insert("target_inclusive".to_owned(), false.into());
+            request_body.insert("target_inclusive".to_owned(), false.into());
             shown = format!("just before {shown}");
         }
         if let Some(timeline) = &self.timeline {
-            wish.insert("target_timeline".to_owned(), timeline.as_str().into());
+            request_body.insert("target_timeline".to_owned(), timeline.as_str().into());
         }
         if let Some(backup) = &self.backup {
-            wish.insert("backup".to_owned(), backup.as_str().into());
+            request_body.insert("backup".to_owned(), backup.as_str().into());
         }
-        (Value::Object(wish), shown)
+        (Value::Object(request_body), shown)
     }
 }
 
@@ -100,7 +100,7 @@ impl Session<'_> {
             return error("the cluster has no leader, and only that one can take it back");
         };
         let client = peers.member(name);
-        let (wish, shown) = arguments.wish();
+        let (request_body, shown) = arguments.request_body();
         if !arguments.force {
             let told = ask(&target).await?;
             // What is not archived yet will be, before anything else.
@@ -117,7 +117,7 @@ impl Session<'_> {
                 return error("Aborted restore");
             }
         }
-        let body = wish.to_string();
+        let body = request_body.to_string();
         let asking = client.call(Method::POST, api_url, "restore", Some(&body), DEADLINE);
         let answer = asking
             .await

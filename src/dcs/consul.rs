@@ -30,7 +30,7 @@ use super::{
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config::{DcsSection, Secret};
-use crate::tls::client::{Identity as Papers, Tls, Trust};
+use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
 /// The `consul` section of the configuration, names and meanings as Patroni has them.
@@ -106,7 +106,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<C
     };
     let tls = Tls::new(
         trust,
-        Papers::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
+        TlsIdentity::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
     )?;
     let agent = Arc::new(Agent::new(settings, &tls, identity)?);
     let keys = Keys::of(identity);

@@ -32,7 +32,7 @@ use crate::clock;
 use crate::cluster::{Cluster, Leader, Member};
 use crate::config::{DcsSection, Secret};
 use crate::percent;
-use crate::tls::client::{Identity as Papers, Tls, Trust};
+use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
 /// The `etcd` section of the configuration, names and meanings as Patroni has them.
@@ -80,7 +80,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<E
         .map_or(Trust::Anybody, |path| Trust::Authorities(path.into()));
     let tls = Tls::new(
         trust,
-        Papers::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
+        TlsIdentity::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
     )?;
     let credentials = settings.username.clone().zip(settings.password.clone());
     let discovers = !settings.use_proxies;

@@ -35,7 +35,7 @@ use super::{
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config::Secret;
-use crate::tls::client::{Identity as Papers, Tls, Trust};
+use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
 /// The `zookeeper` section of the configuration, names and meanings as Patroni has them.
@@ -89,12 +89,12 @@ fn connect_with(
         } else {
             Trust::AnyName(Box::new(trust))
         };
-        let papers = Papers::of_files(
+        let tls_identity = TlsIdentity::of_files(
             settings.cert.as_ref(),
             settings.key.as_ref(),
             settings.key_password.clone(),
         );
-        Some(Tls::new(trust, papers)?)
+        Some(Tls::new(trust, tls_identity)?)
     } else {
         None
     };

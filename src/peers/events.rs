@@ -33,7 +33,7 @@ impl Client {
             let mut stream = self.connect(&target).await?;
             // An answer of HTTP/1.0 comes as it is, not in chunks.
             // Who is known keeps its place when many listen.
-            let known = self.papers().authorization;
+            let known = self.client_credentials().authorization;
             let known = known.map(|known| format!("Authorization: {known}\r\n"));
             let question = format!(
                 "GET /{endpoint} HTTP/1.0\r\nHost: {}\r\nAccept: text/event-stream\r\n{}\r\n",

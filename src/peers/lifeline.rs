@@ -55,7 +55,7 @@ impl Client {
             let mut stream = self.dial(&target).await?;
             let address = |address: std::io::Result<_>| address.map_err(|it| it.to_string());
             let (from, to) = (address(stream.local_addr())?, address(stream.peer_addr())?);
-            let authorization = self.papers().authorization;
+            let authorization = self.client_credentials().authorization;
             let authorization =
                 authorization.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
             let request = format!(

@@ -21,7 +21,7 @@ pub(crate) enum Primary {
 
 /// What to tell PgBouncer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum AdminCommand {
     /// Let go of the server as soon as no transaction is open, and let clients wait.
     Pause,
     /// Go on.
@@ -42,12 +42,12 @@ pub(super) enum Pause {
 
 impl Pause {
     /// What is to be told, if anything.
-    pub(super) fn next(&mut self, primary: Primary, now: Moment) -> Option<Order> {
+    pub(super) fn next(&mut self, primary: Primary, now: Moment) -> Option<AdminCommand> {
         let (next, order) = match (*self, primary) {
-            (Pause::Off, Primary::Drains) => (Pause::Since(now), Some(Order::Pause)),
-            (Pause::Since(_), Primary::Serves) => (Pause::Off, Some(Order::Resume)),
+            (Pause::Off, Primary::Drains) => (Pause::Since(now), Some(AdminCommand::Pause)),
+            (Pause::Since(_), Primary::Serves) => (Pause::Off, Some(AdminCommand::Resume)),
             (Pause::Since(since), _) if now.since(since) >= LONGEST => {
-                (Pause::Over, Some(Order::Resume))
+                (Pause::Over, Some(AdminCommand::Resume))
             }
             (Pause::Over, Primary::Serves) => (Pause::Off, None),
             (same, _) => (same, None),
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     /// Each line: the second, what is known of the primary then, and what PgBouncer is told.
-    fn check(story: &[(u64, Primary, Option<Order>)]) {
+    fn check(story: &[(u64, Primary, Option<AdminCommand>)]) {
         let mut pause = Pause::default();
         for (second, primary, order) in story {
             let told = pause.next(*primary, Moment(Duration::from_secs(*second)));
@@ -83,14 +83,14 @@ mod tests {
         check(&[
             (0, Primary::Absent, None),
             (1, Primary::Serves, None),
-            (2, Primary::Drains, Some(Order::Pause)),
+            (2, Primary::Drains, Some(AdminCommand::Pause)),
             (3, Primary::Drains, None),
             (4, Primary::Absent, None),
-            (5, Primary::Serves, Some(Order::Resume)),
+            (5, Primary::Serves, Some(AdminCommand::Resume)),
             (6, Primary::Serves, None),
-            (7, Primary::Drains, Some(Order::Pause)),
+            (7, Primary::Drains, Some(AdminCommand::Pause)),
             // The switchover was given up.
-            (8, Primary::Serves, Some(Order::Resume)),
+            (8, Primary::Serves, Some(AdminCommand::Resume)),
         ]);
     }
 
@@ -110,12 +110,12 @@ mod tests {
         pause.next(Primary::Drains, Moment(Duration::from_secs(1)));
         assert_eq!(pause.ends(), Some(Moment(Duration::from_secs(31))));
         check(&[
-            (1, Primary::Drains, Some(Order::Pause)),
+            (1, Primary::Drains, Some(AdminCommand::Pause)),
             (30, Primary::Absent, None),
-            (31, Primary::Drains, Some(Order::Resume)),
+            (31, Primary::Drains, Some(AdminCommand::Resume)),
             (32, Primary::Drains, None),
             (40, Primary::Serves, None),
-            (41, Primary::Drains, Some(Order::Pause)),
+            (41, Primary::Drains, Some(AdminCommand::Pause)),
         ]);
     }
 }

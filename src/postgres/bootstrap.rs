@@ -102,12 +102,12 @@ pub async fn initdb(
     prepare(settings)?;
     // Without an answer the tool itself will say what is wrong.
     let version = inquire::programs_version(settings).await.ok().flatten();
-    let wishes = Wishes {
+    let inputs = InitdbInputs {
         superuser: &settings.superuser,
         checksums: section.get("data-checksums").and_then(Value::as_bool),
         version: version.unwrap_or(PgVersion(u32::MAX)),
     };
-    add_defaults(&mut arguments, &wishes);
+    add_defaults(&mut arguments, &inputs);
     let mut command = settings.tool("initdb");
     // The locale of the new cluster comes from the environment.
     for name in ["LANG", "LC_ALL"] {
@@ -225,20 +225,20 @@ fn local_names(user: &str, roles: &[&str], version: PgVersion) -> String {
 }
 
 /// What decides about our own arguments for initdb.
-struct Wishes<'a> {
+struct InitdbInputs<'a> {
     superuser: &'a Credentials,
     /// `data-checksums: false` is no argument, and a wish all the same.
     checksums: Option<bool>,
     version: PgVersion,
 }
 
-fn add_defaults(arguments: &mut Vec<String>, wishes: &Wishes<'_>) {
+fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
     const WITHOUT_CHECKSUMS: &str = "--no-data-checksums";
     let checksums = !mentions(arguments, &["data-checksums", "no-data-checksums", "k"]);
     let authentication =
-        wishes.superuser.password.is_some() && !mentions(arguments, &AUTHENTICATION);
+        inputs.superuser.password.is_some() && !mentions(arguments, &AUTHENTICATION);
     if checksums {
-        let wanted = wishes.checksums != Some(false);
+        let wanted = inputs.checksums != Some(false);
         let argument = if wanted {
             "--data-checksums"
         } else {
@@ -247,13 +247,13 @@ fn add_defaults(arguments: &mut Vec<String>, wishes: &Wishes<'_>) {
         arguments.push(argument.to_owned());
     }
     // Before 18 that is what happens without an argument, and there is none.
-    if !wishes.version.at_least(18) {
+    if !inputs.version.at_least(18) {
         arguments.retain(|argument| argument != WITHOUT_CHECKSUMS);
     }
     if authentication {
         arguments.extend([
             "--auth-local=trust".to_owned(),
-            match wishes.version.at_least(10) {
+            match inputs.version.at_least(10) {
                 true => "--auth-host=scram-sha-256",
                 false => "--auth-host=md5",
             }
@@ -722,12 +722,12 @@ mod tests {
         let made = |given: &[&str], superuser: &Credentials, checksums, major: u32| {
             let mut arguments: Vec<String> = given.iter().map(ToString::to_string).collect();
             let version = PgVersion(major * 10_000);
-            let wishes = Wishes {
+            let inputs = InitdbInputs {
                 superuser,
                 checksums,
                 version,
             };
-            add_defaults(&mut arguments, &wishes);
+            add_defaults(&mut arguments, &inputs);
             arguments.join(" ")
         };
         let after = |given: &[&str], superuser: &Credentials| made(given, superuser, None, 18);

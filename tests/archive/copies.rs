@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::ask::{Told, rows, until};
 use crate::cluster::Cluster;
 use crate::model::Rows;
-use crate::returns::Wish;
+use crate::returns::RestoreSpec;
 use crate::site::{second_repository, small};
 
 /// What became of a restore into a new cluster.
@@ -17,8 +17,11 @@ pub(crate) enum Outcome {
     Refused(String),
 }
 
-/// Makes a new cluster of what these repositories have. `wish`: without one, of the end of the archive.
-pub(crate) fn restore(repositories: &[PathBuf], wish: Option<&Wish>) -> Told<Outcome> {
+/// Makes a new cluster of what these repositories have. `restore_spec`: without one, of the end of the archive.
+pub(crate) fn restore(
+    repositories: &[PathBuf],
+    restore_spec: Option<&RestoreSpec>,
+) -> Told<Outcome> {
     let mut copy = Cluster::prepare(1);
     let node = &mut copy.nodes[0];
     small(node);
@@ -29,9 +32,9 @@ pub(crate) fn restore(repositories: &[PathBuf], wish: Option<&Wish>) -> Told<Out
     set("SCOPE", "copy");
     set("RESTORE_FROM", &repositories[0].display().to_string());
     set("RESTORE_STANZA", "demo");
-    if let Some(wish) = wish {
-        let target = format!("RESTORE_TARGET_{}", wish.kind.to_uppercase());
-        set(&target, &wish.value);
+    if let Some(restore_spec) = restore_spec {
+        let target = format!("RESTORE_TARGET_{}", restore_spec.kind.to_uppercase());
+        set(&target, &restore_spec.value);
     }
     if let Some(second) = repositories.get(1) {
         second_repository(node, second);

@@ -11,12 +11,12 @@ use crate::site::{Site, WRITES_MEANWHILE, pick};
 
 /// A moment in the words of a restore: which target, and its value.
 #[derive(Debug, Clone)]
-pub(crate) struct Wish {
+pub(crate) struct RestoreSpec {
     pub(crate) kind: &'static str,
     pub(crate) value: String,
 }
 
-impl Wish {
+impl RestoreSpec {
     fn body(&self) -> Value {
         json!({ format!("target_{}", self.kind): self.value })
     }
@@ -45,7 +45,7 @@ impl Site {
     }
 
     /// How to ask for this mark; names and positions are looked for in the present history.
-    pub(crate) fn wish(&self, at: usize, choice: u64) -> Wish {
+    pub(crate) fn restore_spec(&self, at: usize, choice: u64) -> RestoreSpec {
         let mark = self.model.mark(at);
         let is_present = self.model.is_present(at);
         let (kind, value) = match (&mark.name, choice % 4) {
@@ -53,7 +53,7 @@ impl Site {
             (_, 0) if is_present => ("lsn", format!("0/{:X}", mark.seen.position)),
             _ => ("time", written(mark.seen.at)),
         };
-        Wish { kind, value }
+        RestoreSpec { kind, value }
     }
 
     /// The cluster goes back to a moment that it offers.
@@ -67,25 +67,27 @@ impl Site {
             self.say("has nothing to go back to");
             return Ok(());
         };
-        let wish = self.wish(target, choice).body();
+        let restore_spec = self.restore_spec(target, choice).body();
         let rows = self.model.rows_then(target).clone();
-        self.go_back(&wish, target, &rows)
+        self.go_back(&restore_spec, target, &rows)
     }
 
     /// The cluster goes back to how it was before it last did.
     pub(crate) fn undo(&mut self) -> Told<()> {
-        let wish = json!({"undo": true});
+        let restore_spec = json!({"undo": true});
         let Some(target) = self.model.before_restore() else {
-            return self.refuses(&wish, "no restore that could be undone");
+            return self.refuses(&restore_spec, "no restore that could be undone");
         };
         let rows = self.model.mark(target).seen.rows.clone();
-        self.go_back(&wish, target, &rows)
+        self.go_back(&restore_spec, target, &rows)
     }
 
-    fn go_back(&mut self, wish: &Value, target: usize, expected: &Rows) -> Told<()> {
-        self.say(&format!("is asked for {wish}"));
+    fn go_back(&mut self, restore_spec: &Value, target: usize, expected: &Rows) -> Told<()> {
+        self.say(&format!("is asked for {restore_spec}"));
         let is_well = self.is_well();
-        let asked = self.node().ask("POST", "/restore", &wish.to_string());
+        let asked = self
+            .node()
+            .ask("POST", "/restore", &restore_spec.to_string());
         let (status, text) = asked.ok_or("no answer to a restore")?;
         let mut expected = expected.clone();
         let end = match status {
@@ -94,7 +96,9 @@ impl Site {
         };
         if let Some(reason) = end["failed"].as_str() {
             if is_well {
-                return Err(format!("{wish} is offered, and not restored: {reason}"));
+                return Err(format!(
+                    "{restore_spec} is offered, and not restored: {reason}"
+                ));
             }
             self.is_untouched()?;
             self.say(&format!("is not restored: {reason}"));
@@ -104,7 +108,7 @@ impl Site {
         if &rows - &self.unsure != &expected - &self.unsure {
             let (rows, expected) = (shown(&rows), shown(&expected));
             return Err(format!(
-                "the cluster went back to {wish}, and has {rows} instead of {expected}"
+                "the cluster went back to {restore_spec}, and has {rows} instead of {expected}"
             ));
         }
         let kept = end["kept"].as_str().unwrap();
@@ -153,14 +157,18 @@ impl Site {
     }
 
     /// This is refused with a reason, and changes nothing.
-    pub(crate) fn refuses(&mut self, wish: &Value, because: &str) -> Told<()> {
-        let asked = self.node().ask("POST", "/restore", &wish.to_string());
+    pub(crate) fn refuses(&mut self, restore_spec: &Value, because: &str) -> Told<()> {
+        let asked = self
+            .node()
+            .ask("POST", "/restore", &restore_spec.to_string());
         let (status, text) = asked.ok_or("no answer to a restore")?;
         if status == 202 || (self.is_well() && !text.contains(because)) {
-            return Err(format!("{wish} is not offered, and: {status} {text}"));
+            return Err(format!(
+                "{restore_spec} is not offered, and: {status} {text}"
+            ));
         }
         self.is_untouched()?;
-        self.say(&format!("refuses {wish}"));
+        self.say(&format!("refuses {restore_spec}"));
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use crate::copies::{Outcome, restore};
 use crate::history::Step;
 use crate::model::{Rows, shown};
 use crate::repository::New;
-use crate::returns::Wish;
+use crate::returns::RestoreSpec;
 use crate::rng::Rng;
 use crate::site::{Site, pick};
 
@@ -24,8 +24,8 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
     match pick(&offered, rng.next()) {
         Some(at) if rng.per_mille(600) => {
             let rows = site.model.rows_then(at).clone();
-            let wish = site.wish(at, rng.next());
-            a_copy_has(site, 0..site.repositories.len(), Some(&wish), &rows)?;
+            let restore_spec = site.restore_spec(at, rng.next());
+            a_copy_has(site, 0..site.repositories.len(), Some(&restore_spec), &rows)?;
         }
         _ => {
             let rows = site.model.last().seen.rows.clone();
@@ -59,15 +59,15 @@ fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Told<()> {
 fn a_copy_has(
     site: &mut Site,
     from: Range<usize>,
-    wish: Option<&Wish>,
+    restore_spec: Option<&RestoreSpec>,
     expected: &Rows,
 ) -> Told<()> {
-    let of = wish.map_or("the end of the archive".to_owned(), |wish| {
-        format!("{} {}", wish.kind, wish.value)
+    let of = restore_spec.map_or("the end of the archive".to_owned(), |restore_spec| {
+        format!("{} {}", restore_spec.kind, restore_spec.value)
     });
     let of = format!("a new cluster of {of} from repository {}", from.start + 1);
     let dirs = site.repositories[from].iter().map(|it| it.dir.clone());
-    match restore(&dirs.collect::<Vec<_>>(), wish)? {
+    match restore(&dirs.collect::<Vec<_>>(), restore_spec)? {
         Outcome::Restored(rows) if rows == *expected => {
             site.say(&format!("{of} is right"));
             Ok(())

@@ -207,7 +207,7 @@ fn data_is_deleted_in_one_place() {
         // The socket directory of the server that recovers a restore.
         ("src/agent/backups/in_place.rs", 2),
         // Keys and certificates.
-        ("src/agent/backups/papers.rs", 1),
+        ("src/agent/backups/tls_identity.rs", 1),
         // Dumps that have been imported.
         ("src/agent/work/import.rs", 2),
         // PgBouncer's configuration.

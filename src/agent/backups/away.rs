@@ -14,7 +14,7 @@ use crate::backup::inventory::Inventory;
 use crate::backup::options::Home;
 use crate::clock;
 use crate::config::Backup;
-use crate::config::backup::Place;
+use crate::config::backup::Location;
 use crate::config::env::{Heir, inherited};
 use crate::types::{Moment, SystemId};
 
@@ -103,7 +103,7 @@ fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
     }
     match (option("PATH"), &backup.repository.place) {
         (Some(path), _) => Some(PathBuf::from(path)),
-        (None, Place::Directory(path)) if number == 1 => Some(path.clone()),
+        (None, Location::Directory(path)) if number == 1 => Some(path.clone()),
         (None, _) => None,
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::backup::inventory::{Kind, Repository};
 use crate::backup::options::{Address, Home};
-use crate::backup::replica::{Papers, Progress, Server, Task, candidates, listens_on};
+use crate::backup::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Source;
@@ -17,9 +17,9 @@ use crate::node::ViewReceiver;
 use crate::peers::{Client, Members};
 use crate::postgres::Settings;
 
-use super::papers::lay_out;
 use super::program;
 use super::standby::SILENCE;
+use super::tls_identity::lay_out;
 
 /// Between two questions how it goes: at first, when it may be a small one, and at most.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
@@ -33,7 +33,7 @@ const SHOWN: Duration = Duration::from_secs(90);
 pub(super) struct Delegate {
     pub(super) view: ViewReceiver,
     pub(super) client: Client,
-    pub(super) papers: watch::Receiver<Option<Arc<Papers>>>,
+    pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
 /// A member to ask.
@@ -46,7 +46,7 @@ struct Replica {
 
 /// What is to be made.
 #[derive(Clone, Copy)]
-pub(super) struct Order<'a> {
+pub(super) struct BackupSpec<'a> {
     pub(super) backup: &'a Backup,
     pub(super) settings: &'a Settings,
     pub(super) there: &'a Repository,
@@ -56,19 +56,19 @@ pub(super) struct Order<'a> {
 
 impl Delegate {
     /// Has a replica make it, if that is wanted. `false`: none could, and it is for the leader to do.
-    pub(super) async fn make(&self, order: Order<'_>) -> bool {
-        if order.backup.from != Source::Replica {
+    pub(super) async fn make(&self, spec: BackupSpec<'_>) -> bool {
+        if spec.backup.from != Source::Replica {
             return false;
         }
-        let papers = self.papers.borrow().clone();
-        let Some(papers) = papers else {
+        let tls_identity = self.tls_identity.borrow().clone();
+        let Some(tls_identity) = tls_identity else {
             // Why there are none has been said.
             return false;
         };
         for replica in self.replicas() {
             let name = &replica.name;
             tracing::info!("backups: {name} is to make it");
-            match self.have_made(&replica, order, &papers).await {
+            match self.have_made(&replica, spec, &tls_identity).await {
                 Ok(()) => return true,
                 Err(reason) => tracing::warn!("backups: {name} cannot make it: {reason}"),
             }
@@ -98,20 +98,20 @@ impl Delegate {
     async fn have_made(
         &self,
         replica: &Replica,
-        order: Order<'_>,
-        papers: &Arc<Papers>,
+        spec: BackupSpec<'_>,
+        tls_identity: &Arc<TlsIdentity>,
     ) -> Result<(), String> {
-        let Order {
+        let BackupSpec {
             backup, settings, ..
-        } = order;
+        } = spec;
         let address = Address::of(backup, &settings.data_dir);
-        let files = lay_out(papers, &replica.certificate, &settings.data_dir).await;
+        let files = lay_out(tls_identity, &replica.certificate, &settings.data_dir).await;
         let files = files.map_err(said)?;
         let has_ipv6 = tokio::fs::read_to_string("/proc/net/if_inet6").await;
         let has_ipv6 = has_ipv6.is_ok_and(|interfaces| !interfaces.is_empty());
-        let listen = listens_on(&settings.listen_addresses, &papers.host, has_ipv6);
+        let listen = listens_on(&settings.listen_addresses, &tls_identity.host, has_ipv6);
         let serving = program::serve(&address, settings, (listen, backup.port), &files);
-        let task = self.task(order, papers);
+        let task = self.task(spec, tls_identity);
         // The server ends with this, and with it whatever the replica still does.
         tokio::select! {
             failure = serving => return Err(format!(
@@ -120,23 +120,23 @@ impl Delegate {
             )),
             made = follow(replica, task) => made?,
         }
-        await_new(&address, order.there).await
+        await_new(&address, spec.there).await
     }
 
-    fn task(&self, order: Order<'_>, papers: &Papers) -> Task {
-        let settings = order.settings;
+    fn task(&self, spec: BackupSpec<'_>, tls_identity: &TlsIdentity) -> Task {
+        let settings = spec.settings;
         let (postgresql_port, socket_dir) = program::local_server(settings);
         Task {
             id: format!("{:016x}", rand::random::<u64>()),
             is_new: true,
             leader: self.view.borrow().name.to_string(),
-            certificate: papers.certificate.clone(),
-            kind: order.kind,
-            repository: order.there.number,
-            keep: order.kept,
+            certificate: tls_identity.certificate.clone(),
+            kind: spec.kind,
+            repository: spec.there.number,
+            keep: spec.kept,
             server: Server {
-                host: papers.host.clone(),
-                port: order.backup.port,
+                host: tls_identity.host.clone(),
+                port: spec.backup.port,
                 configuration: Home::of(&settings.data_dir).configuration(),
                 data_dir: settings.data_dir.clone(),
                 postgresql_port,

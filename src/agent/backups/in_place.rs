@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 
 use crate::backup::options::{Address, Home};
 use crate::backup::report::{Restoration, Taken};
-use crate::backup::restoring::{self, Wish};
+use crate::backup::restoring::{self, RestoreSpec};
 use crate::backup::timelines;
 use crate::config::{self, Backup};
 use crate::ha::decision::Data;
@@ -27,7 +27,7 @@ use crate::postgres::wal::archive::{self, Last};
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::{causes, clock};
 
-use super::Desk;
+use super::BackupWorker;
 use super::program::{self, ProgramError};
 use super::reached;
 use super::scratch::{self, Scratch};
@@ -89,32 +89,32 @@ struct Task {
     shared: Vec<String>,
 }
 
-impl Desk {
+impl BackupWorker {
     /// Gets everything ready; `None`: it is not to be, and whoever asked has been told, or reads it in the report.
     pub(super) async fn restore(
         &mut self,
         backup: &Backup,
         settings: &Settings,
-        wish: &Wish,
+        restore_spec: &RestoreSpec,
         reply: oneshot::Sender<Taken>,
     ) -> Option<Restored> {
         let paused = self.view.borrow().settings.pause;
         let examined = match paused {
             true => Err(Obstacle::Paused),
-            false => examine(backup, settings, wish).await,
+            false => examine(backup, settings, restore_spec).await,
         };
         let task = match examined {
             Ok(task) => task,
             Err(obstacle) => {
                 clear(settings).await;
                 let reason = causes::line(&obstacle.into());
-                tracing::error!("no restore to {}: {reason}", wish.target);
+                tracing::error!("no restore to {}: {reason}", restore_spec.target);
                 let _gone = reply.send(Taken::Trouble(reason)).is_err();
                 return None;
             }
         };
         let _gone = reply.send(Taken::Restoring).is_err();
-        let target = wish.target.to_string();
+        let target = restore_spec.target.to_string();
         tracing::warn!(
             backup = task.found.backup.label,
             "the cluster is to go back to {target}: restoring beside the data, clients go on meanwhile"
@@ -290,7 +290,11 @@ fn place(data_dir: &Path) -> std::path::PathBuf {
 }
 
 /// Whether it can be done at all, as far as that shows before anything is copied.
-async fn examine(backup: &Backup, settings: &Settings, wish: &Wish) -> Result<Task, Obstacle> {
+async fn examine(
+    backup: &Backup,
+    settings: &Settings,
+    restore_spec: &RestoreSpec,
+) -> Result<Task, Obstacle> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let version = session.version().await?;
     if !version.at_least(12) {
@@ -308,7 +312,7 @@ async fn examine(backup: &Backup, settings: &Settings, wish: &Wish) -> Result<Ta
     archive_everything(&session).await?;
 
     let address = Address::of(backup, &settings.data_dir);
-    let found = source::find(&wish.of(backup), &address).await?;
+    let found = source::find(&restore_spec.of(backup), &address).await?;
     let above = Occasion::Restore.grows(&settings.data_dir);
     let free = spawn_blocking(move || directory::free_space(&above)).await;
     let free = free.map_err(std::io::Error::other)??;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::backup::inventory::Inventory;
 use crate::backup::report::Report;
 use crate::clock;
-use crate::config::backup::Place;
+use crate::config::backup::Location;
 use crate::config::env::{Heir, inherited};
 use crate::config::{Backup, IN_CONTAINER};
 use crate::node::{NodeView, ViewReceiver};
@@ -28,7 +28,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 /// Looks whenever there are other backups, and says what is wrong with their place. It asks members that may be asking this one, so it is no part
 /// of what answers them.
 pub(super) async fn watch(
-    wishes: watch::Receiver<Option<Arc<Backup>>>,
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
     view: ViewReceiver,
     report: watch::Sender<Arc<Report>>,
     client: Client,
@@ -38,7 +38,7 @@ pub(super) async fn watch(
     let count = |report: &Report| report.inventory.as_ref().map(|it| it.backups().len());
     loop {
         let seen = reports.borrow_and_update().clone();
-        let backup = wishes.borrow().clone();
+        let backup = backup_config.borrow().clone();
         let doubts = match backup {
             Some(backup) => doubts(&backup, &view, &seen, &client).await,
             None => Vec::new(),
@@ -68,7 +68,7 @@ async fn doubts(
     report: &Report,
     client: &Client,
 ) -> Vec<String> {
-    let Place::Directory(directory) = &backup.repository.place else {
+    let Location::Directory(directory) = &backup.repository.place else {
         return Vec::new();
     };
     let shown = directory.display();

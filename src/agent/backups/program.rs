@@ -363,7 +363,7 @@ pub(super) struct Primary<'a> {
     /// Where it is.
     pub(super) server: &'a Server,
     /// How both know each other.
-    pub(super) papers: &'a Files,
+    pub(super) tls_identity: &'a Files,
 }
 
 /// Makes a backup in one repository, and removes old ones there but for so many full ones and what builds on them. `primary`: this member is a
@@ -401,7 +401,7 @@ pub(super) async fn serve(
     address: &Address,
     settings: &Settings,
     (listen, port): (&str, u16),
-    papers: &Files,
+    tls_identity: &Files,
 ) -> ProgramError {
     let mut command = binaries::command("nice", Heir::Tool);
     let [configuration, _] = address.words();
@@ -411,12 +411,18 @@ pub(super) async fn serve(
         .arg(configuration)
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
         .arg(format!("--tls-server-port={port}"))
-        .arg(format!("--tls-server-ca-file={}", papers.trusted.display()))
+        .arg(format!(
+            "--tls-server-ca-file={}",
+            tls_identity.trusted.display()
+        ))
         .arg(format!(
             "--tls-server-cert-file={}",
-            papers.certificate.display()
+            tls_identity.certificate.display()
         ))
-        .arg(format!("--tls-server-key-file={}", papers.key.display()))
+        .arg(format!(
+            "--tls-server-key-file={}",
+            tls_identity.key.display()
+        ))
         .arg(format!(
             "--tls-server-auth={}={}",
             replica::NAME,
@@ -541,16 +547,22 @@ fn connect(command: &mut Command, settings: &Settings) {
 }
 
 /// How it reaches the server of another member.
-fn reach(command: &mut Command, Primary { server, papers }: Primary<'_>) {
+fn reach(
+    command: &mut Command,
+    Primary {
+        server,
+        tls_identity,
+    }: Primary<'_>,
+) {
     let path = |path: &Path| Some(path.display().to_string());
     let options = [
         ("host", Some(server.host.clone())),
         ("host-type", Some("tls".to_owned())),
         ("host-port", Some(server.port.to_string())),
         ("host-config", path(&server.configuration)),
-        ("host-ca-file", path(&papers.trusted)),
-        ("host-cert-file", path(&papers.certificate)),
-        ("host-key-file", path(&papers.key)),
+        ("host-ca-file", path(&tls_identity.trusted)),
+        ("host-cert-file", path(&tls_identity.certificate)),
+        ("host-key-file", path(&tls_identity.key)),
         ("path", path(&server.data_dir)),
         ("port", Some(server.postgresql_port.to_string())),
         ("socket-path", server.socket_dir.as_deref().and_then(path)),

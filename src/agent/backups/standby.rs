@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backup::options::Address;
-use crate::backup::replica::{Papers, Progress, Task};
+use crate::backup::replica::{Progress, Task, TlsIdentity};
 use crate::config::Backup;
 use crate::node::{NodeView, ViewReceiver};
 use crate::postgres::Settings;
 use crate::postgres::sql::{SqlError, Target};
 use crate::{causes, clock};
 
-use super::papers::lay_out;
 use super::program::{self, Primary, ProgramError};
+use super::tls_identity::lay_out;
 
 /// A leader that does not ask for so long has given the backup up, or is gone.
 pub(super) const SILENCE: Duration = Duration::from_secs(60);
@@ -29,11 +29,11 @@ const LAGS: &str = "SELECT coalesce(current_setting('recovery_min_apply_delay', 
 pub(super) type Request = (Task, oneshot::Sender<Progress>);
 
 /// What it takes to make one.
-pub(super) struct Maker {
-    pub(super) wishes: watch::Receiver<Option<Arc<Backup>>>,
+pub(super) struct ReplicaBackupWorker {
+    pub(super) backup_config: watch::Receiver<Option<Arc<Backup>>>,
     pub(super) view: ViewReceiver,
     pub(super) settings: watch::Receiver<Settings>,
-    pub(super) papers: watch::Receiver<Option<Arc<Papers>>>,
+    pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
 /// Why there is no backup.
@@ -53,7 +53,7 @@ enum Refusal {
     Program(#[from] ProgramError),
 }
 
-impl Maker {
+impl ReplicaBackupWorker {
     /// Does what leaders ask for, one at a time, for as long as the agent runs.
     pub(super) async fn run(self, mut requests: mpsc::Receiver<Request>) {
         let mut last: Option<(String, Progress)> = None;
@@ -122,8 +122,11 @@ impl Maker {
     }
 
     async fn make(&self, task: &Task) -> Result<(), Refusal> {
-        let (backup, papers) = (self.wishes.borrow().clone(), self.papers.borrow().clone());
-        let (Some(backup), Some(papers)) = (backup, papers) else {
+        let (backup, tls_identity) = (
+            self.backup_config.borrow().clone(),
+            self.tls_identity.borrow().clone(),
+        );
+        let (Some(backup), Some(tls_identity)) = (backup, tls_identity) else {
             return Err(Refusal::Unwilling);
         };
         let is_known = |view: &Arc<NodeView>| {
@@ -145,11 +148,11 @@ impl Maker {
             return Err(Refusal::Lags);
         }
         drop(session);
-        let papers = lay_out(&papers, &task.certificate, &settings.data_dir).await?;
+        let tls_identity = lay_out(&tls_identity, &task.certificate, &settings.data_dir).await?;
         let address = Address::of(&backup, &settings.data_dir);
         let primary = Primary {
             server: &task.server,
-            papers: &papers,
+            tls_identity: &tls_identity,
         };
         let (repository, kept) = (task.repository, task.keep);
         let making = program::make(

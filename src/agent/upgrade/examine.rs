@@ -20,10 +20,10 @@ use crate::postgres::{Settings, directory, subscriptions};
 use crate::types::{PgState, PgVersion, ReplicationState};
 use crate::upgrade::Finding;
 
-use super::{Desk, beside, takes_writes};
+use super::{UpgradeWorker, beside, takes_writes};
 
 /// For members to come into order that have just been started.
-const ORDER: Duration = Duration::from_secs(10);
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 /// For another member to say what it has.
 const ANSWER: Duration = Duration::from_secs(10);
 /// What an empty cluster takes, with its WAL, and each database more.
@@ -48,7 +48,7 @@ fn note(text: impl Into<String>) -> Finding {
     }
 }
 
-impl Desk {
+impl UpgradeWorker {
     /// Everything that was found. If nothing blocks, the new data directory is prepared.
     pub(super) async fn examine(&self, settings: &Settings, to: PgVersion) -> Vec<Finding> {
         let view = self.in_order().await;
@@ -86,8 +86,8 @@ impl Desk {
             of_cluster(view).is_empty() && members.all(follows)
         };
         let mut view = self.view.clone();
-        let order = view.wait_for(|view| is_in_order(view));
-        let _late = tokio::time::timeout(ORDER, order).await.is_err();
+        let settled = view.wait_for(|view| is_in_order(view));
+        let _late = tokio::time::timeout(SETTLE_LIMIT, settled).await.is_err();
         self.view.borrow().clone()
     }
 }

@@ -9,7 +9,7 @@ use crate::postgres::process::binaries;
 use crate::postgres::sql::Target;
 use crate::types::PgVersion;
 
-use super::Desk;
+use super::UpgradeWorker;
 
 const DATABASES: &str =
     "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
@@ -17,7 +17,7 @@ const DATABASES: &str =
 const OUTDATED: &str = "SELECT name::text FROM pg_catalog.pg_available_extensions
     WHERE installed_version <> default_version ORDER BY 1";
 
-impl Desk {
+impl UpgradeWorker {
     pub(super) async fn finish(&self) {
         let settings = self.settings();
         self.tidy().await;

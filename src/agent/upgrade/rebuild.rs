@@ -6,9 +6,9 @@ use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::collations::{self, RebuildError, Stale};
 
-use super::{Desk, takes_writes};
+use super::{UpgradeWorker, takes_writes};
 
-impl Desk {
+impl UpgradeWorker {
     pub(super) async fn rebuild(&mut self, reply: oneshot::Sender<Result<Vec<String>, String>>) {
         let settings = self.settings();
         let is_leader = takes_writes(&self.view.borrow(), clock::now());

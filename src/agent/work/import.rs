@@ -117,9 +117,9 @@ impl Copy<'_> {
         let mut options = vec![("dbname", database), ("connect_timeout", "10")];
         options.extend(NOTICING_SILENCE);
         let given = self.from.session_options().unwrap_or_default();
-        let wishes = format!("{given} {}", session_settings::options(&[]));
+        let combined = format!("{given} {}", session_settings::options(&[]));
         if self.takes_options {
-            options.push(("options", wishes.trim_start()));
+            options.push(("options", combined.trim_start()));
         }
         let mut command = self.inside.tool(tool);
         command.arg(format!("--dbname={}", self.from.with(&options)));

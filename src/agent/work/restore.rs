@@ -185,7 +185,7 @@ fn section(
 struct Memory {
     path: PathBuf,
     /// What was tried.
-    wish: String,
+    requested: String,
 }
 
 impl Memory {
@@ -193,7 +193,7 @@ impl Memory {
     fn of(restore: &Restore, data_dir: &Path, backup: &Made) -> Memory {
         Memory {
             path: Home::of(data_dir).dir().join("restore.failed"),
-            wish: format!(
+            requested: format!(
                 "{} of {} in {}, timeline {}, backup {:?}, from {}",
                 restore.target,
                 restore.stanza.as_str(),
@@ -212,7 +212,7 @@ impl Memory {
             kept => kept.with_context(|| format!("read {}", self.path.display()))?,
         };
         match kept.split_once('\n') {
-            Some((wish, reason)) if wish == self.wish => bail!(
+            Some((requested, reason)) if requested == self.requested => bail!(
                 "this restore has failed and is not tried again: {}. Choose another target, or remove {}",
                 reason.trim(),
                 self.path.display()
@@ -222,7 +222,7 @@ impl Memory {
     }
 
     fn keep(&self, reason: &str) {
-        if let Err(error) = fs::write(&self.path, format!("{}\n{reason}\n", self.wish)) {
+        if let Err(error) = fs::write(&self.path, format!("{}\n{reason}\n", self.requested)) {
             tracing::warn!("cannot write {}: {error}", self.path.display());
         }
     }

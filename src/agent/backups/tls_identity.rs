@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::backup::options::{Home, PROGRAM};
-use crate::backup::replica::{Files, NAME, Papers};
+use crate::backup::replica::{Files, NAME, TlsIdentity};
 use crate::clock;
 use crate::config::Secret;
 use crate::config::backup::{Backup, Source};
@@ -28,24 +28,24 @@ const RENEWED: Duration = Duration::from_secs(20 * 24 * 3600);
 
 /// Has papers ready for as long as replicas are to make backups.
 pub(super) async fn keep(
-    mut wishes: watch::Receiver<Option<Arc<Backup>>>,
+    mut backup_config: watch::Receiver<Option<Arc<Backup>>>,
     mut view: ViewReceiver,
-    papers: watch::Sender<Option<Arc<Papers>>>,
+    tls_identity: watch::Sender<Option<Arc<TlsIdentity>>>,
 ) {
     let mut made_at = clock::now();
     let mut made_for = None;
     let mut can = None;
     loop {
-        let wish = wishes.borrow_and_update().clone();
-        let is_wanted = wish.is_some_and(|backup| backup.from == Source::Replica);
+        let configured = backup_config.borrow_and_update().clone();
+        let is_wanted = configured.is_some_and(|backup| backup.from == Source::Replica);
         let host = own_host(&view.borrow_and_update());
         if is_wanted && can.is_none() {
             can = Some(has_server().await);
         }
         if !is_wanted || can == Some(false) {
-            papers.send_if_modified(|papers| papers.take().is_some());
+            tls_identity.send_if_modified(|tls_identity| tls_identity.take().is_some());
             made_for = None;
-            if wishes.changed().await.is_err() {
+            if backup_config.changed().await.is_err() {
                 return;
             }
             // Another release may have been installed.
@@ -58,16 +58,16 @@ pub(super) async fn keep(
             && (made_for.as_ref() != Some(&host) || is_old)
         {
             match make(&host, today()) {
-                Ok(made) => papers.send_replace(Some(Arc::new(made))),
+                Ok(made) => tls_identity.send_replace(Some(Arc::new(made))),
                 Err(error) => {
                     tracing::error!("no certificate for backups by replicas: {error}");
-                    papers.send_replace(None)
+                    tls_identity.send_replace(None)
                 }
             };
             (made_for, made_at) = (Some(host), clock::now());
         }
         tokio::select! {
-            changed = wishes.changed() => if changed.is_err() { return },
+            changed = backup_config.changed() => if changed.is_err() { return },
             changed = view.changed() => if changed.is_err() { return },
         }
     }
@@ -100,7 +100,7 @@ fn today() -> NaiveDate {
     now.unwrap_or_default().date_naive()
 }
 
-fn make(host: &str, today: NaiveDate) -> Result<Papers, rcgen::Error> {
+fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
     let mut wanted = CertificateParams::default();
     // pgBackRest compares an address as a name, too, and earlier releases in no other way.
     wanted.subject_alt_names = vec![SanType::DnsName(Ia5String::try_from(host)?)];
@@ -115,7 +115,7 @@ fn make(host: &str, today: NaiveDate) -> Result<Papers, rcgen::Error> {
     wanted.not_after = at(today + VALID);
     let key = KeyPair::generate()?;
     let certificate = wanted.self_signed(&key)?;
-    Ok(Papers {
+    Ok(TlsIdentity {
         host: host.to_owned(),
         certificate: certificate.pem(),
         key: Secret::new(key.serialize_pem()),
@@ -127,16 +127,16 @@ fn make(host: &str, today: NaiveDate) -> Result<Papers, rcgen::Error> {
 /// # Errors
 /// One cannot be written.
 pub(super) async fn lay_out(
-    papers: &Arc<Papers>,
+    tls_identity: &Arc<TlsIdentity>,
     trusted: &str,
     data_dir: &Path,
 ) -> io::Result<Files> {
-    let dir = Home::of(data_dir).papers();
-    let (papers, other) = (Arc::clone(papers), trusted.to_owned());
+    let dir = Home::of(data_dir).tls_identity();
+    let (tls_identity, other) = (Arc::clone(tls_identity), trusted.to_owned());
     let writing = spawn_blocking(move || {
         let files = Files::within(&dir);
-        place(&files.certificate, &papers.certificate)?;
-        place(&files.key, papers.key.expose())?;
+        place(&files.certificate, &tls_identity.certificate)?;
+        place(&files.key, tls_identity.key.expose())?;
         place(&files.trusted, &other)?;
         Ok(files)
     });
@@ -148,7 +148,7 @@ pub(super) async fn lay_out(
 /// # Errors
 /// It is there and cannot be removed.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(Home::of(data_dir).papers()) {
+    match fs::remove_dir_all(Home::of(data_dir).tls_identity()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

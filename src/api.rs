@@ -15,7 +15,6 @@ mod backups;
 mod ciphers;
 mod connections;
 mod dashboard;
-mod door;
 mod dynamic;
 mod explain;
 mod feed;
@@ -23,10 +22,11 @@ mod hangups;
 pub mod health;
 mod heartbeat;
 mod lifeline;
+mod listen_socket;
 mod listener;
-mod lobby;
 mod metrics;
-mod places;
+mod pending;
+mod permits;
 mod replication;
 mod routing;
 pub mod status;
@@ -59,15 +59,15 @@ use crate::cluster::{CONTRACT_VERSION, Cluster};
 use crate::config::{BasicAuth, Secret};
 use crate::dcs::{Freshness, Store};
 use crate::node::{CommandSender, NodeView, ViewReceiver};
-use crate::router::figures::Tally;
+use crate::router::figures::RouterCounters;
 use crate::tls::pem::Fingerprint;
 use crate::types::Moment;
 use crate::{clock, config, json_text, page, peers, topology};
-use access::{Caller, Friends, Refused, Rules};
+use access::{AllowedMembers, Caller, Refused, Rules};
 use connections::Mark;
 use health::Query;
 use listener::{Listener, Room};
-use places::{Places, Waiting};
+use permits::{Permits, Waiting};
 use tls::Tls;
 
 /// Connections on which something has been said. Each holds up to 20 kB, so that all of them stay below 25 MB.
@@ -286,12 +286,12 @@ pub async fn bind(
         long_calls: Semaphore::new(LONG_CALLS),
         polls: Semaphore::new(POLLS),
         // Together with the long calls they leave a share of the connections to what is answered at once.
-        requests: Places::new(room / 4),
-        peers: Places::new(room / 8),
-        heartbeats: Places::new(room / 4),
-        pages: Places::new(dashboard::FEEDS.min(room / 8)),
-        routers: Places::new(routing::LISTENERS.min(room / 8)),
-        tally: Mutex::new(None),
+        requests: Permits::new(room / 4),
+        peers: Permits::new(room / 8),
+        heartbeats: Permits::new(room / 4),
+        pages: Permits::new(dashboard::FEEDS.min(room / 8)),
+        routers: Permits::new(routing::LISTENERS.min(room / 8)),
+        router_counters: Mutex::new(None),
         router: OnceLock::new(),
     });
     let _ = api.router.set(routes(&api));
@@ -403,15 +403,15 @@ pub(crate) struct Api {
     long_calls: Semaphore,
     polls: Semaphore,
     /// Whatever may wait for the store or the agent.
-    requests: Places,
+    requests: Permits,
     /// What members ask each other.
-    peers: Places,
+    peers: Permits,
     /// Members that listen to this one.
-    heartbeats: Places,
-    pages: Places,
-    routers: Places,
+    heartbeats: Permits,
+    pages: Permits,
+    routers: Permits,
     /// What the router beside this node said last.
-    tally: Mutex<Option<(Moment, Tally)>>,
+    router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
 }
 
@@ -590,9 +590,9 @@ impl Api {
             // Who finds no place to listen goes on asking.
             return if segment == "liveness"
                 && heartbeat::is_wanted(&request)
-                && let Some(place) = self.heartbeats.take_free()
+                && let Some(permit) = self.heartbeats.take_free()
             {
-                let listener = self.departures.listener(mark, place);
+                let listener = self.departures.listener(mark, permit);
                 heartbeat::answer(probed.status(), heartbeat::pace(&query), listener)
             } else {
                 probed
@@ -618,7 +618,7 @@ impl Api {
                 status_only(status)
             };
         }
-        let places = if PEER_ROUTES.contains(&segment) {
+        let permits = if PEER_ROUTES.contains(&segment) {
             &self.peers
         } else {
             &self.requests
@@ -650,7 +650,7 @@ impl Api {
             )
         };
         let is_known = self.live().rules.knows(caller, request.headers());
-        let Some(place) = places.wait(is_known) else {
+        let Some(permit) = permits.wait(is_known) else {
             return crowded();
         };
         let service = hyper_util::service::TowerToHyperService::new(router.clone());
@@ -664,7 +664,7 @@ impl Api {
                 503,
                 "The node or its store did not answer in time; what was asked for may still happen",
             ),
-            () = pushed_out(&mark, &place) => crowded(),
+            () = pushed_out(&mark, &permit) => crowded(),
             // Nobody reads it.
             () = abandoned(&mark, safe) => status_only(StatusCode::SERVICE_UNAVAILABLE),
         }
@@ -764,8 +764,8 @@ async fn overdue(mark: &Mark, patience: Duration) {
 }
 
 /// Resolves when somebody else has the place of a request that is no long call.
-async fn pushed_out(mark: &Mark, place: &Waiting) {
-    place.lost().await;
+async fn pushed_out(mark: &Mark, permit: &Waiting) {
+    permit.lost().await;
     // Long calls have a limit of their own.
     if mark.answering_since().is_none() {
         std::future::pending::<()>().await;
@@ -822,10 +822,10 @@ async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
     if let Err(Refused(status, message)) = live.rules.check_page(request.headers()) {
         return api.text(status, message);
     }
-    let friends = match request.uri().path() {
-        "/failsafe" => Friends::FailsafeTopology,
-        _ if live.rules.includes_members() => Friends::Members(api.workers().await),
-        _ => Friends::Members(BTreeMap::new()),
+    let allowed_members = match request.uri().path() {
+        "/failsafe" => AllowedMembers::FailsafeTopology,
+        _ if live.rules.includes_members() => AllowedMembers::Members(api.workers().await),
+        _ => AllowedMembers::Members(BTreeMap::new()),
     };
     let checked = live
         .rules
@@ -834,7 +834,7 @@ async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Res
             request.headers(),
             &api.view(),
             clock::now(),
-            &friends,
+            &allowed_members,
         )
         .await;
     match checked {
@@ -885,7 +885,11 @@ async fn metrics_page(State(api): State<Arc<Api>>) -> Response<Body> {
     api.reply(
         StatusCode::OK,
         "text/plain",
-        metrics::page(&api.view(), api.router_tally().as_ref(), clock::now()),
+        metrics::page(
+            &api.view(),
+            api.fresh_router_counters().as_ref(),
+            clock::now(),
+        ),
     )
 }
 

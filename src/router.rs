@@ -1,22 +1,22 @@
 //! One address that follows the primary, and one for replicas: a router of TCP connections that knows of a failover when the members do.
 //!
 //! A process of its own. Beside an agent PID 1 starts it and starts it again; it runs on while the agent does not, and holds up nothing that
-//! keeps the lease. Two threads: this one hears the members (`follow`) and works out where connections go (`picture`, which is pure), the
+//! keeps the lease. Two threads: this one hears the members (`follow`) and works out where connections go (`routing`, which is pure), the
 //! other carries them (`forward`) and knows nothing else. What clients and servers say to each other passes through as it is, but for two
 //! things: a server that is starting or stopping does not get to say so to a new client while another may come, and whoever loses a server
 //! is told why, if nothing is encrypted (`protocol`).
 
 mod cancel;
-mod contact;
 pub mod figures;
 mod follow;
 mod forward;
-mod picture;
 mod protocol;
 pub mod report;
+mod routing;
 mod session;
 mod status;
 mod table;
+mod tcp_health;
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -40,7 +40,7 @@ use crate::{causes, clock, listen, telemetry};
 use figures::Figures;
 use follow::Follower;
 use forward::{Forwarder, Limits};
-use picture::{Port, Rules};
+use routing::{Port, Rules};
 use status::{Known, Status};
 
 /// Descriptors for everything but sessions.
@@ -166,39 +166,39 @@ fn run(
     loaded: Loaded,
 ) -> anyhow::Result<()> {
     let _log = telemetry::install(&telemetry::Settings::from_config(&config.log))?;
-    let mut doors = Vec::new();
+    let mut listeners = Vec::new();
     for (port, address) in [
         (Port::Primary, &settings.listen),
         (Port::Replica, &settings.replica_listen),
     ] {
         if let Some(address) = address {
-            let door = open(address).with_context(|| format!("listen on {address}"))?;
+            let listener = open(address).with_context(|| format!("listen on {address}"))?;
             tracing::info!(
                 "listening on {address} for connections to the {}",
                 port.name()
             );
-            doors.push((port, door));
+            listeners.push((port, listener));
         }
     }
     // Its own door: whatever else there is, it reaches the primary, and nobody but this machine comes in there.
     let mut server = None;
     if config.pooler.listen.is_some() {
-        let door = open(&HostPort {
+        let listener = open(&HostPort {
             host: "127.0.0.1".to_owned(),
             port: Some(0),
         });
-        let door = door.context("open a port for the pooler")?;
-        server = Some(door.local_addr()?);
-        doors.push((Port::Primary, door));
+        let listener = listener.context("open a port for the pooler")?;
+        server = Some(listener.local_addr()?);
+        listeners.push((Port::Primary, listener));
     }
     let limits = Limits {
         wait: settings.wait,
         connections: connections(settings.max_connections),
         silence: forward::SILENCE,
     };
-    let (sender, wishes) = mpsc::unbounded_channel();
+    let (sender, requests) = mpsc::unbounded_channel();
     let figures = Arc::new(Figures::default());
-    let (forwarder, teller) = Forwarder::new(doors, limits, figures.clone(), sender)?;
+    let (forwarder, route_sender) = Forwarder::new(listeners, limits, figures.clone(), sender)?;
     let (end, ended) = oneshot::channel();
     std::thread::Builder::new()
         .name("forward".to_owned())
@@ -239,7 +239,7 @@ fn run(
             maximum_lag: settings.maximum_lag,
             read_from_primary: settings.read_from_primary,
         },
-        teller,
+        route_sender,
         known,
         primary,
     };
@@ -260,7 +260,7 @@ fn run(
             () = show(&figures, &client, agent.as_deref()) => Ok(()),
             () = serve(status, page) => Ok(()),
             () = pool(pooler) => Ok(()),
-            () = follower.run(wishes) => anyhow::bail!("nothing can be heard any more"),
+            () = follower.run(requests) => anyhow::bail!("nothing can be heard any more"),
             ended = ended => match ended {
                 Ok(outcome) => Ok(outcome?),
                 Err(_) => anyhow::bail!("the thread that carries connections is gone"),
@@ -312,12 +312,12 @@ async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
     let (mut shown, mut complaint) = (None, None);
     for look in 0_u32.. {
         tokio::time::sleep_until(clock::beat(SHOW)).await;
-        let tally = figures.tally();
+        let counters = figures.counters();
         // An agent that has been started anew knows none.
-        if shown.as_ref() == Some(&tally) && look % SHOW_AGAIN != 0 {
+        if shown.as_ref() == Some(&counters) && look % SHOW_AGAIN != 0 {
             continue;
         }
-        let body = serde_json::to_string(&tally).unwrap_or_default();
+        let body = serde_json::to_string(&counters).unwrap_or_default();
         let call = client.call(Method::POST, agent, "router", Some(&body), SHOW);
         let trouble = match call.await {
             Ok(answer) if answer.status == 200 => None,
@@ -329,7 +329,7 @@ async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
         {
             tracing::info!("the agent does not take this router's figures: {trouble}");
         }
-        (shown, complaint) = (Some(tally), trouble);
+        (shown, complaint) = (Some(counters), trouble);
     }
 }
 

@@ -195,25 +195,26 @@ impl Rules {
             || self.names.iter().any(|ours| ours == name)
     }
 
-    /// Whether a guarded call may proceed. `friends`: whose addresses count as allowed where the settings say so.
+    /// Whether a guarded call may proceed. `allowed_members`: whose addresses count as allowed where the settings say so.
     pub(crate) async fn check(
         &self,
         caller: Caller,
         headers: &HeaderMap,
         view: &NodeView,
         now: Moment,
-        friends: &Friends,
+        allowed_members: &AllowedMembers,
     ) -> Result<(), Refused> {
         // Without an allowlist a leader in need must not be turned away from a door that is open to everybody else.
         let members_count = self.include_members
-            && match friends {
-                Friends::Members(_) => true,
-                Friends::FailsafeTopology => self.allowlist_given,
+            && match allowed_members {
+                AllowedMembers::Members(_) => true,
+                AllowedMembers::FailsafeTopology => self.allowlist_given,
             };
         if self.allowlist_given || members_count {
             let peer = caller.address.to_canonical();
             let listed = self.allowed.iter().any(|network| network.contains(peer));
-            let allowed = listed || (members_count && friends.include(view, now, peer).await);
+            let allowed =
+                listed || (members_count && allowed_members.include(view, now, peer).await);
             if !allowed {
                 return Err(Refused(403, "Access is denied"));
             }
@@ -246,17 +247,17 @@ impl Rules {
 
 /// Who may call besides the allowlist, if `allowlist_include_members` is on.
 #[derive(Debug)]
-pub(crate) enum Friends {
+pub(crate) enum AllowedMembers {
     /// The members, as the store tells now, and those of these clusters: a coordinator's are the groups of its workers.
     Members(BTreeMap<u32, Cluster>),
     /// The members of failsafe mode: they are asked by a leader while the store tells nothing (spec/ha.md §24 row 23).
     FailsafeTopology,
 }
 
-impl Friends {
+impl AllowedMembers {
     async fn include(&self, view: &NodeView, now: Moment, peer: IpAddr) -> bool {
         let urls: Vec<&str> = match self {
-            Friends::Members(groups) => view
+            AllowedMembers::Members(groups) => view
                 .current_cluster(now)
                 .map(AsRef::as_ref)
                 .into_iter()
@@ -264,7 +265,7 @@ impl Friends {
                 .flat_map(|cluster| cluster.members.values())
                 .filter_map(|member| member.api_url.as_deref())
                 .collect(),
-            Friends::FailsafeTopology => view
+            AllowedMembers::FailsafeTopology => view
                 .failsafe_topology
                 .iter()
                 .flat_map(|topology| topology.values())
@@ -339,7 +340,7 @@ mod tests {
                 &headers,
                 &view,
                 now,
-                &Friends::Members(BTreeMap::new()),
+                &AllowedMembers::Members(BTreeMap::new()),
             )
             .await
     }
@@ -375,7 +376,7 @@ mod tests {
         let leader = MemberName::new("b").unwrap();
         let topology = [(leader, "http://192.168.0.2:8008/patroni".to_owned())];
         view.failsafe_topology = Some(std::sync::Arc::new(topology.into_iter().collect()));
-        let asks = async |peer: &str, include_members, friends: &Friends| {
+        let asks = async |peer: &str, include_members, allowed_members: &AllowedMembers| {
             let settings = Settings {
                 authentication: None,
                 allowlist_include_members: include_members,
@@ -387,11 +388,13 @@ mod tests {
                 has_certificate: false,
             };
             let headers = HeaderMap::new();
-            rules.check(caller, &headers, &view, now, friends).await
+            rules
+                .check(caller, &headers, &view, now, allowed_members)
+                .await
         };
         let denied = Err(Refused(403, "Access is denied"));
-        let topology = &Friends::FailsafeTopology;
-        let members = &Friends::Members(BTreeMap::new());
+        let topology = &AllowedMembers::FailsafeTopology;
+        let members = &AllowedMembers::Members(BTreeMap::new());
         assert_eq!(asks("192.168.0.2", true, topology).await, Ok(()));
         assert_eq!(asks("192.168.0.3", true, topology).await, denied);
         assert_eq!(asks("192.168.0.2", false, topology).await, denied);

@@ -1,10 +1,10 @@
 //! Connections on which something has been said: what each is waiting for, how long it may, and which gives way when there are too many
-//! (spec/rest-api.md D3). The silent ones wait in the `lobby`.
+//! (spec/rest-api.md D3). The silent ones wait in the `pending`.
 //!
 //! A connection begins until its first request is complete; then it is by turns answering and idle. Of those that begin and those that
 //! are idle, whichever are more give way, the longest-waiting of them first: a crowd of handshakes that do not end keeps nobody out, and
 //! neither does a crowd that has asked once. One that is being answered never does, so whatever keeps an answer waiting has a limit of its
-//! own in `places`.
+//! own in `permits`.
 //!
 //! Clients that ask without pause on connections that they keep are answered a few at a time. Everything else on this thread has its turn
 //! in between: health checks, which mostly come on a connection of their own, and the member's own work.
@@ -90,7 +90,7 @@ impl Table {
             queue.remove(&place.ticket);
         }
         self.tickets += 1;
-        *place = Place {
+        *place = QueuePosition {
             phase,
             since: clock::now(),
             ticket: self.tickets,
@@ -148,7 +148,7 @@ impl Connections {
             number: table.came,
             connections: self.clone(),
             hung_up: watch::Sender::new(false),
-            place: Mutex::new(Place {
+            place: Mutex::new(QueuePosition {
                 phase: Phase::Beginning,
                 since: clock::now(),
                 ticket: 0,
@@ -176,19 +176,19 @@ pub(crate) struct Mark {
     connections: Arc<Connections>,
     hung_up: watch::Sender<bool>,
     /// Locked after the table.
-    place: Mutex<Place>,
+    place: Mutex<QueuePosition>,
     task: OnceLock<AbortHandle>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct QueuePosition {
     phase: Phase,
     since: Moment,
     ticket: u64,
 }
 
 impl Mark {
-    fn place(&self) -> MutexGuard<'_, Place> {
+    fn place(&self) -> MutexGuard<'_, QueuePosition> {
         self.place.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -238,13 +238,13 @@ impl Mark {
 
     /// Since when a request has been answered; `None`: it is a long call.
     pub(super) fn answering_since(&self) -> Option<Moment> {
-        let Place { phase, since, .. } = *self.place();
+        let QueuePosition { phase, since, .. } = *self.place();
         (phase == Phase::Answering).then_some(since)
     }
 
     /// When the connection has waited too long, as things stand.
     pub(super) fn deadline(&self) -> Moment {
-        let Place { phase, since, .. } = *self.place();
+        let QueuePosition { phase, since, .. } = *self.place();
         match phase {
             Phase::Beginning => since + HEAD_DEADLINE,
             Phase::Idle => since + IDLE_DEADLINE,

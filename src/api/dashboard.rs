@@ -76,7 +76,7 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
         "failsafe": view.failsafe_active(now),
         "cluster": cluster.map(|cluster| topology::document(cluster, &view.scope)),
         "history": history,
-        "router": api.router_tally(),
+        "router": api.fresh_router_counters(),
         "explanations": explanations,
         "backups": backups::remarks(view),
     })

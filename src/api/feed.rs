@@ -17,7 +17,7 @@ use crate::node::{NodeView, ViewReceiver};
 use crate::types::Moment;
 
 use super::connections::{Busy, Mark};
-use super::places::{Place, Places};
+use super::permits::{Permit, Permits};
 use super::{Api, Context};
 
 /// Time between two signs of life; a reader that has gone is noticed by them, and so is a node.
@@ -37,14 +37,14 @@ struct Feed {
     has_begun: bool,
     shown: Option<String>,
     _busy: Option<Busy>,
-    _place: Place,
+    _permit: Permit,
 }
 
 /// The stream, unless all that may be open belong to clients that are known and this one is not.
 pub(super) fn answer(
     api: &Arc<Api>,
     request: &Request,
-    places: &Places,
+    permits: &Permits,
     pause: Duration,
     contents: Contents,
 ) -> Response<Body> {
@@ -54,7 +54,7 @@ pub(super) fn answer(
     let is_known = api.live().rules.knows(context.caller, request.headers());
     let open = context.mark.clone();
     // Closed, not asked to end: a reader that takes nothing would never hear of it.
-    let Some(place) = places.take(is_known, move || open.close()) else {
+    let Some(permit) = permits.take(is_known, move || open.close()) else {
         return api.text(503, "Too many such streams are open on this node");
     };
     let feed = Feed {
@@ -66,7 +66,7 @@ pub(super) fn answer(
         has_begun: false,
         shown: None,
         _busy: None,
-        _place: place,
+        _permit: permit,
     };
     let events = stream::unfold(feed, |mut feed| async move {
         let event = feed.next().await?;

@@ -7,7 +7,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use tokio::io::unix::AsyncFd;
 
-use super::lobby::watched;
+use super::pending::watched;
 
 /// How many are told of together.
 const TOGETHER: usize = 64;

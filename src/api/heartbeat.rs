@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 
 use super::connections::{Busy, IDLE_DEADLINE, Mark};
 use super::health::Query;
-use super::places::Place;
+use super::permits::Permit;
 use crate::clock;
 use crate::node::{Command, CommandSender};
 use crate::page;
@@ -58,11 +58,11 @@ impl Departures {
         }
     }
 
-    pub(super) fn listener(&self, mark: Arc<Mark>, place: Place) -> Listener {
+    pub(super) fn listener(&self, mark: Arc<Mark>, permit: Permit) -> Listener {
         Listener {
             mark,
             busy: None,
-            _place: place,
+            _permit: permit,
             commands: self.commands.clone(),
             due: self.due.clone(),
             left: 0,
@@ -75,7 +75,7 @@ pub(super) struct Listener {
     mark: Arc<Mark>,
     /// There from the first line on.
     busy: Option<Busy>,
-    _place: Place,
+    _permit: Permit,
     commands: CommandSender,
     due: Arc<AtomicBool>,
     /// So many lines are still to come.

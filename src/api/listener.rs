@@ -1,6 +1,6 @@
 //! The accept loop: no caller, however slow or silent, keeps a health check waiting (spec/rest-api.md §1, D3).
 //!
-//! A connection waits in the `lobby` until something arrives on it. Only then it gets what it takes to be answered, and carries requests
+//! A connection waits in the `pending` until something arrives on it. Only then it gets what it takes to be answered, and carries requests
 //! one after another for as long as its client wants, within the deadlines and the cap of `connections`.
 
 use std::convert::Infallible;
@@ -24,9 +24,9 @@ use tokio_rustls::TlsAcceptor;
 
 use super::access::Caller;
 use super::connections::{Connections, HEAD_DEADLINE, IDLE_DEADLINE, Mark};
-use super::door::Door;
 use super::hangups::Hangups;
-use super::lobby::Lobby;
+use super::listen_socket::ListenSocket;
+use super::pending::PendingConnections;
 use super::tls::Tls;
 use super::{Api, MAX_CONNECTIONS, Settings};
 use crate::clock;
@@ -38,9 +38,9 @@ const SECOND_LOOK: Duration = clock::BEAT.saturating_mul(10);
 
 /// An open port with its certificate.
 pub(super) struct Listener {
-    door: Door,
+    listen_socket: ListenSocket,
     tls: Tls,
-    lobby: Lobby,
+    pending: PendingConnections,
     connections: Arc<Connections>,
     hangups: Hangups,
 }
@@ -50,19 +50,19 @@ impl Listener {
     pub(super) fn open(settings: &Settings) -> anyhow::Result<Listener> {
         Ok(Listener {
             tls: Tls::load(settings.tls.as_ref()).context(super::OWN_CERTIFICATES)?,
-            door: Door::open(settings)?,
-            lobby: Lobby::open()?,
+            listen_socket: ListenSocket::open(settings)?,
+            pending: PendingConnections::open()?,
             connections: Arc::default(),
             hangups: Hangups::open()?,
         })
     }
 
     pub(super) fn address(&self) -> watch::Receiver<SocketAddr> {
-        self.door.address()
+        self.listen_socket.address()
     }
 
     fn follow(&mut self, settings: &Settings) {
-        self.door.follow(settings);
+        self.listen_socket.follow(settings);
         self.tls.follow(settings.tls.as_ref());
     }
 
@@ -74,13 +74,13 @@ impl Listener {
         let mut settings_open = true;
         loop {
             let failed = tokio::select! {
-                accepted = self.door.accept() => accepted.and_then(|(stream, peer)| {
-                    if self.lobby.len() >= room.silent {
-                        self.lobby.close_first();
+                accepted = self.listen_socket.accept() => accepted.and_then(|(stream, peer)| {
+                    if self.pending.len() >= room.silent {
+                        self.pending.close_first();
                     }
-                    self.lobby.admit(stream, peer.ip())
+                    self.pending.admit(stream, peer.ip())
                 }),
-                speaking = self.lobby.speaking() => speaking.map(|speaking| {
+                speaking = self.pending.speaking() => speaking.map(|speaking| {
                     for (stream, peer) in speaking {
                         self.receive(&api, stream, peer, room.speaking);
                     }
@@ -98,7 +98,7 @@ impl Listener {
                     Ok(())
                 }
                 _ = second_look.tick() => {
-                    self.lobby.close_silent_for(IDLE_DEADLINE);
+                    self.pending.close_silent_for(IDLE_DEADLINE);
                     self.follow(&in_force);
                     Ok(())
                 }
@@ -106,7 +106,7 @@ impl Listener {
             if let Err(error) = failed {
                 tracing::warn!("REST API can not accept a connection: {error}");
                 // Out of descriptors, perhaps: one that waits is given up for the new one.
-                let _ = self.lobby.close_first() || self.connections.close_one();
+                let _ = self.pending.close_first() || self.connections.close_one();
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }

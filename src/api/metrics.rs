@@ -6,7 +6,7 @@ use crate::backup::report::Report;
 use crate::cluster::CONTRACT_VERSION;
 use crate::histogram::Histogram;
 use crate::node::{NodeView, PgTimestamp, Xlog};
-use crate::router::figures::Tally;
+use crate::router::figures::RouterCounters;
 use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
 
 use super::health::{self, SyncDuty};
@@ -90,7 +90,7 @@ impl Page {
 
 /// The whole page.
 #[must_use]
-pub(super) fn page(view: &NodeView, router: Option<&Tally>, now: Moment) -> String {
+pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment) -> String {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
     let postgres = view.postgres.as_ref();
     let role = health::json_role(view);
@@ -279,9 +279,9 @@ pub(super) fn page(view: &NodeView, router: Option<&Tally>, now: Moment) -> Stri
     if let Some(backups) = &view.backups {
         backing_up(&mut page, &backups.report.borrow());
     }
-    if let Some(tally) = router {
+    if let Some(router_counters) = router {
         let labels = format!("{},", page.labels.trim_matches(['{', '}']));
-        page.text.push_str(&tally.metrics(&labels));
+        page.text.push_str(&router_counters.metrics(&labels));
     }
     page.text
 }

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::clock;
 use crate::node::{Command, NodeView};
-use crate::router::figures::Tally;
-use crate::router::report::{self, Report, Seen, Standing};
+use crate::router::figures::RouterCounters;
+use crate::router::report::{self, Availability, Report, Seen};
 use crate::types::Moment;
 
 use super::actions::{Answer, ask};
@@ -27,27 +27,35 @@ pub(super) const LISTENERS: usize = 128;
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Figures that are older are those of a router that is gone.
-const TALLY_LIFE: Duration = Duration::from_secs(60);
+const ROUTER_COUNTERS_LIFE: Duration = Duration::from_secs(60);
 
 impl Api {
     /// The figures of this member's router, if it has one.
-    pub(super) fn router_tally(&self) -> Option<Tally> {
-        let tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = |(at, _): &&(Moment, Tally)| clock::now().since(*at) < TALLY_LIFE;
-        tally
+    pub(super) fn fresh_router_counters(&self) -> Option<RouterCounters> {
+        let router_counters = self
+            .router_counters
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let current =
+            |(at, _): &&(Moment, RouterCounters)| clock::now().since(*at) < ROUTER_COUNTERS_LIFE;
+        router_counters
             .as_ref()
             .filter(current)
-            .map(|(_, tally)| tally.clone())
+            .map(|(_, router_counters)| router_counters.clone())
     }
 }
 
 /// Takes them.
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
-    let tally = serde_json::from_value(Value::Object(body));
-    let tally = tally.map_err(|error| api.text(400, &format!("These are no figures: {error}")))?;
-    let mut told = api.tally.lock().unwrap_or_else(PoisonError::into_inner);
-    *told = Some((clock::now(), tally));
+    let router_counters = serde_json::from_value(Value::Object(body));
+    let router_counters = router_counters
+        .map_err(|error| api.text(400, &format!("These are no figures: {error}")))?;
+    let mut told = api
+        .router_counters
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    *told = Some((clock::now(), router_counters));
     Ok(api.text(200, "OK"))
 }
 
@@ -85,7 +93,7 @@ fn report(view: &NodeView, now: Moment) -> Report {
         scope: view.scope.clone(),
         member: view.name.clone(),
         system_id: view.system_id.clone(),
-        itself: Standing {
+        itself: Availability {
             primary: writable && !view.draining && is_healthy("/primary"),
             replica: !view.draining && is_healthy("/replica"),
             runs: is_healthy("/health"),

@@ -16,12 +16,12 @@ const STACK: usize = 128 << 10;
 
 /// Carry requests, each on a short-lived thread: a server that hangs holds up none that is for another.
 #[derive(Default)]
-pub(super) struct Couriers {
+pub(super) struct CancelRequests {
     /// By a server's first address; each request on its way has a share.
     busy: BTreeMap<SocketAddr, Arc<()>>,
 }
 
-impl Couriers {
+impl CancelRequests {
     /// `servers`: the addresses of each. Whoever asked waits until the connection ends; by then the request has arrived.
     pub(super) fn send(
         &mut self,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use super::picture::Port;
+use super::routing::Port;
 
 /// Why a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,13 +54,13 @@ impl Counts {
         add(&self.ended[ending as usize], 1);
     }
 
-    fn tally(&self) -> PortTally {
+    fn counters(&self) -> PortCounters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let ended = Ending::ALL.iter().map(|(ending, name)| {
             let count = read(&self.ended[*ending as usize]);
             ((*name).to_owned(), count)
         });
-        PortTally {
+        PortCounters {
             accepted: read(&self.accepted),
             open: read(&self.open),
             waiting: read(&self.waiting),
@@ -87,29 +87,29 @@ impl Figures {
     }
 
     /// As of now.
-    pub(super) fn tally(&self) -> Tally {
-        Tally {
-            primary: self.primary.tally(),
-            replica: self.replica.tally(),
+    pub(super) fn counters(&self) -> RouterCounters {
+        RouterCounters {
+            primary: self.primary.counters(),
+            replica: self.replica.counters(),
         }
     }
 }
 
 /// The figures of both ports at one moment: the body of `POST /router`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Tally {
+pub struct RouterCounters {
     /// Where connections reach the primary.
-    pub primary: PortTally,
+    pub primary: PortCounters,
     /// Where they reach a replica.
-    pub replica: PortTally,
+    pub replica: PortCounters,
 }
 
-impl Tally {
+impl RouterCounters {
     /// In Prometheus' text format; `labels` come before those of a port, with a comma behind each.
     #[must_use]
     pub fn metrics(&self, labels: &str) -> String {
         let ports = [("primary", &self.primary), ("replica", &self.replica)];
-        type Read = fn(&PortTally) -> f64;
+        type Read = fn(&PortCounters) -> f64;
         let metrics: [(&str, &str, &str, Read); 5] = [
             (
                 "howdah_router_connections_total",
@@ -146,16 +146,16 @@ impl Tally {
         // Writing to a String cannot fail.
         for (name, kind, help, read) in metrics {
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-            for (port, tally) in ports {
-                let _ = writeln!(text, "{name}{{{labels}port=\"{port}\"}} {}", read(tally));
+            for (port, counters) in ports {
+                let _ = writeln!(text, "{name}{{{labels}port=\"{port}\"}} {}", read(counters));
             }
         }
         let name = "howdah_router_ended_total";
         let help = "Connections that ended, by reason.";
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
-        for (port, tally) in ports {
+        for (port, counters) in ports {
             let is_known = |reason: &str| Ending::ALL.iter().any(|(_, name)| *name == reason);
-            for (reason, count) in tally.ended.iter().filter(|(reason, _)| is_known(reason)) {
+            for (reason, count) in counters.ended.iter().filter(|(reason, _)| is_known(reason)) {
                 let labels = format!("{labels}port=\"{port}\",reason=\"{reason}\"");
                 let _ = writeln!(text, "{name}{{{labels}}} {count}");
             }
@@ -166,7 +166,9 @@ impl Tally {
 
 /// The figures of one port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct PortTally {
+// The API repeats this name in its answer to a malformed body.
+#[serde(expecting = "struct PortTally")]
+pub struct PortCounters {
     /// Connections since the router was started.
     pub accepted: u64,
     /// Those that are open.

@@ -16,9 +16,9 @@ use crate::dcs::{Freshness, Store};
 use crate::peers::{Client, Introduction};
 use crate::pooler::Primary;
 
-use super::forward::{Teller, Wish};
-use super::picture::{Picture, Place, Routes, Rules, STORE};
+use super::forward::{ForwarderRequest, RouteSender};
 use super::report::{self, Report, Seen};
+use super::routing::{Backend, Routes, RoutingState, Rules, STORE};
 use super::status::Known;
 
 /// Pause before a member is tried again that cannot be heard.
@@ -60,7 +60,7 @@ pub(super) struct Follower {
     pub(super) agent: Option<String>,
     pub(super) client: Client,
     pub(super) rules: Rules,
-    pub(super) teller: Teller,
+    pub(super) route_sender: RouteSender,
     pub(super) known: watch::Sender<Known>,
     /// For the pooler.
     pub(super) primary: watch::Sender<Primary>,
@@ -68,10 +68,10 @@ pub(super) struct Follower {
 
 impl Follower {
     /// Follows for ever, and does what the forwarding thread wishes.
-    pub(super) async fn run(mut self, mut wishes: mpsc::UnboundedReceiver<Wish>) {
+    pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
         let (sender, mut news) = mpsc::unbounded_channel();
         let judge = (self.store.is_some().then(|| STORE.to_owned())).or_else(|| self.agent.clone());
-        let mut picture = Picture::new(&self.scope, judge, &self.seeds);
+        let mut routing = RoutingState::new(&self.scope, judge, &self.seeds);
         let mut strangers = BTreeMap::new();
         let mut listeners: BTreeMap<String, AbortHandle> = BTreeMap::new();
         let mut names = Names::new(sender.clone());
@@ -82,14 +82,14 @@ impl Follower {
         loop {
             let wanted = self.seeds.iter().map(String::as_str);
             let wanted: BTreeSet<String> = wanted
-                .chain(picture.api_urls())
+                .chain(routing.api_urls())
                 .map(str::to_owned)
                 .collect();
             listeners.retain(|url, listener| {
                 let stays = wanted.contains(url);
                 if !stays {
                     listener.abort();
-                    picture.forget(url);
+                    routing.forget(url);
                 }
                 stays
             });
@@ -99,25 +99,27 @@ impl Follower {
                     tokio::spawn(listening).abort_handle()
                 });
             }
-            let mut routes = picture.routes(self.rules);
-            routes.places_mut().for_each(|place| names.fill_in(place));
+            let mut routes = routing.routes(self.rules);
+            routes
+                .backends_mut()
+                .for_each(|backend| names.fill_in(backend));
             let known = Known {
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
-                speakers: picture.speakers(),
+                speakers: routing.speakers(),
             };
             (self.known).send_if_modified(|before| {
                 let is_new = *before != known;
                 *before = known;
                 is_new
             });
-            let primary = picture.primary(&routes);
+            let primary = routing.primary(&routes);
             (self.primary).send_if_modified(|before| std::mem::replace(before, primary) != primary);
             if routes != told {
                 log_change(&told, &routes);
-                self.teller.tell(routes.clone());
+                self.route_sender.tell(routes.clone());
                 told = routes;
             }
-            let found = picture.strangers();
+            let found = routing.strangers();
             for (member, who) in found.iter().filter(|it| strangers.get(it.0) != Some(it.1)) {
                 tracing::warn!("no connections go to {member}: {who}");
             }
@@ -125,21 +127,21 @@ impl Follower {
             tokio::select! {
                 heard = news.recv() => {
                     let Some(heard) = heard else { return };
-                    take(heard, &mut picture, &mut names);
+                    take(heard, &mut routing, &mut names);
                     while let Ok(heard) = news.try_recv() {
-                        take(heard, &mut picture, &mut names);
+                        take(heard, &mut routing, &mut names);
                     }
                 }
-                wish = wishes.recv() => match wish {
+                request = requests.recv() => match request {
                     None => return,
-                    Some(Wish::Find(member)) => {
-                        let place = told.places_mut().find(|place| place.name == member);
-                        if let Some(place) = place {
-                            names.look_up(&place.host, place.port);
+                    Some(ForwarderRequest::Find(member)) => {
+                        let backend = told.backends_mut().find(|backend| backend.name == member);
+                        if let Some(backend) = backend {
+                            names.look_up(&backend.host, backend.port);
                         }
                     }
-                    Some(Wish::EndIdle(member, sessions)) => {
-                        if let Some((url, sought)) = picture.whom_to_ask(&member) {
+                    Some(ForwarderRequest::EndIdle(member, sessions)) => {
+                        if let Some((url, sought)) = routing.whom_to_ask(&member) {
                             tokio::spawn(end_idle(self.client.only(sought), url, sessions));
                         }
                     }
@@ -149,13 +151,13 @@ impl Follower {
     }
 }
 
-fn take(news: News, picture: &mut Picture, names: &mut Names) {
+fn take(news: News, routing: &mut RoutingState, names: &mut Names) {
     match news {
-        News::Report(url, report) => picture.hear(&url, report),
+        News::Report(url, report) => routing.hear(&url, report),
         News::Voice => names.look_up_all(),
-        News::Store(seen) => picture.hear_store(seen),
-        News::Silence(url) => picture.lose(&url),
-        News::Owner(url, owner) => picture.hear_owner(&url, owner),
+        News::Store(seen) => routing.hear_store(seen),
+        News::Silence(url) => routing.lose(&url),
+        News::Owner(url, owner) => routing.hear_owner(&url, owner),
         News::Address(name, addresses) => names.learn(name, addresses),
     }
 }
@@ -171,7 +173,7 @@ async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
 }
 
 fn log_change(before: &Routes, after: &Routes) {
-    let name = |place: &Place| place.name.to_string();
+    let name = |backend: &Backend| backend.name.to_string();
     let primary = |routes: &Routes| routes.primary.as_ref().map(name);
     let replicas = |routes: &Routes| {
         routes
@@ -286,14 +288,14 @@ impl Names {
         }
     }
 
-    fn fill_in(&mut self, place: &mut Place) {
-        if let Ok(address) = place.host.parse::<IpAddr>() {
-            place.addresses = vec![SocketAddr::new(address, place.port)];
+    fn fill_in(&mut self, backend: &mut Backend) {
+        if let Ok(address) = backend.host.parse::<IpAddr>() {
+            backend.addresses = vec![SocketAddr::new(address, backend.port)];
             return;
         }
-        match self.known.get(&(place.host.clone(), place.port)) {
-            Some(addresses) => place.addresses.clone_from(addresses),
-            None => self.look_up(&place.host, place.port),
+        match self.known.get(&(backend.host.clone(), backend.port)) {
+            Some(addresses) => backend.addresses.clone_from(addresses),
+            None => self.look_up(&backend.host, backend.port),
         }
     }
 

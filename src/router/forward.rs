@@ -3,8 +3,8 @@
 //! One epoll set, told of edges: each descriptor is registered once, and a query and its answer cost one read and one write each. Memory is
 //! bounded by the limit of connections, since of what a slow reader has not taken no more than one buffer is kept.
 
+mod closing;
 mod entrance;
-mod farewell;
 mod rounds;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,10 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use crate::clock;
 use crate::types::{MemberName, Moment};
 
-use super::cancel::Couriers;
+use super::cancel::CancelRequests;
 use super::figures::{Ending, Figures, add, take};
-use super::picture::{Place, Port, Routes};
 use super::protocol::{self, Dialogue, Opening, Refusal};
+use super::routing::{Backend, Port, Routes};
 use super::session::{Carried, End, Session, Stage};
 use super::table::{Key, Table};
 use rounds::ROUND;
@@ -54,22 +54,22 @@ pub(super) struct Limits {
 
 /// The way to tell it where connections go.
 #[derive(Debug, Clone)]
-pub(super) struct Teller {
+pub(super) struct RouteSender {
     news: mpsc::Sender<Routes>,
-    bell: Arc<OwnedFd>,
+    waker: Arc<OwnedFd>,
 }
 
-impl Teller {
+impl RouteSender {
     pub(super) fn tell(&self, routes: Routes) {
         // It only ends with the process.
         let _ = self.news.send(routes);
-        let _ = rustix::io::write(&self.bell, &1_u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
     }
 }
 
 /// What this thread leaves to others.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum ForwarderRequest {
     /// To look again where this member is: it cannot be reached where it is said to be.
     Find(MemberName),
     /// To end those of these sessions that this member's server has nothing to do for, by the address that it sees.
@@ -77,7 +77,7 @@ pub(super) enum Wish {
 }
 
 /// In the place of a session's number: the door at that place could not let somebody in.
-const DOOR: u32 = 0;
+const LISTENER: u32 = 0;
 
 /// Whose socket an event is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ enum Side {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Bell,
-    Door(usize),
+    Listener(usize),
     Session(Key, Side),
 }
 
@@ -99,7 +99,7 @@ impl Source {
     fn data(self) -> epoll::EventData {
         epoll::EventData::new_u64(match self {
             Source::Bell => 0,
-            Source::Door(at) => 1 + at as u64,
+            Source::Listener(at) => 1 + at as u64,
             Source::Session(Key { place, number }, side) => {
                 u64::from(number) << 32 | u64::from(place) << 1 | u64::from(side == Side::Server)
             }
@@ -111,7 +111,7 @@ impl Source {
         let (number, low) = ((data >> 32) as u32, data as u32);
         match (number, low) {
             (0, 0) => Source::Bell,
-            (0, at) => Source::Door(at as usize - 1),
+            (0, at) => Source::Listener(at as usize - 1),
             (number, low) => {
                 let place = low >> 1;
                 let side = if low & 1 == 1 {
@@ -128,10 +128,10 @@ impl Source {
 /// See the module.
 pub(super) struct Forwarder {
     poll: OwnedFd,
-    doors: Vec<(Port, TcpListener)>,
-    bell: Arc<OwnedFd>,
+    listeners: Vec<(Port, TcpListener)>,
+    waker: Arc<OwnedFd>,
     news: mpsc::Receiver<Routes>,
-    wishes: tokio::sync::mpsc::UnboundedSender<Wish>,
+    requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     routes: Routes,
     limits: Limits,
     figures: Arc<Figures>,
@@ -148,7 +148,7 @@ pub(super) struct Forwarder {
     load: BTreeMap<MemberName, (usize, u64)>,
     /// Sessions that replicas got.
     given: u64,
-    couriers: Couriers,
+    cancel_requests: CancelRequests,
     /// Whether the servers speak TLS, by what the last one said who was asked.
     speaks_tls: Option<bool>,
     buffer: Vec<u8>,
@@ -157,36 +157,36 @@ pub(super) struct Forwarder {
 impl Forwarder {
     /// Ready to run on a thread of its own.
     pub(super) fn new(
-        doors: Vec<(Port, TcpListener)>,
+        listeners: Vec<(Port, TcpListener)>,
         limits: Limits,
         figures: Arc<Figures>,
-        wishes: tokio::sync::mpsc::UnboundedSender<Wish>,
-    ) -> io::Result<(Forwarder, Teller)> {
+        requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
+    ) -> io::Result<(Forwarder, RouteSender)> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let waker = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         epoll::add(
             &poll,
-            &bell,
+            &waker,
             Source::Bell.data(),
             epoll::EventFlags::IN | epoll::EventFlags::ET,
         )?;
-        for (at, (_, listener)) in doors.iter().enumerate() {
+        for (at, (_, listener)) in listeners.iter().enumerate() {
             listener.set_nonblocking(true)?;
-            let source = Source::Door(at).data();
+            let source = Source::Listener(at).data();
             let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
             epoll::add(&poll, listener, source, flags)?;
         }
         let (sender, news) = mpsc::channel();
-        let teller = Teller {
+        let route_sender = RouteSender {
             news: sender,
-            bell: bell.clone(),
+            waker: waker.clone(),
         };
         let forwarder = Forwarder {
             poll,
-            doors,
-            bell,
+            listeners,
+            waker,
             news,
-            wishes,
+            requests,
             routes: Routes::default(),
             limits,
             figures,
@@ -197,11 +197,11 @@ impl Forwarder {
             busy: Vec::new(),
             load: BTreeMap::new(),
             given: 0,
-            couriers: Couriers::default(),
+            cancel_requests: CancelRequests::default(),
             speaks_tls: None,
             buffer: vec![0; BUFFER],
         };
-        Ok((forwarder, teller))
+        Ok((forwarder, route_sender))
     }
 
     /// Carries until something is wrong with the process itself.
@@ -218,7 +218,7 @@ impl Forwarder {
                 let (data, flags) = (event.data, event.flags);
                 match Source::of(data) {
                     Source::Bell => self.hear(),
-                    Source::Door(at) => self.accept(at),
+                    Source::Listener(at) => self.accept(at),
                     Source::Session(key, side) => self.happened(key, side, flags),
                 }
             }
@@ -248,7 +248,7 @@ impl Forwarder {
 
     /// New routes: who waits may go, and who is where nobody should be has to.
     fn hear(&mut self) {
-        let _ = rustix::io::read(&self.bell, &mut [0; 8]);
+        let _ = rustix::io::read(&self.waker, &mut [0; 8]);
         let Some(routes) = self.news.try_iter().last() else {
             return;
         };
@@ -263,7 +263,7 @@ impl Forwarder {
                     let Some(member) = session.member.clone() else {
                         continue;
                     };
-                    let is_wanted = |place: &Place| place.name == member;
+                    let is_wanted = |backend: &Backend| backend.name == member;
                     let may_stay = match (session.stage, session.port) {
                         (Stage::Connecting, Port::Primary) => {
                             self.routes.primary.as_ref().is_some_and(is_wanted)
@@ -362,7 +362,8 @@ impl Forwarder {
         servers.extend(others.into_iter().map(|server| vec![server]));
         let client = asking.client.stream;
         if epoll::delete(&self.poll, &client).is_ok() {
-            self.couriers.send(client, &asking.unanswered, servers);
+            self.cancel_requests
+                .send(client, &asking.unanswered, servers);
         }
     }
 
@@ -400,13 +401,13 @@ impl Forwarder {
         self.dial(key);
     }
 
-    fn choose(&self, port: Port, unreachable: &[MemberName]) -> Option<Place> {
-        let can_be_tried = |place: &&Place| !unreachable.contains(&place.name);
+    fn choose(&self, port: Port, unreachable: &[MemberName]) -> Option<Backend> {
+        let can_be_tried = |backend: &&Backend| !unreachable.contains(&backend.name);
         match port {
             Port::Primary => self.routes.primary.iter().find(can_be_tried).cloned(),
             Port::Replica => {
                 let replicas = self.routes.replicas.iter().filter(can_be_tried);
-                let load = |place: &&Place| self.load.get(&place.name).copied();
+                let load = |backend: &&Backend| self.load.get(&backend.name).copied();
                 replicas.min_by_key(load).cloned()
             }
         }
@@ -439,7 +440,7 @@ impl Forwarder {
         };
         if let Some(member) = session.member.clone() {
             session.unreachable.push(member.clone());
-            let _ = self.wishes.send(Wish::Find(member));
+            let _ = self.requests.send(ForwarderRequest::Find(member));
         }
         self.find_server(key);
     }
@@ -618,11 +619,11 @@ impl Forwarder {
         while let Some((at, key)) = self.due.first().copied()
             && at <= now
         {
-            if key.number == DOOR {
+            if key.number == LISTENER {
                 self.due.remove(&(at, key));
                 match key {
                     ROUND => self.make_round(),
-                    door => self.accept(door.place as usize),
+                    listener => self.accept(listener.place as usize),
                 }
                 continue;
             }

@@ -19,14 +19,14 @@ pub struct Report {
     /// The identifier of its data, if it has any.
     pub system_id: Option<SystemId>,
     /// What it says of itself, which nobody knows better.
-    pub itself: Standing,
+    pub itself: Availability,
     /// What the store told it last; `None`: the store is silent.
     pub cluster: Option<Seen>,
 }
 
 /// Which connections a member can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Standing {
+pub struct Availability {
     /// It leads, and its PostgreSQL takes writes.
     pub primary: bool,
     /// It is a running replica that takes its share of the load.
@@ -60,7 +60,7 @@ pub struct Listed {
     /// Its REST API.
     pub api_url: Option<String>,
     /// What its document says.
-    pub standing: Standing,
+    pub availability: Availability,
 }
 
 impl Seen {
@@ -92,7 +92,7 @@ fn listed(cluster: &Cluster, member: &Member) -> Listed {
         name: member.name.clone(),
         address: (member.conn_url.as_deref()).and_then(topology::postgres_address),
         api_url: member.api_url.clone(),
-        standing: Standing {
+        availability: Availability {
             primary: runs && leads && member.role == Some(Role::Primary),
             replica: runs
                 && !leads
@@ -112,12 +112,12 @@ struct Document {
     #[serde(default)]
     system_id: Option<String>,
     #[serde(flatten)]
-    itself: StandingDocument,
+    itself: AvailabilityDocument,
     cluster: Option<SeenDocument>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct StandingDocument {
+struct AvailabilityDocument {
     primary: bool,
     replica: bool,
     runs: bool,
@@ -142,19 +142,19 @@ struct ListedDocument {
     port: Option<u16>,
     api_url: Option<String>,
     #[serde(flatten)]
-    standing: StandingDocument,
+    availability: AvailabilityDocument,
 }
 
-impl From<Standing> for StandingDocument {
-    fn from(standing: Standing) -> Self {
-        let Standing {
+impl From<Availability> for AvailabilityDocument {
+    fn from(availability: Availability) -> Self {
+        let Availability {
             primary,
             replica,
             runs,
             draining,
             lag,
-        } = standing;
-        StandingDocument {
+        } = availability;
+        AvailabilityDocument {
             primary,
             replica,
             runs,
@@ -164,16 +164,16 @@ impl From<Standing> for StandingDocument {
     }
 }
 
-impl From<StandingDocument> for Standing {
-    fn from(document: StandingDocument) -> Self {
-        let StandingDocument {
+impl From<AvailabilityDocument> for Availability {
+    fn from(document: AvailabilityDocument) -> Self {
+        let AvailabilityDocument {
             primary,
             replica,
             runs,
             draining,
             lag,
         } = document;
-        Standing {
+        Availability {
             primary,
             replica,
             runs,
@@ -192,7 +192,7 @@ impl Report {
             host: member.address.as_ref().map(|(host, _)| host.clone()),
             port: member.address.as_ref().map(|(_, port)| *port),
             api_url: member.api_url.clone(),
-            standing: member.standing.into(),
+            availability: member.availability.into(),
         };
         let document = Document {
             scope: self.scope.clone(),
@@ -219,7 +219,7 @@ impl Report {
                 name: MemberName::new(member.name).ok()?,
                 address: member.host.zip(member.port),
                 api_url: member.api_url,
-                standing: member.standing.into(),
+                availability: member.availability.into(),
             })
         };
         Some(Report {
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn a_report_reads_back() {
         let name = |name: &str| MemberName::new(name).unwrap();
-        let standing = Standing {
+        let availability = Availability {
             primary: true,
             replica: false,
             runs: true,
@@ -268,7 +268,7 @@ mod tests {
             scope: "demo".to_owned(),
             member: name("a"),
             system_id: "7000000000000000001".parse().ok(),
-            itself: standing,
+            itself: availability,
             cluster: Some(Seen {
                 leader: Some((name("a"), Revision(77))),
                 system_ids: Some(vec!["7000000000000000001".parse().unwrap()]),
@@ -276,7 +276,7 @@ mod tests {
                     name: name("b"),
                     address: Some(("db2".to_owned(), 5432)),
                     api_url: Some("http://db2:8008/patroni".to_owned()),
-                    standing,
+                    availability,
                 }],
             }),
         };

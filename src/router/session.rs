@@ -7,8 +7,8 @@ use crate::clock;
 use crate::types::{MemberName, Moment};
 
 use super::figures::Ending;
-use super::picture::Port;
 use super::protocol::{self, Dialogue, Opening, Refusal};
+use super::routing::Port;
 
 /// Read from one side before others have their turn; each read takes as much as the buffer holds.
 const READS: usize = 8;

@@ -100,7 +100,7 @@ impl Status {
                     "" => String::new(),
                     scope => format!("scope={scope:?},"),
                 };
-                plain(StatusCode::OK, self.figures.tally().metrics(&labels))
+                plain(StatusCode::OK, self.figures.counters().metrics(&labels))
             }
             what @ ("cluster" | "history") => self.pass_on(what).await,
             _ => plain(StatusCode::NOT_FOUND, "There is nothing at this path.\n"),
@@ -127,8 +127,8 @@ impl Status {
 
     /// What the page shows, for as long as somebody reads it.
     fn events(self: Arc<Self>) -> Response<Body> {
-        let (teller, told) = mpsc::channel(1);
-        tokio::spawn(listen(self.client.clone(), self.known.clone(), teller));
+        let (page_sender, told) = mpsc::channel(1);
+        tokio::spawn(listen(self.client.clone(), self.known.clone(), page_sender));
         let feed = Feed {
             contents: nothing(&self.scope),
             status: self,
@@ -200,9 +200,9 @@ impl Feed {
         // The page acts on the node that it came from, and this one does nothing.
         self.contents.insert("sign_in".to_owned(), json!("none"));
         self.contents.insert("certificate".to_owned(), json!(false));
-        let tally = serde_json::to_value(self.status.figures.tally());
-        let tally = tally.unwrap_or_default();
-        self.contents.insert("router".to_owned(), tally);
+        let counters = serde_json::to_value(self.status.figures.counters());
+        let counters = counters.unwrap_or_default();
+        self.contents.insert("router".to_owned(), counters);
         self.contents.insert("by_router".to_owned(), json!(true));
         let text = serde_json::to_string(&self.contents).unwrap_or_default();
         if text == self.shown {
@@ -227,7 +227,7 @@ fn nothing(scope: &str) -> Map<String, Value> {
 async fn listen(
     client: Client,
     known: watch::Receiver<Known>,
-    teller: mpsc::Sender<Option<Map<String, Value>>>,
+    page_sender: mpsc::Sender<Option<Map<String, Value>>>,
 ) {
     let hearing = async {
         loop {
@@ -238,13 +238,13 @@ async fn listen(
                 };
                 while let Some(event) = events.next().await {
                     if let Ok(contents) = serde_json::from_str(&event)
-                        && teller.send(Some(contents)).await.is_err()
+                        && page_sender.send(Some(contents)).await.is_err()
                     {
                         return;
                     }
                 }
             }
-            if teller.send(None).await.is_err() {
+            if page_sender.send(None).await.is_err() {
                 return;
             }
             tokio::time::sleep(AGAIN).await;
@@ -252,6 +252,6 @@ async fn listen(
     };
     tokio::select! {
         () = hearing => {}
-        () = teller.closed() => {}
+        () = page_sender.closed() => {}
     }
 }

@@ -10,7 +10,7 @@ const VISITORS: usize = 64;
 impl Forwarder {
     pub(super) fn accept(&mut self, at: usize) {
         loop {
-            let (port, listener) = &self.doors[at];
+            let (port, listener) = &self.listeners[at];
             let port = *port;
             let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
             let client = match net::accept_with(listener, flags) {
@@ -19,7 +19,7 @@ impl Forwarder {
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");
-                    let (place, number) = (at as u32, DOOR);
+                    let (place, number) = (at as u32, LISTENER);
                     self.due
                         .insert((clock::now() + AGAIN, Key { place, number }));
                     return;

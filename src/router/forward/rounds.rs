@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 
 use super::*;
-use crate::router::contact::Contact;
+use crate::router::tcp_health::TcpHealth;
 
 /// In the place of a session's key: a round is due.
 pub(super) const ROUND: Key = Key {
     place: u32::MAX,
-    number: DOOR,
+    number: LISTENER,
 };
 /// Rounds in the time after which a silent host counts as gone.
 const ROUNDS: u32 = 5;
@@ -35,9 +35,9 @@ impl Forwarder {
             if session.stage != Stage::Open {
                 continue;
             }
-            let contact = session.server.as_ref();
-            let contact = contact.and_then(|server| Contact::of(&server.stream).ok());
-            if contact.is_some_and(|contact| contact.is_lost(self.limits.silence)) {
+            let tcp_health = session.server.as_ref();
+            let tcp_health = tcp_health.and_then(|server| TcpHealth::of(&server.stream).ok());
+            if tcp_health.is_some_and(|tcp_health| tcp_health.is_lost(self.limits.silence)) {
                 self.lose(key);
                 continue;
             }
@@ -78,8 +78,8 @@ impl Forwarder {
             && !encrypted.is_empty()
         {
             // The server alone knows whether it has anything to do for them.
-            let wish = Wish::EndIdle(primary.name.clone(), encrypted);
-            let _ = self.wishes.send(wish);
+            let request = ForwarderRequest::EndIdle(primary.name.clone(), encrypted);
+            let _ = self.requests.send(request);
         }
     }
 

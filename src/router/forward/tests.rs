@@ -3,8 +3,8 @@
 use std::io::Write as _;
 
 use super::*;
-use crate::router::picture::{Picture, Rules};
-use crate::router::report::{Listed, Report, Seen, Standing};
+use crate::router::report::{Availability, Listed, Report, Seen};
+use crate::router::routing::{RoutingState, Rules};
 use crate::types::Revision;
 
 const STARTUP: &[u8] = b"\0\0\0\x10\0\x03\0\0user\0me\0";
@@ -17,31 +17,31 @@ struct Router {
     address: SocketAddr,
     /// Where connections reach replicas.
     replicas: SocketAddr,
-    teller: Teller,
+    route_sender: RouteSender,
     figures: Arc<Figures>,
-    picture: Picture,
+    routing: RoutingState,
     revision: u64,
-    wishes: tokio::sync::mpsc::UnboundedReceiver<Wish>,
+    requests: tokio::sync::mpsc::UnboundedReceiver<ForwarderRequest>,
 }
 
 impl Router {
     fn start(limits: Limits) -> Router {
-        let doors = [Port::Primary, Port::Replica].map(|port| (port, server()));
-        let [address, replicas] = [0, 1].map(|at| doors[at].1.local_addr().unwrap());
+        let listeners = [Port::Primary, Port::Replica].map(|port| (port, server()));
+        let [address, replicas] = [0, 1].map(|at| listeners[at].1.local_addr().unwrap());
         let figures = Arc::new(Figures::default());
-        let (sender, wishes) = tokio::sync::mpsc::unbounded_channel();
-        let (forwarder, teller) =
-            Forwarder::new(doors.into(), limits, figures.clone(), sender).unwrap();
+        let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
+        let (forwarder, route_sender) =
+            Forwarder::new(listeners.into(), limits, figures.clone(), sender).unwrap();
         // It ends with the tests.
         std::thread::spawn(|| forwarder.run());
         Router {
             address,
             replicas,
-            teller,
+            route_sender,
             figures,
-            picture: Picture::default(),
+            routing: RoutingState::default(),
             revision: 0,
-            wishes,
+            requests,
         }
     }
 
@@ -57,7 +57,7 @@ impl Router {
                 name: MemberName::new(*name).unwrap(),
                 address: Some((address.ip().to_string(), address.port())),
                 api_url: None,
-                standing: Standing {
+                availability: Availability {
                     primary: at == 0,
                     replica: at > 0,
                     runs: true,
@@ -68,7 +68,7 @@ impl Router {
         };
         let members: Vec<Listed> = members.iter().enumerate().map(listed).collect();
         self.revision += 1;
-        let (name, itself) = (members[0].name.clone(), members[0].standing);
+        let (name, itself) = (members[0].name.clone(), members[0].availability);
         let cluster = Some(Seen {
             leader: Some((name.clone(), Revision(self.revision))),
             system_ids: None,
@@ -81,15 +81,15 @@ impl Router {
             itself,
             cluster,
         };
-        self.picture.hear("", report);
-        let mut routes = self.picture.routes(Rules {
+        self.routing.hear("", report);
+        let mut routes = self.routing.routes(Rules {
             maximum_lag: None,
             read_from_primary: true,
         });
-        for place in routes.places_mut() {
+        for place in routes.backends_mut() {
             place.addresses = vec![SocketAddr::new(place.host.parse().unwrap(), place.port)];
         }
-        self.teller.tell(routes);
+        self.route_sender.tell(routes);
     }
 
     /// Somebody who reads.
@@ -457,8 +457,8 @@ fn who_reads_from_the_primary_moves_to_a_replica_between_transactions() {
     }
     // Whether this one has a transaction its server alone can see.
     let here = in_secret.peer_addr().unwrap();
-    let wish = Wish::EndIdle(MemberName::new("a").unwrap(), vec![here]);
-    assert_eq!(router.wishes.blocking_recv(), Some(wish));
+    let request = ForwarderRequest::EndIdle(MemberName::new("a").unwrap(), vec![here]);
+    assert_eq!(router.requests.blocking_recv(), Some(request));
     in_secret.write_all(b"x").unwrap();
     assert_eq!(hear(&encrypted, 1), b"x");
     drop(in_secret);
@@ -488,7 +488,7 @@ fn readers_that_have_to_stay_leave_others_their_turn() {
     router.know(&[("a", &a), ("b", &b)]);
     let mut named = BTreeSet::new();
     for _ in &readers {
-        if let Some(Wish::EndIdle(_, sessions)) = router.wishes.blocking_recv() {
+        if let Some(ForwarderRequest::EndIdle(_, sessions)) = router.requests.blocking_recv() {
             named.extend(sessions);
         }
     }

@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use crate::listen;
 
 use super::Settings;
-use super::lobby::watched;
+use super::pending::watched;
 
 /// The listening socket.
-pub(super) struct Door {
+pub(super) struct ListenSocket {
     /// The setting that it follows.
     listen: String,
     /// `None`: it was given up for another address, and neither could be had.
@@ -24,8 +24,8 @@ pub(super) struct Door {
     complaint: Option<String>,
 }
 
-impl Door {
-    pub(super) fn open(settings: &Settings) -> anyhow::Result<Door> {
+impl ListenSocket {
+    pub(super) fn open(settings: &Settings) -> anyhow::Result<ListenSocket> {
         let mut listen = settings.listen.clone();
         let mut bound = bind(&listen, settings.request_queue_size);
         if settings.may_listen_elsewhere && bound.as_ref().is_err_and(is_in_use) {
@@ -43,7 +43,7 @@ impl Door {
                 settings.listen
             )
         })?;
-        Ok(Door {
+        Ok(ListenSocket {
             listen,
             address: watch::Sender::new(listener.get_ref().local_addr()?),
             listener: Some(listener),

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 /// What happens to who loses a place.
-type Farewell = Box<dyn FnOnce() + Send>;
+type OnEviction = Box<dyn FnOnce() + Send>;
 
 /// Whether the client is known, and a number that grows: the first has to go first.
 type Key = (bool, u64);
 
 /// The places of one kind.
 #[derive(Clone)]
-pub(super) struct Places(Arc<Shared>);
+pub(super) struct Permits(Arc<Shared>);
 
 struct Shared {
     limit: usize,
@@ -26,66 +26,66 @@ struct Shared {
 #[derive(Default)]
 struct Taken {
     tickets: u64,
-    places: BTreeMap<Key, Farewell>,
+    permits: BTreeMap<Key, OnEviction>,
 }
 
-impl Places {
-    pub(super) fn new(limit: usize) -> Places {
-        Places(Arc::new(Shared {
+impl Permits {
+    pub(super) fn new(limit: usize) -> Permits {
+        Permits(Arc::new(Shared {
             limit: limit.max(1),
             taken: Mutex::default(),
         }))
     }
 
-    /// A place, free or another one's; `None`: all belong to clients that are known, and this one is not. `farewell` is called if it is
+    /// A place, free or another one's; `None`: all belong to clients that are known, and this one is not. `on_eviction` is called if it is
     /// lost before it is dropped.
     pub(super) fn take(
         &self,
         is_known: bool,
-        farewell: impl FnOnce() + Send + 'static,
-    ) -> Option<Place> {
+        on_eviction: impl FnOnce() + Send + 'static,
+    ) -> Option<Permit> {
         let mut taken = self.0.taken();
         taken.tickets += 1;
         let key = (is_known, taken.tickets);
-        taken.places.insert(key, Box::new(farewell));
-        let (lost, farewell) = if taken.places.len() > self.0.limit {
-            taken.places.pop_first()?
+        taken.permits.insert(key, Box::new(on_eviction));
+        let (lost, on_eviction) = if taken.permits.len() > self.0.limit {
+            taken.permits.pop_first()?
         } else {
-            return Some(self.place(key));
+            return Some(self.permit(key));
         };
         drop(taken);
         if lost == key {
             return None;
         }
-        farewell();
-        Some(self.place(key))
+        on_eviction();
+        Some(self.permit(key))
     }
 
     /// A place that nobody has to leave.
-    pub(super) fn take_free(&self) -> Option<Place> {
+    pub(super) fn take_free(&self) -> Option<Permit> {
         let mut taken = self.0.taken();
-        if taken.places.len() >= self.0.limit {
+        if taken.permits.len() >= self.0.limit {
             return None;
         }
         taken.tickets += 1;
         let key = (true, taken.tickets);
-        taken.places.insert(key, Box::new(|| ()));
-        Some(self.place(key))
+        taken.permits.insert(key, Box::new(|| ()));
+        Some(self.permit(key))
     }
 
     /// A place for a request that is told when it has lost it.
     pub(super) fn wait(&self, is_known: bool) -> Option<Waiting> {
         let lost = Arc::new(Semaphore::new(0));
         let told = lost.clone();
-        let place = self.take(is_known, move || told.close())?;
+        let permit = self.take(is_known, move || told.close())?;
         Some(Waiting {
             lost,
-            _place: place,
+            _permit: permit,
         })
     }
 
-    fn place(&self, key: Key) -> Place {
-        Place {
+    fn permit(&self, key: Key) -> Permit {
+        Permit {
             key,
             shared: self.0.clone(),
         }
@@ -99,23 +99,23 @@ impl Shared {
 }
 
 /// It is free again when this is dropped.
-pub(super) struct Place {
+pub(super) struct Permit {
     key: Key,
     shared: Arc<Shared>,
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let farewell = self.shared.taken().places.remove(&self.key);
+        let on_eviction = self.shared.taken().permits.remove(&self.key);
         // Outside the lock: it may hold the last handle of something.
-        drop(farewell);
+        drop(on_eviction);
     }
 }
 
-/// See [`Places::wait`].
+/// See [`Permits::wait`].
 pub(super) struct Waiting {
     lost: Arc<Semaphore>,
-    _place: Place,
+    _permit: Permit,
 }
 
 impl Waiting {
@@ -134,11 +134,11 @@ mod tests {
 
     #[test]
     fn strangers_give_way_first_and_the_oldest_of_them() {
-        let places = Places::new(3);
+        let permits = Permits::new(3);
         let (sender, lost) = mpsc::channel();
         let take = |name: &'static str, is_known| {
             let sender = sender.clone();
-            places.take(is_known, move || sender.send(name).unwrap())
+            permits.take(is_known, move || sender.send(name).unwrap())
         };
         let lost = || lost.try_iter().collect::<Vec<_>>();
         let _known = take("known", true).unwrap();
@@ -150,7 +150,7 @@ mod tests {
         drop(second);
         let _fourth = take("fourth", false).unwrap();
         assert!(lost().is_empty(), "a place had become free");
-        assert!(places.take_free().is_none());
+        assert!(permits.take_free().is_none());
         let _more = [take("a", true).unwrap(), take("b", true).unwrap()];
         assert_eq!(lost(), ["third", "fourth"]);
         assert!(take("stranger", false).is_none(), "all are known");
@@ -161,13 +161,13 @@ mod tests {
 
     #[tokio::test]
     async fn who_has_lost_a_place_is_told() {
-        let places = Places::new(1);
-        let first = places.wait(false).unwrap();
-        let second = places.wait(false).unwrap();
+        let permits = Permits::new(1);
+        let first = permits.wait(false).unwrap();
+        let second = permits.wait(false).unwrap();
         first.lost().await;
         drop(first);
-        assert!(places.take_free().is_none(), "the second has it");
+        assert!(permits.take_free().is_none(), "the second has it");
         drop(second);
-        assert!(places.take_free().is_some());
+        assert!(permits.take_free().is_some());
     }
 }

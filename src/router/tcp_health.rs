@@ -16,7 +16,7 @@ const IN_VAIN: u8 = 2;
 
 /// How a connection is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Contact {
+pub(super) struct TcpHealth {
     /// Data that was sent again, or questions whether the window is still full, since the host has last acknowledged anything.
     in_vain: u8,
     /// Time since anything was heard.
@@ -32,11 +32,11 @@ sockopt_impl!(
     [u32; 15]
 );
 
-impl Contact {
-    pub(super) fn of(stream: &TcpStream) -> io::Result<Contact> {
+impl TcpHealth {
+    pub(super) fn of(stream: &TcpStream) -> io::Result<TcpHealth> {
         let info = getsockopt(stream, Beginning)?;
         let [_, _, retransmits, probes] = info[0].to_ne_bytes();
-        Ok(Contact {
+        Ok(TcpHealth {
             in_vain: retransmits.max(probes),
             silence: Duration::from_millis(info[14].into()),
         })
@@ -62,7 +62,7 @@ mod tests {
         let _reads_nothing = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
         while stream.write(&[0; 65_536]).is_ok() {}
-        let contact = Contact::of(&stream).unwrap();
-        assert!(!contact.is_lost(Duration::ZERO), "{contact:?}");
+        let tcp_health = TcpHealth::of(&stream).unwrap();
+        assert!(!tcp_health.is_lost(Duration::ZERO), "{tcp_health:?}");
     }
 }

@@ -19,7 +19,7 @@ use crate::types::Moment;
 const TOGETHER: usize = 64;
 
 /// Connections by the order in which they came.
-pub(super) struct Lobby {
+pub(super) struct PendingConnections {
     poll: AsyncFd<OwnedFd>,
     waiting: BTreeMap<u64, Silent>,
     came: u64,
@@ -31,11 +31,11 @@ struct Silent {
     since: Moment,
 }
 
-impl Lobby {
+impl PendingConnections {
     /// Needs a runtime.
-    pub(super) fn open() -> io::Result<Lobby> {
+    pub(super) fn open() -> io::Result<PendingConnections> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        Ok(Lobby {
+        Ok(PendingConnections {
             poll: watched(poll)?,
             waiting: BTreeMap::new(),
             came: 0,
@@ -125,11 +125,11 @@ mod tests {
 
     use super::*;
 
-    fn guest(lobby: &mut Lobby) -> TcpStream {
+    fn guest(pending: &mut PendingConnections) -> TcpStream {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let outside = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (inside, peer) = listener.accept().unwrap();
-        lobby.admit(inside, peer.ip()).unwrap();
+        pending.admit(inside, peer.ip()).unwrap();
         outside
     }
 
@@ -140,18 +140,18 @@ mod tests {
 
     #[tokio::test]
     async fn who_speaks_comes_out_and_who_has_left_is_forgotten() {
-        let mut lobby = Lobby::open().unwrap();
-        let _silent = guest(&mut lobby);
-        drop(guest(&mut lobby));
-        let mut speaks = guest(&mut lobby);
+        let mut pending = PendingConnections::open().unwrap();
+        let _silent = guest(&mut pending);
+        drop(guest(&mut pending));
+        let mut speaks = guest(&mut pending);
         speaks.write_all(b"x").unwrap();
         // A request may be all that its client ever sends.
-        let mut says_all = guest(&mut lobby);
+        let mut says_all = guest(&mut pending);
         says_all.write_all(b"y").unwrap();
         says_all.shutdown(std::net::Shutdown::Write).unwrap();
         let mut heard = Vec::new();
-        while heard.len() < 2 || lobby.len() > 1 {
-            let out = tokio::time::timeout(Duration::from_secs(10), lobby.speaking());
+        while heard.len() < 2 || pending.len() > 1 {
+            let out = tokio::time::timeout(Duration::from_secs(10), pending.speaking());
             for (mut stream, _) in out.await.expect("somebody speaks").unwrap() {
                 let mut said = [0];
                 stream.read_exact(&mut said).unwrap();
@@ -164,16 +164,16 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_to_come_goes_first() {
-        let mut lobby = Lobby::open().unwrap();
-        let guests = [(); 3].map(|()| guest(&mut lobby));
-        assert!(lobby.close_first());
+        let mut pending = PendingConnections::open().unwrap();
+        let guests = [(); 3].map(|()| guest(&mut pending));
+        assert!(pending.close_first());
         assert_eq!(
             [0, 1, 2].map(|at| is_closed(&guests[at])),
             [true, false, false]
         );
-        lobby.close_silent_for(Duration::from_secs(60));
-        assert_eq!(lobby.len(), 2);
-        lobby.close_silent_for(Duration::ZERO);
-        assert!(guests.iter().all(is_closed) && !lobby.close_first());
+        pending.close_silent_for(Duration::from_secs(60));
+        assert_eq!(pending.len(), 2);
+        pending.close_silent_for(Duration::ZERO);
+        assert!(guests.iter().all(is_closed) && !pending.close_first());
     }
 }

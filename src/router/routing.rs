@@ -11,7 +11,7 @@ use crate::peers::{Introduction, Sought};
 use crate::pooler::Primary;
 use crate::types::{MemberName, Revision, SystemId};
 
-use super::report::{Listed, Report, Seen, Standing};
+use super::report::{Availability, Listed, Report, Seen};
 
 /// Which of the two ports a connection came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub(super) struct Rules {
 
 /// A server that connections can go to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Backend {
     pub(super) name: MemberName,
     /// Host and port, as the member publishes them.
     pub(super) host: String,
@@ -55,10 +55,10 @@ pub(super) struct Place {
 /// Where connections go, and which may stay where they are.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Routes {
-    pub(super) primary: Option<Place>,
-    pub(super) replicas: Vec<Place>,
+    pub(super) primary: Option<Backend>,
+    pub(super) replicas: Vec<Backend>,
     /// Every server of the cluster that runs, for what does not name its own.
-    servers: Vec<Place>,
+    servers: Vec<Backend>,
     /// Members that may still be the primary of somebody's session; `None`: nothing is known.
     writers: Option<BTreeSet<MemberName>>,
     /// Members of the cluster.
@@ -77,20 +77,20 @@ impl Routes {
 
     /// Whether a session of this port is better off elsewhere: one that reads, at the primary, while there are replicas.
     pub(super) fn has_better(&self, port: Port, member: &MemberName) -> bool {
-        let is_here = |place: &Place| place.name == *member;
+        let is_here = |backend: &Backend| backend.name == *member;
         let stands_in = self.replicas.iter().any(is_here);
         let leads = self.primary.as_ref().is_some_and(is_here);
         port == Port::Replica && leads && !stands_in && !self.replicas.is_empty()
     }
 
     /// Every server that is named here.
-    pub(super) fn places_mut(&mut self) -> impl Iterator<Item = &mut Place> {
+    pub(super) fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
         let leading = self.primary.iter_mut().chain(&mut self.replicas);
         leading.chain(&mut self.servers)
     }
 
     /// Where sessions of this port may be, whoever has routed them.
-    pub(super) fn in_use(&self, port: Port) -> &[Place] {
+    pub(super) fn in_use(&self, port: Port) -> &[Backend] {
         match (port, &self.primary) {
             (Port::Primary, Some(primary)) => std::slice::from_ref(primary),
             _ => &self.servers,
@@ -103,14 +103,14 @@ pub(super) const STORE: &str = "";
 
 /// Which cluster somebody speaks of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Whose {
+struct ClusterIdentity {
     scope: String,
     /// See [`Seen::system_ids`].
     system_ids: Option<Vec<SystemId>>,
 }
 
-impl Whose {
-    fn agrees(&self, other: &Whose) -> bool {
+impl ClusterIdentity {
+    fn agrees(&self, other: &ClusterIdentity) -> bool {
         let is_same_data = match (&self.system_ids, &other.system_ids) {
             (Some(these), Some(those)) => {
                 these == those || these.iter().any(|id| those.contains(id))
@@ -123,25 +123,25 @@ impl Whose {
 
 /// Everything that was said last, by the address at which it was said.
 #[derive(Debug, Default)]
-pub(super) struct Picture {
+pub(super) struct RoutingState {
     /// The cluster's name; empty: that of whoever speaks.
     scope: String,
     /// Who knows which cluster this is: the store, or the agent beside this router. `None`: whatever most say.
     judge: Option<String>,
     /// Addresses that were given and have not been heard or tried.
     unheard: BTreeSet<String>,
-    ours: Whose,
-    told: BTreeMap<String, Told>,
+    ours: ClusterIdentity,
+    told: BTreeMap<String, ReceivedReport>,
     /// Who answers at addresses at which nobody tells anything by itself.
     owners: BTreeMap<String, Introduction>,
     count: u64,
 }
 
 #[derive(Debug)]
-struct Told {
+struct ReceivedReport {
     /// Who said it, and what of itself; `None`: the store.
-    itself: Option<(MemberName, Standing)>,
-    whose: Whose,
+    itself: Option<(MemberName, Availability)>,
+    whose: ClusterIdentity,
     /// The last that it knew of the store.
     seen: Option<Seen>,
     /// How late that is: the leader key's revision, and whether the key was seen to vanish after it.
@@ -153,14 +153,18 @@ struct Told {
     at: u64,
 }
 
-impl Picture {
+impl RoutingState {
     /// Of this cluster, or of that of whoever is at the `seeds`.
-    pub(super) fn new(scope: &str, judge: Option<String>, seeds: &BTreeSet<String>) -> Picture {
-        Picture {
+    pub(super) fn new(
+        scope: &str,
+        judge: Option<String>,
+        seeds: &BTreeSet<String>,
+    ) -> RoutingState {
+        RoutingState {
             scope: scope.to_owned(),
             judge,
             unheard: seeds.clone(),
-            ..Picture::default()
+            ..RoutingState::default()
         }
     }
 
@@ -168,7 +172,7 @@ impl Picture {
     pub(super) fn hear(&mut self, url: &str, report: Report) {
         self.owners.remove(url);
         let its_own = report.system_id.map(|id| vec![id]);
-        let whose = Whose {
+        let whose = ClusterIdentity {
             scope: report.scope,
             system_ids: match &report.cluster {
                 Some(seen) => seen.system_ids.clone(),
@@ -181,7 +185,7 @@ impl Picture {
 
     /// Takes in what the store says, where it is asked itself.
     pub(super) fn hear_store(&mut self, seen: Option<Seen>) {
-        let whose = Whose {
+        let whose = ClusterIdentity {
             scope: self.scope.clone(),
             system_ids: match &seen {
                 Some(seen) => seen.system_ids.clone(),
@@ -194,8 +198,8 @@ impl Picture {
     fn take(
         &mut self,
         url: &str,
-        itself: Option<(MemberName, Standing)>,
-        whose: Whose,
+        itself: Option<(MemberName, Availability)>,
+        whose: ClusterIdentity,
         cluster: Option<Seen>,
     ) {
         self.count += 1;
@@ -210,7 +214,7 @@ impl Picture {
             }) => (*revision, false),
             Some(Seen { leader: None, .. }) => (rank.0, true),
         };
-        let told = Told {
+        let told = ReceivedReport {
             itself,
             whose,
             is_current: cluster.is_some(),
@@ -228,10 +232,11 @@ impl Picture {
     fn judge_whose(&mut self) {
         let judge = self.judge.as_ref().and_then(|judge| self.told.get(judge));
         let judge = judge.map(|told| &told.whose);
-        let is_named = |told: &&Told| self.scope.is_empty() || told.whose.scope == self.scope;
+        let is_named =
+            |told: &&ReceivedReport| self.scope.is_empty() || told.whose.scope == self.scope;
         let all = || self.told.values().filter(is_named);
         // A member may be heard at two addresses, the one that was given and its own.
-        let votes = |whose: &Whose| {
+        let votes = |whose: &ClusterIdentity| {
             let agree = all().filter(|told| told.whose.agrees(whose));
             let names = agree.filter_map(|told| Some(&told.itself.as_ref()?.0));
             names.collect::<BTreeSet<_>>().len()
@@ -244,14 +249,14 @@ impl Picture {
             })
         });
         // Who does not say whose data it means takes nothing back.
-        let is_news = |it: &&Whose| it.system_ids.is_some() || !it.agrees(&self.ours);
+        let is_news = |it: &&ClusterIdentity| it.system_ids.is_some() || !it.agrees(&self.ours);
         if let Some(chosen) = chosen.filter(is_news).cloned() {
             self.ours = chosen;
         }
     }
 
     /// What was said of this cluster.
-    fn ours(&self) -> impl Iterator<Item = &Told> {
+    fn ours(&self) -> impl Iterator<Item = &ReceivedReport> {
         let told = self.told.values();
         told.filter(|told| told.whose.agrees(&self.ours))
     }
@@ -359,13 +364,13 @@ impl Picture {
     }
 
     /// What a member says of itself now.
-    fn own_word(&self, member: &MemberName) -> Option<Standing> {
+    fn own_word(&self, member: &MemberName) -> Option<Availability> {
         let last = self.heard().filter(|(_, name, _)| *name == member);
         last.max_by_key(|(at, ..)| *at).map(|(.., itself)| itself)
     }
 
     /// Members that speak, and when they did last.
-    fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Standing)> {
+    fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Availability)> {
         let heard = self.ours().filter(|told| told.is_heard);
         heard.filter_map(|told| {
             let (name, itself) = told.itself.as_ref()?;
@@ -377,7 +382,7 @@ impl Picture {
     pub(super) fn primary(&self, routes: &Routes) -> Primary {
         let leader = self.latest().and_then(|seen| seen.leader.as_ref());
         let leader = leader.map(|(name, _)| name);
-        let leader = leader.or(routes.primary.as_ref().map(|place| &place.name));
+        let leader = leader.or(routes.primary.as_ref().map(|backend| &backend.name));
         let itself = leader.and_then(|name| self.own_word(name));
         match &routes.primary {
             _ if itself.is_some_and(|itself| itself.draining) => Primary::Drains,
@@ -391,10 +396,10 @@ impl Picture {
         let Some(seen) = self.latest() else {
             return Routes::default();
         };
-        let standing = |member: &Listed| match self.own_word(&member.name) {
+        let availability = |member: &Listed| match self.own_word(&member.name) {
             Some(own) => own,
-            None if self.stranger(member).is_some() => Standing::default(),
-            None => member.standing,
+            None if self.stranger(member).is_some() => Availability::default(),
+            None => member.availability,
         };
         let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
         let holder = match &seen.leader {
@@ -403,16 +408,16 @@ impl Picture {
             None => (seen.members.iter())
                 .find(|member| self.own_word(&member.name).is_some_and(|own| own.primary)),
         };
-        let primary = holder.filter(|member| standing(member).primary);
+        let primary = holder.filter(|member| availability(member).primary);
         let is_near = |lag| rules.maximum_lag.is_none_or(|most| lag <= most);
-        let mut replicas: Vec<Place> = (seen.members.iter())
+        let mut replicas: Vec<Backend> = (seen.members.iter())
             .filter(|member| holder.is_none_or(|holder| holder.name != member.name))
-            .filter(|member| standing(member).replica && is_near(standing(member).lag))
-            .filter_map(place)
+            .filter(|member| availability(member).replica && is_near(availability(member).lag))
+            .filter_map(backend)
             .collect();
         if replicas.is_empty() && rules.read_from_primary {
-            let stand_in = holder.filter(|member| standing(member).runs);
-            replicas.extend(stand_in.and_then(place));
+            let stand_in = holder.filter(|member| availability(member).runs);
+            replicas.extend(stand_in.and_then(backend));
         }
         let heard: BTreeSet<MemberName> = self.heard().map(|(_, name, _)| name.clone()).collect();
         let writers = match (&seen.leader, primary) {
@@ -421,11 +426,14 @@ impl Picture {
             // One that is being stopped by its agent tells its clients why they are disconnected.
             (None, None) => heard.clone(),
         };
-        let running = seen.members.iter().filter(|member| standing(member).runs);
-        let servers = running.filter_map(place).collect();
+        let running = seen
+            .members
+            .iter()
+            .filter(|member| availability(member).runs);
+        let servers = running.filter_map(backend).collect();
         let members = seen.members.iter().map(|member| member.name.clone());
         Routes {
-            primary: primary.and_then(place),
+            primary: primary.and_then(backend),
             replicas,
             servers,
             writers: Some(writers),
@@ -434,9 +442,9 @@ impl Picture {
     }
 }
 
-fn place(member: &Listed) -> Option<Place> {
+fn backend(member: &Listed) -> Option<Backend> {
     let (host, port) = member.address.clone()?;
-    Some(Place {
+    Some(Backend {
         name: member.name.clone(),
         host,
         port,

@@ -15,7 +15,7 @@ use crate::{peers, timestamps};
 
 /// A member's place in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum ClusterRole {
     /// Holds the lock.
     Leader,
     /// Holds the lock of a standby cluster.
@@ -28,16 +28,16 @@ pub enum Place {
     Replica,
 }
 
-impl Place {
+impl ClusterRole {
     /// `leader`, `sync_standby`, …
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Place::Leader => "leader",
-            Place::StandbyLeader => "standby_leader",
-            Place::SyncStandby => "sync_standby",
-            Place::QuorumStandby => "quorum_standby",
-            Place::Replica => "replica",
+            ClusterRole::Leader => "leader",
+            ClusterRole::StandbyLeader => "standby_leader",
+            ClusterRole::SyncStandby => "sync_standby",
+            ClusterRole::QuorumStandby => "quorum_standby",
+            ClusterRole::Replica => "replica",
         }
     }
 
@@ -45,11 +45,11 @@ impl Place {
     #[must_use]
     pub fn title(self) -> &'static str {
         match self {
-            Place::Leader => "Leader",
-            Place::StandbyLeader => "Standby Leader",
-            Place::SyncStandby => "Sync Standby",
-            Place::QuorumStandby => "Quorum Standby",
-            Place::Replica => "Replica",
+            ClusterRole::Leader => "Leader",
+            ClusterRole::StandbyLeader => "Standby Leader",
+            ClusterRole::SyncStandby => "Sync Standby",
+            ClusterRole::QuorumStandby => "Quorum Standby",
+            ClusterRole::Replica => "Replica",
         }
     }
 }
@@ -74,7 +74,7 @@ pub struct Row {
     /// Name.
     pub name: MemberName,
     /// Place.
-    pub place: Place,
+    pub place: ClusterRole,
     /// Replication state or PostgreSQL's state; may be empty.
     pub state: String,
     /// API address.
@@ -183,17 +183,19 @@ pub fn rows(cluster: &Cluster) -> Vec<Row> {
 fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: SynchronousMode) -> Row {
     let leads = cluster.is_led_by(&member.name);
     let place = match (leads, mode) {
-        (true, _) if standby_cluster => Place::StandbyLeader,
-        (true, _) => Place::Leader,
-        (false, SynchronousMode::On) if is_synchronous(cluster, &member.name) => Place::SyncStandby,
-        (false, SynchronousMode::Quorum) if is_synchronous(cluster, &member.name) => {
-            Place::QuorumStandby
+        (true, _) if standby_cluster => ClusterRole::StandbyLeader,
+        (true, _) => ClusterRole::Leader,
+        (false, SynchronousMode::On) if is_synchronous(cluster, &member.name) => {
+            ClusterRole::SyncStandby
         }
-        _ => Place::Replica,
+        (false, SynchronousMode::Quorum) if is_synchronous(cluster, &member.name) => {
+            ClusterRole::QuorumStandby
+        }
+        _ => ClusterRole::Replica,
     };
     let state = member
         .replication_state
-        .filter(|_| place != Place::Leader)
+        .filter(|_| place != ClusterRole::Leader)
         .map(wire::replication_state_text)
         .or_else(|| member.state.map(wire::state_text))
         .unwrap_or_default();

@@ -7,7 +7,7 @@ use crate::ha::Why;
 use crate::ha::decision::{Data, Job, StopPurpose};
 use crate::ha::observation::{
     Acknowledged, Connection, Divergence, JobEnd, JobView, Local, Observation, Position, Process,
-    Replication, Standing, Upstream,
+    Replication, SenderSyncState, Upstream,
 };
 use crate::postgres::observe::Sample;
 use crate::postgres::process::hooks::Event;
@@ -621,10 +621,10 @@ fn replication_of(sample: &Sample) -> Replication {
             name: shown.application_name.clone()?,
             streaming: shown.state.as_deref() == Some("streaming"),
             standing: match shown.sync_state.as_deref() {
-                Some("sync") => Standing::Sync,
-                Some("quorum") => Standing::Quorum,
-                Some("potential") => Standing::Potential,
-                Some(_) | None => Standing::Async,
+                Some("sync") => SenderSyncState::Sync,
+                Some("quorum") => SenderSyncState::Quorum,
+                Some("potential") => SenderSyncState::Potential,
+                Some(_) | None => SenderSyncState::Async,
             },
             written: sender.written,
             flushed: sender.flushed,

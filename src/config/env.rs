@@ -279,7 +279,7 @@ const DEFAULTS_OF_SERVER: [&str; 2] = ["PGCLIENTENCODING", "PGDATESTYLE"];
 
 /// Whose program is started: it decides what of this process's environment the program inherits. The agent's own settings never are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heir {
+pub enum ChildKind {
     /// A command of the user's: everything else. A callback that moves a label or an address finds Kubernetes' API by it, and what connects to
     /// a server finds libpq's variables.
     User,
@@ -292,20 +292,20 @@ pub enum Heir {
 
 /// What a program inherits, with `PG_MALLOC_ARENA_MAX` under the name that the C library knows.
 #[must_use]
-pub fn inherited(heir: Heir) -> Vec<(OsString, OsString)> {
-    left_to(heir, std::env::vars_os())
+pub fn inherited(child_kind: ChildKind) -> Vec<(OsString, OsString)> {
+    left_to(child_kind, std::env::vars_os())
 }
 
 fn left_to(
-    heir: Heir,
+    child_kind: ChildKind,
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> Vec<(OsString, OsString)> {
     let is_default = |name: &OsString| DEFAULTS_OF_SERVER.iter().any(|known| name == known);
     let mut all = filtered(all);
-    all.retain(|(name, _)| match heir {
-        Heir::User => true,
-        Heir::Tool => !is_for_libpq(name),
-        Heir::Server => {
+    all.retain(|(name, _)| match child_kind {
+        ChildKind::User => true,
+        ChildKind::Tool => !is_for_libpq(name),
+        ChildKind::Server => {
             !name.as_bytes().starts_with(b"KUBERNETES_")
                 && (!is_for_libpq(name) || is_default(name))
         }
@@ -984,16 +984,16 @@ mod tests {
             ("PGPASSWORD", "x"),
             ("PGDATESTYLE", "German"),
         ];
-        let names = |heir: Heir| -> Vec<String> {
+        let names = |child_kind: ChildKind| -> Vec<String> {
             let all = all.iter().map(|(k, v)| ((*k).into(), (*v).into()));
-            let left = left_to(heir, all).into_iter();
+            let left = left_to(child_kind, all).into_iter();
             left.map(|(name, _)| name.into_string().unwrap()).collect()
         };
         let of_tool = ["PATH", "KUBERNETES_SERVICE_HOST", "MALLOC_ARENA_MAX"];
-        assert_eq!(names(Heir::Tool), of_tool);
+        assert_eq!(names(ChildKind::Tool), of_tool);
         let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE"]].concat();
-        assert_eq!(names(Heir::User), of_user);
+        assert_eq!(names(ChildKind::User), of_user);
         let of_server = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
-        assert_eq!(names(Heir::Server), of_server);
+        assert_eq!(names(ChildKind::Server), of_server);
     }
 }

@@ -17,7 +17,7 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::pool::{Failure, Kind, Known, Pool, Told};
+use self::pool::{Failure, Kind, Known, Pool, Reply};
 use self::tenure::Tenure;
 use super::copy::{self, Contents, Copy, Stored};
 use super::etcd_hosts::address;
@@ -218,9 +218,9 @@ async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u
         .await?;
     let mut contents = Contents::new();
     match known.told {
-        Told::Yes(document) => collect(keys, &document["node"], &mut contents),
-        Told::Absent => {}
-        Told::Conflict | Told::Cleared => {
+        Reply::Yes(document) => collect(keys, &document["node"], &mut contents),
+        Reply::Absent => {}
+        Reply::Conflict | Reply::Cleared => {
             return Err(Failure::Rejected(
                 "an answer to another question".to_owned(),
             ));
@@ -346,7 +346,7 @@ impl Etcd {
             .pool
             .call(deadline, kind, Method::PUT, &path, Some(&body));
         let known = written.await?;
-        if let Told::Yes(document) = &known.told
+        if let Reply::Yes(document) = &known.told
             && let Some((_, index)) = node(document)
         {
             // A majority has agreed to it: whoever has heard of it has heard of everything before.
@@ -370,8 +370,8 @@ impl Etcd {
             .call(deadline, Kind::Repeatable, Method::GET, &target, None)
             .await?;
         Ok(match known.told {
-            Told::Yes(document) => node(&document),
-            Told::Absent | Told::Conflict | Told::Cleared => None,
+            Reply::Yes(document) => node(&document),
+            Reply::Absent | Reply::Conflict | Reply::Cleared => None,
         })
     }
 
@@ -412,7 +412,7 @@ impl Etcd {
         fields.extend(condition);
         match self.write(deadline, Kind::Once, &key, &fields).await {
             Ok(known) => match known.told {
-                Told::Yes(document) => {
+                Reply::Yes(document) => {
                     let index = node(&document).map_or(known.index, |(_, index)| index);
                     self.note(keys::LEADER, name.as_str(), index);
                     Write::Done(index)
@@ -443,15 +443,15 @@ impl Etcd {
         // What has happened is told at once, unless the server is slow or behind.
         let next = self.pool.wait(clock::now() + LEAST_STEP, &target).await?;
         Ok(match next.map(|known| known.told) {
-            Some(Told::Yes(event)) => match (event["action"].as_str(), node(&event)) {
+            Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
                 (Some("expire"), _) => Next::RanOut,
                 (Some("delete" | "compareAndDelete"), _) => Next::Deleted,
                 (_, Some((name, index))) => Next::Written { name, index },
                 (_, None) => Next::Untold,
             },
             // So much has happened that it is forgotten.
-            Some(Told::Cleared) => Next::RanOut,
-            Some(Told::Absent | Told::Conflict) | None => Next::Untold,
+            Some(Reply::Cleared) => Next::RanOut,
+            Some(Reply::Absent | Reply::Conflict) | None => Next::Untold,
         })
     }
 
@@ -602,7 +602,7 @@ impl Dcs for Etcd {
         // Renewing twice is renewing later: harmless, the lease counts from when the call began.
         match self.write(deadline, Kind::Repeatable, &key, &fields).await {
             Ok(Known {
-                told: Told::Yes(document),
+                told: Reply::Yes(document),
                 ..
             }) => {
                 if let Some((_, index)) = node(&document) {
@@ -612,7 +612,7 @@ impl Dcs for Etcd {
                 Write::Done(())
             }
             Ok(Known {
-                told: Told::Absent,
+                told: Reply::Absent,
                 index,
             }) => self.revive(&me, index).await,
             Ok(_) => Write::Refused(Refusal::Precondition),
@@ -630,7 +630,7 @@ impl Dcs for Etcd {
         let condition = format!("?prevValue={}", percent::path_encoded(me));
         match self.remove(deadline, &key, &condition).await {
             Ok(Known {
-                told: Told::Yes(document),
+                told: Reply::Yes(document),
                 ..
             }) => {
                 self.forget(keys::LEADER, &document);
@@ -687,7 +687,7 @@ impl Dcs for Etcd {
             .await
         {
             Ok(Known {
-                told: Told::Yes(document),
+                told: Reply::Yes(document),
                 ..
             }) => {
                 if let Some((_, index)) = node(&document) {
@@ -710,7 +710,7 @@ impl Dcs for Etcd {
             .await
         {
             Ok(Known {
-                told: Told::Yes(document),
+                told: Reply::Yes(document),
                 ..
             }) => {
                 self.forget(&format!("{}{me}", keys::MEMBERS), &document);
@@ -732,7 +732,7 @@ impl Dcs for Etcd {
         }
         match self.write(deadline, Kind::Once, &key, &fields).await {
             Ok(Known {
-                told: Told::Yes(answer),
+                told: Reply::Yes(answer),
                 index,
             }) => {
                 let index = node(&answer).map_or(index, |(_, index)| index);
@@ -760,14 +760,15 @@ impl Dcs for Etcd {
         };
         match self.remove(deadline, &key, &condition).await {
             Ok(Known {
-                told: Told::Yes(answer),
+                told: Reply::Yes(answer),
                 ..
             }) => {
                 self.forget(document.key(), &answer);
                 Write::Done(())
             }
             Ok(Known {
-                told: Told::Absent, ..
+                told: Reply::Absent,
+                ..
             }) if !matches!(expect, Expect::At(_)) => Write::Done(()),
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(Failure::Ambiguous(error)) => match self.read_back(deadline, &key).await {

@@ -423,7 +423,7 @@ pub struct Connection {
     /// It streams (is not catching up or taking a backup).
     pub streaming: bool,
     /// What it is to commits.
-    pub standing: Standing,
+    pub standing: SenderSyncState,
     /// Written there.
     pub written: Option<Lsn>,
     /// Flushed there.
@@ -434,7 +434,7 @@ pub struct Connection {
 
 /// `sync_state`, in ascending order of its text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum SenderSyncState {
     Async,
     Potential,
     Quorum,

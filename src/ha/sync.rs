@@ -19,7 +19,7 @@ use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 use super::decision::{Step, Why, Write};
 use super::facts::lease;
 use super::observation::{
-    InForce, Outcome, Position, Replication, StandbyNames, Standing, Synchronous,
+    InForce, Outcome, Position, Replication, SenderSyncState, StandbyNames, Synchronous,
 };
 use super::turn::{Choice, PASS, Turn};
 
@@ -263,8 +263,8 @@ fn ready(found: &[Candidate], in_force: &InForce, listed: &Nodes) -> Nodes {
         .iter()
         .filter(|candidate| listed.contains(&candidate.node) && candidate.holds >= reference)
         .filter(|candidate| match candidate.standing {
-            Standing::Sync | Standing::Quorum => true,
-            Standing::Async | Standing::Potential => false,
+            SenderSyncState::Sync | SenderSyncState::Quorum => true,
+            SenderSyncState::Async | SenderSyncState::Potential => false,
         })
         .map(|candidate| candidate.node.clone())
         .collect()

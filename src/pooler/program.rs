@@ -7,7 +7,7 @@ use rustix::process::{Resource, Signal, getrlimit, set_parent_process_death_sign
 use tokio::process::Command;
 
 use crate::config::env::search_path;
-use crate::postgres::process::binaries::{self, Heir};
+use crate::postgres::process::binaries::{self, ChildKind};
 
 /// Its name.
 const NAME: &str = "pgbouncer";
@@ -28,7 +28,7 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
             "PgBouncer is not installed: there is no program {NAME} in PATH or {PACKAGED} (Debian's package is called {NAME})"
         );
     };
-    let mut asking = binaries::command(&program, Heir::Tool);
+    let mut asking = binaries::command(&program, ChildKind::Tool);
     asking.arg("--version");
     let said = binaries::run_checked(asking).await?;
     let title = said.lines().next().unwrap_or_default().trim().to_owned();
@@ -53,7 +53,7 @@ fn version(title: &str) -> Option<(u32, u32)> {
 
 /// What starts it with this configuration: this very program first, which sees to it that it ends with whoever started it.
 pub(super) fn command(program: &Path, configuration: &Path) -> Command {
-    let mut command = binaries::command("/proc/self/exe", Heir::Tool);
+    let mut command = binaries::command("/proc/self/exe", ChildKind::Tool);
     command
         .args(["router", LEASHED])
         .arg(std::process::id().to_string())

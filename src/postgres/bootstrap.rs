@@ -23,7 +23,7 @@ use crate::config::value::{is_truthy, text};
 use crate::postgres::directory::{self, DirectoryError, Filling, Removal, Unfinished};
 use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_passwords};
-use crate::postgres::process::binaries::{self, Heir, ToolError};
+use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::hooks::{self, HookError};
 use crate::postgres::process::output::in_message;
 use crate::postgres::{Credentials, Settings};
@@ -114,7 +114,7 @@ pub async fn initdb(
         command.env_remove(name);
     }
     command.envs(
-        inherited(Heir::Tool)
+        inherited(ChildKind::Tool)
             .into_iter()
             .filter(|(name, _)| name == "LANG" || name == "LC_ALL"),
     );

@@ -21,7 +21,7 @@ use crate::postgres::directory::landing::Landing;
 use crate::postgres::directory::{self, Contents, DirectoryError, Filling, Removal, Unfinished};
 use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
 use crate::postgres::files::write::{FileError, write_passwords};
-use crate::postgres::process::binaries::{CANCEL_GRACE, Leash, ToolError};
+use crate::postgres::process::binaries::{CANCEL_GRACE, KillOnDrop, ToolError};
 use crate::postgres::process::hooks;
 use crate::postgres::process::output::Kept;
 use crate::types::{PgVersion, SystemId};
@@ -478,7 +478,7 @@ async fn base_backup_once(
         .stderr(Stdio::piped());
     let failed = |error: std::io::Error| Failure::Failed(format!("pg_basebackup: {error}"));
     let mut child = command.spawn().map_err(failed)?;
-    let mut leash = Leash::of(&child);
+    let mut kill_guard = KillOnDrop::of(&child);
     let stderr = child.stderr.take();
     let mut messages = Kept::new(Kept::MESSAGE);
     let ended = {
@@ -494,9 +494,9 @@ async fn base_backup_once(
             () = cancelled => None,
         };
         match ended {
-            Some(_) => leash.let_go(),
+            Some(_) => kill_guard.let_go(),
             None => {
-                leash.end(CANCEL_GRACE).await;
+                kill_guard.end(CANCEL_GRACE).await;
                 let _ = run.await;
             }
         }

@@ -11,7 +11,7 @@ use std::process::ExitStatus;
 use tokio::process::Command;
 
 use crate::config::Secret;
-use crate::postgres::process::binaries::{self, Heir, Leash};
+use crate::postgres::process::binaries::{self, ChildKind, KillOnDrop};
 use crate::postgres::{LocalHost, Settings};
 
 /// Runs the scripts, all in one shell: what a sourced one sets is there for those after it, with what the image `postgres` has for them. The first
@@ -145,9 +145,9 @@ pub async fn run(
     }
     let mut child = command.spawn().map_err(ScriptError::Unstartable)?;
     // Declared last, so dropped first: see `binaries::run_until`.
-    let mut leash = Leash::of(&child);
+    let mut kill_guard = KillOnDrop::of(&child);
     let status = child.wait().await.map_err(ScriptError::Unstartable)?;
-    leash.let_go();
+    kill_guard.let_go();
     match status.success() {
         true => Ok(()),
         false => Err(ScriptError::Failed(status)),
@@ -157,7 +157,7 @@ pub async fn run(
 fn command(settings: &Settings, database: &str) -> Command {
     let superuser = &settings.superuser;
     let user = superuser.username.as_deref().unwrap_or("postgres");
-    let mut command = binaries::command("bash", Heir::User);
+    let mut command = binaries::command("bash", ChildKind::User);
     binaries::forget_server(&mut command);
     command
         .args(["-c", RUN, "docker-entrypoint.sh"])

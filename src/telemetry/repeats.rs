@@ -66,7 +66,7 @@ impl Left {
 
 /// What is written about again and again, or was.
 #[derive(Debug)]
-struct Matter {
+struct Topic {
     left: Left,
     /// Messages that were not written since the last one that was.
     held: u64,
@@ -76,13 +76,13 @@ struct Matter {
 
 /// The warnings of one place in the code.
 #[derive(Debug)]
-struct Place {
+struct CallSite {
     left: Left,
     /// Different messages that were not written, and since when.
     held: u64,
     since: Moment,
     text: String,
-    matters: BTreeMap<String, Matter>,
+    matters: BTreeMap<String, Topic>,
 }
 
 /// What to do with a message.
@@ -99,7 +99,7 @@ const MATTERS_MAX: usize = 1000;
 
 /// Everything that has been written lately.
 #[derive(Debug, Default)]
-pub(super) struct Repeats(BTreeMap<String, Place>);
+pub(super) struct Repeats(BTreeMap<String, CallSite>);
 
 impl Repeats {
     /// `place`: where in the code the message comes from.
@@ -111,7 +111,7 @@ impl Repeats {
         now: Moment,
     ) -> Verdict {
         if !self.0.contains_key(place) {
-            let new = Place {
+            let new = CallSite {
                 left: Left::of(OF_ONE_PLACE, now),
                 held: 0,
                 since: now,
@@ -150,7 +150,7 @@ impl Repeats {
         }
         let mut left = Left::of(allowance, now);
         left.take(allowance, now);
-        let matter = Matter {
+        let matter = Topic {
             left,
             held: 0,
             last: now,

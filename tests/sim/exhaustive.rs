@@ -20,7 +20,7 @@ use howdah::ha::decide;
 use howdah::ha::decision::{Job, Step, Why, Write};
 use howdah::ha::observation::{
     Acknowledged, Connection, Cut, Divergence, JobEnd, JobView, LeaseView, Memory, Observation,
-    Outcome, Peer, PeerAnswer, Replication, Silence, StandbyNames, Standing, StoreView,
+    Outcome, Peer, PeerAnswer, Replication, SenderSyncState, Silence, StandbyNames, StoreView,
     Synchronous, Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
@@ -312,7 +312,7 @@ impl Model {
                 streaming: true,
                 standing: rule
                     .as_ref()
-                    .map_or(Standing::Async, |rule| rule.standing(name, &flushed)),
+                    .map_or(SenderSyncState::Async, |rule| rule.standing(name, &flushed)),
                 written: Some(Lsn(*end)),
                 flushed: Some(Lsn(*end)),
                 replayed: Some(Lsn(*end)),

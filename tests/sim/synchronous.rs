@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use howdah::ha::observation::Standing;
+use howdah::ha::observation::SenderSyncState;
 
 /// How the listed standbys are chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,17 +63,17 @@ impl Rule {
     }
 
     /// `sync_state` of a connection.
-    pub(crate) fn standing(&self, name: &str, flushed: &BTreeMap<&str, u64>) -> Standing {
+    pub(crate) fn standing(&self, name: &str, flushed: &BTreeMap<&str, u64>) -> SenderSyncState {
         let place = self
             .listed
             .iter()
             .filter(|listed| flushed.contains_key(listed.as_str()))
             .position(|listed| listed == name);
         match (self.method, place) {
-            (_, None) => Standing::Async,
-            (Method::Any, Some(_)) => Standing::Quorum,
-            (Method::First, Some(place)) if place < self.count => Standing::Sync,
-            (Method::First, Some(_)) => Standing::Potential,
+            (_, None) => SenderSyncState::Async,
+            (Method::Any, Some(_)) => SenderSyncState::Quorum,
+            (Method::First, Some(place)) if place < self.count => SenderSyncState::Sync,
+            (Method::First, Some(_)) => SenderSyncState::Potential,
         }
     }
 }

@@ -13,8 +13,8 @@ use howdah::ha::lease_term;
 use howdah::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
     FailsafeView, Heard, JobEnd, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
-    Position, Process, Promise, Received, Replication, Request, Settings, ShutdownEnd, Silence,
-    StandbyNames, Standing, StoreView, Synchronous, Tried, Upstream, WatchdogView,
+    Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings,
+    ShutdownEnd, Silence, StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
 use howdah::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
@@ -945,10 +945,10 @@ impl Picture {
             name: (*who).to_owned(),
             streaming: true,
             standing: match *standing {
-                "sync" => Standing::Sync,
-                "quorum" => Standing::Quorum,
-                "potential" => Standing::Potential,
-                _ => Standing::Async,
+                "sync" => SenderSyncState::Sync,
+                "quorum" => SenderSyncState::Quorum,
+                "potential" => SenderSyncState::Potential,
+                _ => SenderSyncState::Async,
             },
             written: lsn,
             flushed: lsn,

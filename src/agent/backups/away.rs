@@ -15,7 +15,7 @@ use crate::backup::options::Home;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
-use crate::config::env::{Heir, inherited};
+use crate::config::env::{ChildKind, inherited};
 use crate::types::{Moment, SystemId};
 
 use super::program;
@@ -92,7 +92,7 @@ impl Away {
 
 /// The directory of a repository; `None`: it is none, or that of another host.
 fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
-    let given = inherited(Heir::Tool);
+    let given = inherited(ChildKind::Tool);
     let option = |name: &str| {
         let name = format!("PGBACKREST_REPO{number}_{name}");
         let found = given.iter().find(|(given, _)| *given == *name);

@@ -13,7 +13,7 @@ use crate::backup::inventory::Inventory;
 use crate::backup::report::Report;
 use crate::clock;
 use crate::config::backup::Location;
-use crate::config::env::{Heir, inherited};
+use crate::config::env::{ChildKind, inherited};
 use crate::config::{Backup, IN_CONTAINER};
 use crate::node::{NodeView, ViewReceiver};
 use crate::peers::{Client, Members};
@@ -72,7 +72,7 @@ async fn doubts(
         return Vec::new();
     };
     let shown = directory.display();
-    let in_container = inherited(Heir::User)
+    let in_container = inherited(ChildKind::User)
         .iter()
         .any(|(name, _)| *name == *IN_CONTAINER);
     if in_container && is_on(directory, Path::new("/")) {

@@ -19,7 +19,7 @@ use crate::config::restore::Restore;
 use crate::config::{Backup, Secret};
 use crate::postgres::Settings;
 use crate::postgres::comparison::parse_history;
-use crate::postgres::process::binaries::{self, Heir, ToolError};
+use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
 use crate::types::{Timeline, WallTime};
@@ -403,7 +403,7 @@ pub(super) async fn serve(
     (listen, port): (&str, u16),
     tls_identity: &Files,
 ) -> ProgramError {
-    let mut command = binaries::command("nice", Heir::Tool);
+    let mut command = binaries::command("nice", ChildKind::Tool);
     let [configuration, _] = address.words();
     command
         // Nobody else would end it after an agent that was killed.
@@ -446,7 +446,7 @@ pub(super) async fn serve(
 /// # Errors
 /// [`ProgramError`].
 pub(super) async fn has_server() -> Result<Result<(), String>, ProgramError> {
-    let mut command = binaries::command("nice", Heir::Tool);
+    let mut command = binaries::command("nice", ChildKind::Tool);
     command.args([PROGRAM, "version"]).kill_on_drop(true);
     let said = run(command, Some(INFO_LIMIT)).await?;
     let version = said.trim().to_owned();
@@ -490,7 +490,7 @@ fn choose(command: &mut Command, made: &Made) {
 /// The user has a word on this option.
 fn is_given(option: &str) -> bool {
     let name = format!("PGBACKREST_{}", option.replace('-', "_").to_uppercase());
-    inherited(Heir::Tool)
+    inherited(ChildKind::Tool)
         .iter()
         .any(|(given, _)| *given == *name)
 }
@@ -506,7 +506,7 @@ fn question(address: &Address) -> Command {
 }
 
 fn command(address: &Address) -> Command {
-    let mut command = binaries::command("nice", Heir::Tool);
+    let mut command = binaries::command("nice", ChildKind::Tool);
     command
         .args(["-n", "10", PROGRAM])
         .args(address.words())

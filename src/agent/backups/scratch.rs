@@ -13,7 +13,7 @@ use crate::backup::options::PROGRAM;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::directory;
-use crate::postgres::process::binaries::{self, Heir, ToolOutput};
+use crate::postgres::process::binaries::{self, ChildKind, ToolOutput};
 use crate::postgres::sql::Target;
 use crate::postgres::subscriptions::NO_WORKERS;
 
@@ -79,7 +79,7 @@ impl Scratch {
 
     /// What starts it. `more`: settings as `name=value`.
     pub(super) fn command(&self, more: &[String]) -> Command {
-        let mut command = binaries::command("nice", Heir::Server);
+        let mut command = binaries::command("nice", ChildKind::Server);
         command
             .args(["-n", "10"])
             .arg(self.settings.program("postgres"));

@@ -55,7 +55,7 @@ pub(super) fn error(url: &str, detail: &str) -> DcsError {
 
 /// What etcd answered.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum Reply {
     /// It is so; the answer's document.
     Yes(Value),
     /// The key is not there.
@@ -69,7 +69,7 @@ pub(super) enum Told {
 /// An answer and how far the store's history went.
 #[derive(Debug)]
 pub(super) struct Known {
-    pub(super) told: Told,
+    pub(super) told: Reply,
     pub(super) index: u64,
 }
 
@@ -242,7 +242,7 @@ impl Pool {
             let attempt = clock::now() + share.max(LEAST_SHARE);
             let detail = match node.ask(attempt.min(deadline), &request).await {
                 Ok(answer) => match understand(&answer) {
-                    Understood::Told(told) => {
+                    Understood::Reply(told) => {
                         let index = answer.number("x-etcd-index").unwrap_or(0);
                         return Ok(Known { told, index });
                     }
@@ -300,7 +300,7 @@ impl Pool {
         let request = self.request(Method::GET, target, None);
         match node.ask(deadline, &request).await {
             Ok(answer) => match understand(&answer) {
-                Understood::Told(told) => Ok(Some(Known {
+                Understood::Reply(told) => Ok(Some(Known {
                     told,
                     index: answer.number("x-etcd-index").unwrap_or(0),
                 })),
@@ -427,7 +427,7 @@ impl Pool {
 }
 
 enum Understood {
-    Told(Told),
+    Reply(Reply),
     /// Another node, or the same one later, may do it.
     NotCarriedOut(String),
     Ambiguous(String),
@@ -440,12 +440,12 @@ fn understand(answer: &Answer) -> Understood {
     let code = body.as_ref().and_then(|body| body["errorCode"].as_u64());
     match (answer.status, code) {
         (200 | 201, None) => match body {
-            Some(body) => Understood::Told(Told::Yes(body)),
+            Some(body) => Understood::Reply(Reply::Yes(body)),
             None => Understood::Ambiguous(format!("not the answer of etcd: {}", answer.text())),
         },
-        (_, Some(100)) => Understood::Told(Told::Absent),
-        (_, Some(101 | 105)) => Understood::Told(Told::Conflict),
-        (_, Some(400 | 401)) => Understood::Told(Told::Cleared),
+        (_, Some(100)) => Understood::Reply(Reply::Absent),
+        (_, Some(101 | 105)) => Understood::Reply(Reply::Conflict),
+        (_, Some(400 | 401)) => Understood::Reply(Reply::Cleared),
         // No leader yet.
         (_, Some(301)) => Understood::NotCarriedOut(answer.text()),
         (500.., _) => Understood::Ambiguous(answer.text()),

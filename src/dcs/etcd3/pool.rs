@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::codegen::http::Uri;
 
-use super::transport::{self, Patience};
+use super::transport::{self, Timeouts};
 use super::unpoisoned;
 use crate::clock;
 use crate::config::Secret;
@@ -434,7 +434,7 @@ impl Pool {
     async fn client(&self, url: &str) -> Result<Client, Attempt> {
         let timings = self.timings();
         let share = self.share();
-        let patience = Patience {
+        let patience = Timeouts {
             connect: (share / 2).max(Duration::from_millis(500)),
             unacknowledged: (timings.ttl / 3).max(LEAST_SILENCE),
         };

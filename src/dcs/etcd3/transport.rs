@@ -28,7 +28,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// How long a dead peer may stay unnoticed; from `ttl` (spec/dcs.md §5.3, "TCP keepalive").
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct Timeouts {
     /// For the connection to stand, TLS included.
     pub(super) connect: Duration,
     /// For sent data to be acknowledged.
@@ -41,14 +41,14 @@ struct Connector {
     host: String,
     port: u16,
     tls: Option<Arc<Tls>>,
-    patience: Patience,
+    patience: Timeouts,
 }
 
 /// A channel to `url` that connects with the first request and again after every loss.
 pub(super) fn channel(
     url: &Uri,
     tls: Option<&Arc<Tls>>,
-    patience: Patience,
+    patience: Timeouts,
 ) -> anyhow::Result<Channel> {
     let host = url.host().context("no host in it")?;
     let port = url.port_u16().unwrap_or(2379);

@@ -30,7 +30,7 @@ use self::network::Network;
 use super::Settings;
 use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig, lock};
 use super::messages::{Numbered, Reply, Request, Stage, Status};
-use super::pace::Patience;
+use super::pace::ElectionTimeout;
 use super::peer::{Peer, PeerSettings, Troubles};
 use super::state::{Action, Command, Due, Outcome, Record, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
@@ -293,16 +293,16 @@ impl Node {
     }
 
     /// How long this node waits for a leader before it stands for election, on a disk that is fast enough.
-    fn usual(&self) -> Patience {
-        Patience {
+    fn usual(&self) -> ElectionTimeout {
+        ElectionTimeout {
             min: self.settings().min_timeout / 2,
             max: self.settings().max_timeout / 2,
         }
     }
 
     /// What suits the disk as it is now.
-    fn patience(&self) -> Patience {
-        Patience::with(&self.who.shared.pace.borrow(), self.usual())
+    fn patience(&self) -> ElectionTimeout {
+        ElectionTimeout::with(&self.who.shared.pace.borrow(), self.usual())
     }
 
     /// How long one try to get a command through may take. On a slow disk nothing is committed earlier, and each further try is one more
@@ -313,7 +313,7 @@ impl Node {
 
     /// Resolves when Raft has to be started again because its patience does not suit the disk any more; it cannot change it while it
     /// runs. A leader goes on: the patience is that of those who wait for one.
-    async fn outpaced(&self, raft: &Raft<TypeConfig>, patience: Patience) {
+    async fn outpaced(&self, raft: &Raft<TypeConfig>, patience: ElectionTimeout) {
         let mut pace = self.who.shared.pace.subscribe();
         let mut metrics = raft.server_metrics();
         // It was started without elections: first it listens whether there is a leader.
@@ -347,7 +347,7 @@ impl Node {
         self: &Arc<Self>,
         directory: &Arc<Directory>,
         me: &NodeFile,
-        patience: Patience,
+        patience: ElectionTimeout,
     ) -> anyhow::Result<Raft<TypeConfig>> {
         *lock(&self.contact) = Contact::default();
         let machine = Machine::open(directory, &self.who.shared).await?;

@@ -37,27 +37,27 @@ impl Pace {
 
 /// From when to when, after the last word of a leader or candidate, a node stands for election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Patience {
+pub(crate) struct ElectionTimeout {
     pub(crate) min: Duration,
     pub(crate) max: Duration,
 }
 
-impl Patience {
+impl ElectionTimeout {
     /// `usual` as long as the disk allows it.
-    pub(crate) fn with(pace: &Pace, usual: Patience) -> Patience {
+    pub(crate) fn with(pace: &Pace, usual: ElectionTimeout) -> ElectionTimeout {
         let needed = pace.needed();
         if needed <= usual.min {
             return usual;
         }
-        Patience {
+        ElectionTimeout {
             min: needed,
             max: usual.max.max(needed * 2),
         }
     }
 
     /// Whether it no longer suits the disk: votes come too late, or the leader's end is noticed much later than it could be.
-    pub(crate) fn is_outdated(self, pace: &Pace, usual: Patience) -> bool {
-        let now = Patience::with(pace, usual).min;
+    pub(crate) fn is_outdated(self, pace: &Pace, usual: ElectionTimeout) -> bool {
+        let now = ElectionTimeout::with(pace, usual).min;
         now * 2 > self.min * 3 || now * 3 < self.min
     }
 }
@@ -66,16 +66,16 @@ impl Patience {
 mod tests {
     use super::*;
 
-    const USUAL: Patience = Patience {
+    const USUAL: ElectionTimeout = ElectionTimeout {
         min: Duration::from_millis(200),
         max: Duration::from_millis(700),
     };
 
-    fn after(pace: &mut Pace, flushes: &[u64]) -> Patience {
+    fn after(pace: &mut Pace, flushes: &[u64]) -> ElectionTimeout {
         for flush in flushes {
             pace.note(Duration::from_millis(*flush));
         }
-        Patience::with(pace, USUAL)
+        ElectionTimeout::with(pace, USUAL)
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::cluster::{Cluster, Member};
 use crate::types::{Lsn, MemberName, PgState};
 
-use super::super::observation::{Acknowledged, Connection, Replication, Standing};
+use super::super::observation::{Acknowledged, Connection, Replication, SenderSyncState};
 use super::plan::{Node, Nodes};
 
 /// A standby that streams from this primary and may be synchronous.
@@ -14,7 +14,7 @@ pub(in crate::ha) struct Candidate {
     pub(in crate::ha) node: Node,
     pub(in crate::ha) never_leads: bool,
     priority: i64,
-    pub(in crate::ha) standing: Standing,
+    pub(in crate::ha) standing: SenderSyncState,
     lsn: Lsn,
     /// Up to here it holds everything: flushed, or only written where commits wait for no more.
     pub(in crate::ha) holds: Lsn,

@@ -65,7 +65,7 @@ impl Landing {
         let mut mappings = Vec::new();
         for option in options {
             if let Some((name @ ("--waldir" | "--xlogdir"), place)) = option.split_once('=') {
-                let place = Place {
+                let place = Destination {
                     path: PathBuf::from(place),
                     on_source: "pg_wal".to_owned(),
                     in_the_way: |_, _| true,
@@ -84,7 +84,7 @@ impl Landing {
                 .iter()
                 .position(|mapping| unescape(split(mapping).0) == location)
                 .map(|known| unescape(split(mappings.swap_remove(known)).1));
-            let place = Place {
+            let place = Destination {
                 path: PathBuf::from(mapped.unwrap_or_else(|| location.clone())),
                 on_source: format!("pg_tblspc/{oid}"),
                 in_the_way: |name, version| name.starts_with(&format!("PG_{}_", version.major())),
@@ -141,7 +141,7 @@ impl Landing {
 }
 
 /// Where a part of the copy goes.
-struct Place {
+struct Destination {
     path: PathBuf,
     /// The same part in the source's data directory.
     on_source: String,
@@ -149,7 +149,7 @@ struct Place {
     in_the_way: fn(&str, PgVersion) -> bool,
 }
 
-impl Place {
+impl Destination {
     /// The directory for the copy, not there yet.
     async fn make_way(
         &self,

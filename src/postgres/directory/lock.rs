@@ -29,10 +29,10 @@ const SUFFIX: &str = ".lock";
 /// file systems lock files for all hosts. But beside a mount point lies another volume, so the directory itself is locked as well, and so is
 /// what it has elsewhere: WAL and tablespaces.
 #[derive(Debug, Clone, Default)]
-pub struct DirectoryLock(Arc<Mutex<Vec<Place>>>);
+pub struct DirectoryLock(Arc<Mutex<Vec<LockTarget>>>);
 
 #[derive(Debug)]
-struct Place {
+struct LockTarget {
     /// What is locked with it.
     name: PathBuf,
     identity: Identity,
@@ -92,7 +92,7 @@ impl DirectoryLock {
         }
     }
 
-    fn places(&self) -> MutexGuard<'_, Vec<Place>> {
+    fn places(&self) -> MutexGuard<'_, Vec<LockTarget>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,11 +102,11 @@ impl DirectoryLock {
         let mut before = std::mem::take(&mut *places);
         let mut keep = |path: &Path, name: &Path, open: fn(&Path) -> io::Result<File>| {
             let identity = Identity::of(path);
-            let is_same = |place: &Place| Some(place.identity) == identity;
+            let is_same = |place: &LockTarget| Some(place.identity) == identity;
             match before.iter().position(is_same) {
                 Some(known) => places.push(before.swap_remove(known)),
                 // Where nothing can be written beside the directory, it cannot be replaced either.
-                None => places.extend(open(path).and_then(|own| Place::new(name, own))),
+                None => places.extend(open(path).and_then(|own| LockTarget::new(name, own))),
             }
         };
         keep(&with_suffix(data_dir, SUFFIX), data_dir, |path| {
@@ -127,9 +127,9 @@ impl DirectoryLock {
     }
 }
 
-impl Place {
-    fn new(name: &Path, own: File) -> io::Result<Place> {
-        Ok(Place {
+impl LockTarget {
+    fn new(name: &Path, own: File) -> io::Result<LockTarget> {
+        Ok(LockTarget {
             name: name.to_owned(),
             identity: Identity::of_open(&own)?,
             _inherited: rustix::io::dup(&own)?,

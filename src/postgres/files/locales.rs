@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::postgres::Settings;
 use crate::postgres::files::write::ManagedFiles;
-use crate::postgres::process::binaries::{self, Heir};
+use crate::postgres::process::binaries::{self, ChildKind};
 
 /// A setting and its locale, if the system has none of that name. What cannot be looked up counts as there.
 pub async fn missing(settings: &Settings) -> Option<(String, String)> {
@@ -26,7 +26,7 @@ pub struct Locales(Vec<String>);
 impl Locales {
     /// `None`: it does not tell.
     pub async fn of_this_system() -> Option<Locales> {
-        let mut list = binaries::command("locale", Heir::Tool);
+        let mut list = binaries::command("locale", ChildKind::Tool);
         list.arg("-a").kill_on_drop(true);
         let list = binaries::run_checked(list).await.ok()?;
         Some(Locales(list.lines().map(plain).collect()))

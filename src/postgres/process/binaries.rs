@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
-pub use crate::config::env::Heir;
+pub use crate::config::env::ChildKind;
 use crate::config::env::inherited;
 
 use crate::postgres::Settings;
@@ -23,11 +23,11 @@ pub const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 /// A command with what is left to it of this process's environment, and no standard input.
 #[must_use]
-pub fn command(program: impl AsRef<OsStr>, heir: Heir) -> Command {
+pub fn command(program: impl AsRef<OsStr>, child_kind: ChildKind) -> Command {
     let mut command = Command::new(program);
     command
         .env_clear()
-        .envs(inherited(heir))
+        .envs(inherited(child_kind))
         .stdin(Stdio::null());
     command
 }
@@ -55,7 +55,7 @@ impl Settings {
     /// It is killed if its future is dropped.
     #[must_use]
     pub fn tool(&self, tool: &str) -> Command {
-        let mut command = command(self.program(tool), Heir::Tool);
+        let mut command = command(self.program(tool), ChildKind::Tool);
         command
             .env("LANG", "C")
             .env("LC_ALL", "C")
@@ -174,17 +174,17 @@ pub async fn run_until(
         program: program.clone(),
         source,
     })?;
-    let held = Leash::of(&child);
+    let held = KillOnDrop::of(&child);
     let mut output = std::pin::pin!(output_of(&mut child));
     // Declared last, so dropped first: once a child has been killed by its own drop, nothing shows whose children the rest were.
-    let mut leash = held;
+    let mut kill_guard = held;
     tokio::select! {
         result = &mut output => {
-            leash.let_go();
+            kill_guard.let_go();
             result.map_err(|source| ToolError::Unstartable { program, source })
         }
         () = cancelled => {
-            leash.end(CANCEL_GRACE).await;
+            kill_guard.end(CANCEL_GRACE).await;
             Err(ToolError::Cancelled { program })
         }
     }
@@ -204,18 +204,18 @@ async fn output_of(child: &mut Child) -> io::Result<ToolOutput> {
 }
 
 /// A child that does not outlive whoever waits for it. A job that is cancelled is dropped between two awaits: whatever it had started
-/// would go on beside its successor, in the same directory. Dropped before [`Leash::let_go`] or [`Leash::end`], this kills the child
+/// would go on beside its successor, in the same directory. Dropped before [`KillOnDrop::let_go`] or [`KillOnDrop::end`], this kills the child
 /// and everything below it at once.
-pub(in crate::postgres) struct Leash(Option<Process>);
+pub(in crate::postgres) struct KillOnDrop(Option<Process>);
 
-impl Leash {
+impl KillOnDrop {
     /// How long a dropped one waits for what it has killed.
     const GONE: Duration = Duration::from_millis(200);
 
     /// Of a child that has just been started.
-    pub(in crate::postgres) fn of(child: &Child) -> Leash {
+    pub(in crate::postgres) fn of(child: &Child) -> KillOnDrop {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        Leash(pid.and_then(|pid| Process::open(pid).ok().flatten()))
+        KillOnDrop(pid.and_then(|pid| Process::open(pid).ok().flatten()))
     }
 
     /// The child has ended; what it left in the background is its own affair.
@@ -232,10 +232,10 @@ impl Leash {
     }
 }
 
-impl Drop for Leash {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(process) = self.0.take() {
-            process::kill_tree_now(&process, Leash::GONE);
+            process::kill_tree_now(&process, KillOnDrop::GONE);
         }
     }
 }

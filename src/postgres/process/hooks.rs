@@ -11,7 +11,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
 use crate::config::words::shell_split;
-use crate::postgres::process::binaries::{self, Heir, ToolError};
+use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::{Process, kill_tree};
 use crate::types::Malformed;
@@ -152,7 +152,7 @@ fn start(call: &Call) -> Option<(Child, Process)> {
 
 fn command_of(arguments: &[String]) -> Option<Command> {
     let (program, rest) = arguments.split_first()?;
-    let mut command = binaries::command(program, Heir::User);
+    let mut command = binaries::command(program, ChildKind::User);
     command.args(rest);
     Some(command)
 }

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use crate::postgres::Settings;
-use crate::postgres::process::binaries::{self, Heir};
+use crate::postgres::process::binaries::{self, ChildKind};
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::process::{Postmaster, Process, survivors};
 
@@ -72,7 +72,7 @@ pub fn start(
         program: program.clone(),
         source,
     })?;
-    let mut command = binaries::command(&program, Heir::Server).into_std();
+    let mut command = binaries::command(&program, ChildKind::Server).into_std();
     command
         .arg("-D")
         .arg(&settings.data_dir)

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::postgres::Settings;
 use crate::postgres::files::write::FileError;
-use crate::postgres::process::binaries::{self, Heir, ToolError};
+use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::types::PgVersion;
 
@@ -230,7 +230,7 @@ pub(in crate::postgres) fn wal_dir(settings: &Settings, version: PgVersion) -> P
 
 /// Runs a command of the configuration as PostgreSQL would: through the shell, in the data directory.
 fn shell(settings: &Settings, command_line: &str) -> Command {
-    let mut command = binaries::command("/bin/sh", Heir::Server);
+    let mut command = binaries::command("/bin/sh", ChildKind::Server);
     command
         .args(["-c", command_line])
         .current_dir(&settings.data_dir)

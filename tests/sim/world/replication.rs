@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use howdah::ha::observation::{
-    Acknowledged, Connection, Replication, Standing, Synchronous, Upstream,
+    Acknowledged, Connection, Replication, SenderSyncState, Synchronous, Upstream,
 };
 use howdah::types::{Lsn, Moment};
 
@@ -283,7 +283,7 @@ impl World {
                 streaming: true,
                 standing: rule
                     .as_ref()
-                    .map_or(Standing::Async, |rule| rule.standing(name, &flushed)),
+                    .map_or(SenderSyncState::Async, |rule| rule.standing(name, &flushed)),
                 written: Some(Lsn(*position)),
                 flushed: Some(Lsn(*position)),
                 replayed: Some(Lsn(*position)),

@@ -11,7 +11,7 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::time::timeout;
 
 use super::super::disk::NodeId;
-use super::super::pace::Patience;
+use super::super::pace::ElectionTimeout;
 use super::super::transport::Introduction;
 use super::Node;
 use crate::dcs::dial;
@@ -22,7 +22,7 @@ type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 const ANSWER: Duration = Duration::from_millis(100);
 /// From when to when a node that has not won stands again, on a disk that is fast enough. A voter that has just heard the leader grants
 /// nobody a vote before it has stood itself, so the first attempts may all fail.
-const AGAIN: Patience = Patience {
+const AGAIN: ElectionTimeout = ElectionTimeout {
     min: Duration::from_millis(20),
     max: Duration::from_millis(80),
 };
@@ -59,7 +59,7 @@ impl Node {
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }
-            let patience = Patience::with(&self.who.shared.pace.borrow(), AGAIN);
+            let patience = ElectionTimeout::with(&self.who.shared.pace.borrow(), AGAIN);
             let pause = rand::random_range(patience.min..patience.max) * turn;
             let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {

@@ -3,6 +3,7 @@
 //! `wire` (beside this file) alone knows how each part is spelled in the store; spec/dcs.md §2 is the source.
 //! A part that could not be read has its empty value, never an error (spec/dcs.md §1.3).
 
+pub mod lag;
 #[cfg(feature = "node")]
 pub mod wire;
 

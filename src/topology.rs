@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::{Cluster, Member, PendingChange, Schedule, wire};
+use crate::cluster::{Cluster, Member, PendingChange, Schedule, lag, wire};
 use crate::config::value;
 use crate::ha::explain::{Explanation, of_other};
 use crate::ha::observation::Peer;
@@ -201,7 +201,7 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
         .unwrap_or_default();
     let distance = |position: Option<Lsn>| {
         let position = position?.known()?;
-        Some((position, cluster.status.optime.ahead_of(position)))
+        Some((position, lag::behind_optime(cluster, position)))
     };
     Row {
         name: member.name.clone(),

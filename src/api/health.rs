@@ -1,7 +1,7 @@
 //! The status decisions of the health checks, liveness and readiness (spec/rest-api.md §4–§6): pure functions of the
 //! published view, the time and the query. No lock, no store, no PostgreSQL.
 
-use crate::cluster::{Cluster, wire};
+use crate::cluster::{Cluster, lag, wire};
 use crate::node::{NodeView, SynchronousMode, Xlog};
 use crate::percent;
 use crate::types::{Lsn, MemberName, Moment, PgState, Role};
@@ -97,8 +97,7 @@ fn is_listed(names: &[MemberName], name: &MemberName) -> bool {
 
 /// The best known position of the leader: its last publication, or what our WAL receiver was last told.
 fn leader_optime(view: &NodeView, cluster: Option<&Cluster>) -> Lsn {
-    let published = cluster.map_or(Lsn::ZERO, |cluster| cluster.status.optime);
-    published.max(latest_end(view).unwrap_or_default())
+    lag::leader_position(cluster, latest_end(view))
 }
 
 fn latest_end(view: &NodeView) -> Option<Lsn> {

@@ -3,7 +3,7 @@
 //! [`own`] tells of this node what only it can know: the reason of its last decision. [`of_other`] tells of another member what the
 //! snapshot shows of it and what it answered. Pure, as everything here; the API and `ctl` only pass it on.
 
-use crate::cluster::{Cluster, Member};
+use crate::cluster::{Cluster, Member, lag};
 use crate::types::{MemberName, PgState, ReplicationState, Role};
 
 use super::decision::Why;
@@ -138,7 +138,10 @@ fn other_seen(
     let Some(leader) = &cluster.leader else {
         return without_leader(cluster, member, answer, limited);
     };
-    let follows = match (member.replication_state, lag(cluster, member)) {
+    let follows = match (
+        member.replication_state,
+        lag::behind_leader_document(cluster, member),
+    ) {
         (Some(ReplicationState::Streaming), Some(bytes)) => {
             format!("it streams from the cluster, {bytes} bytes behind")
         }
@@ -190,15 +193,6 @@ fn without_leader(
         ),
         Some("the outcome of the election".to_owned()),
     )
-}
-
-fn lag(cluster: &Cluster, member: &Member) -> Option<u64> {
-    let leader = cluster
-        .leader_member()
-        .and_then(|leader| leader.xlog_location);
-    let newest = leader.unwrap_or_default().max(cluster.status.optime);
-    newest.known()?;
-    Some(newest.ahead_of(member.xlog_location?))
 }
 
 fn state_words(state: Option<PgState>) -> &'static str {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::cluster::{Cluster, Initialize, Member};
+use crate::cluster::{Cluster, Initialize, Member, lag};
 use crate::topology;
 use crate::types::{MemberName, PgState, Revision, Role, SystemId};
 
@@ -100,7 +100,7 @@ fn listed(cluster: &Cluster, member: &Member) -> Listed {
                 && member.role == Some(Role::Replica),
             runs,
             draining: false,
-            lag: replayed.map_or(0, |replayed| cluster.status.optime.ahead_of(replayed)),
+            lag: replayed.map_or(0, |replayed| lag::behind_optime(cluster, replayed)),
         },
     }
 }

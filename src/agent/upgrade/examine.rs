@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::causes;
 use crate::clock;
-use crate::cluster::{Cluster, Member};
+use crate::cluster::{Cluster, Member, lag};
 use crate::node::NodeView;
 use crate::peers::Members;
 use crate::postgres::collations::{self, Stale};
@@ -126,7 +126,7 @@ fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
     let streams =
         member.replication_state == Some(ReplicationState::Streaming) || member.tags.nostream;
     let location = member.xlog_location;
-    let lag = location.map(|location| cluster.status.optime.ahead_of(location));
+    let lag = location.map(|location| lag::behind_optime(cluster, location));
     let is_near = streams && lag.is_some_and(|lag| lag <= limit);
     (!is_near).then(|| format!("{name} does not follow closely: wait until it does"))
 }

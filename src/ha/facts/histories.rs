@@ -1,6 +1,6 @@
 //! Histories: whose this member's is compared with, the verdict, what it lacks, and whether it may lead with it (S3; spec/ha.md §15).
 
-use crate::cluster::{Cluster, Member};
+use crate::cluster::{Cluster, Member, lag};
 use crate::types::{Lsn, MemberName, PgState, ReplicationState, Role, Timeline};
 
 use super::super::decision::Why;
@@ -232,7 +232,7 @@ fn left_at(turn: &Turn<'_>, cluster: &Cluster) -> Option<Lsn> {
 pub(in crate::ha) fn lag(turn: &Turn<'_>, cluster: &Cluster) -> u64 {
     let mine = turn.my_lsn();
     let common = left_at(turn, cluster).map_or(mine, |left| left.min(mine));
-    cluster.status.optime.ahead_of(common)
+    lag::behind_optime(cluster, common)
 }
 
 /// Whether this member must not lead because of its history. A failover (not a switchover) to it is an operator's word against that, and

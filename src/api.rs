@@ -58,6 +58,7 @@ use crate::citus::COORDINATOR;
 use crate::cluster::{CONTRACT_VERSION, Cluster};
 use crate::config::{BasicAuth, Secret};
 use crate::dcs::{Freshness, Store};
+use crate::mutex::lock;
 use crate::node::{CommandSender, NodeView, ViewReceiver};
 use crate::router::figures::RouterCounters;
 use crate::tls::pem::Fingerprint;
@@ -698,7 +699,7 @@ impl Api {
     ) -> Response<Body> {
         let has_cluster = view.current_cluster(now).is_some();
         let failsafe = view.failsafe_active(now);
-        let mut rendered = self.rendered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rendered = lock(&self.rendered);
         let body = match &*rendered {
             Some(last)
                 if Arc::ptr_eq(&last.view, view)

@@ -78,6 +78,8 @@ pub mod json_text;
 #[cfg(feature = "node")]
 mod listen;
 #[cfg(feature = "node")]
+mod mutex;
+#[cfg(feature = "node")]
 mod page;
 #[cfg(feature = "node")]
 pub mod peers;

@@ -24,6 +24,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, reload};
 
 use crate::config::{Log, LogFormat, LogLevel};
+use crate::mutex::lock;
 use crate::types::Moment;
 use form::{Form, Record};
 pub use queue::Backlog;
@@ -279,7 +280,7 @@ pub fn settle() {
 }
 
 fn settled(repeats: &Mutex<Repeats>, now: Moment) -> Vec<(LogLevel, String)> {
-    let mut repeats = repeats.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut repeats = lock(repeats);
     repeats.settle(now)
 }
 
@@ -378,7 +379,7 @@ impl Lines {
     fn weigh(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Verdict {
         let place = format!("{}:{}", event.target(), event.line().unwrap_or_default());
         let now = crate::clock::now();
-        let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut repeats = lock(&self.repeats);
         repeats.weigh(&place, level, text, now)
     }
 

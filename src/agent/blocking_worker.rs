@@ -3,10 +3,11 @@
 //! What is asked in one lane is done in that order, also what nobody waits for any more: an older write never follows a newer one.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::clock;
+use crate::mutex::lock;
 use crate::types::Moment;
 
 /// One thread at a time, and none while there is nothing to do.
@@ -21,14 +22,14 @@ struct AtWork(Arc<Mutex<Option<Moment>>>);
 
 impl AtWork {
     fn begin(began: &Arc<Mutex<Option<Moment>>>) -> AtWork {
-        *began.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock::now());
+        *lock(began) = Some(clock::now());
         AtWork(Arc::clone(began))
     }
 }
 
 impl Drop for AtWork {
     fn drop(&mut self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.0) = None;
     }
 }
 
@@ -84,7 +85,7 @@ impl BlockingWorker {
 
     /// Since when what is at work has been; `None`: nothing is.
     pub(super) fn at_work_since(&self) -> Option<Moment> {
-        *self.began.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.began)
     }
 }
 

@@ -1,9 +1,10 @@
 //! When a callback is due, and with which role (spec/postgres-management.md §13, §6.3; spec/ha.md §5.14): each event once, whatever
 //! turns of the loop happen to see in between.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::cluster::wire;
+use crate::mutex::lock;
 use crate::postgres::process::hooks::{Callbacks, Event};
 use crate::types::Role;
 
@@ -200,7 +201,7 @@ impl Caller {
 
     /// For what is no event by itself.
     pub(super) fn known(&self) -> std::sync::MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 }
 

@@ -4,7 +4,7 @@
 //! the interlock between the two: whoever has given its word does not try to get the leader key, whoever tries gives no word.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -15,6 +15,7 @@ use crate::dcs::{Freshness, Store};
 use crate::ha::decision::Asked;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
 use crate::ha::{ATTEMPTS, FailsafeRequest, Listener, Objection, objection};
+use crate::mutex::lock;
 use crate::node::{
     Command, CommandReceiver, FailsafeOutcome, FailsafePing, FailsafeRelease, NodeView,
     ViewReceiver, Xlog,
@@ -57,7 +58,7 @@ pub(super) struct Word {
 
 impl Pledge {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Gives the word. `None`: this node leads, or tries to; `Some(true)`: it had not given it before.

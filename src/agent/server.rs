@@ -3,8 +3,9 @@
 //! A server writes its lock file only a moment after its start, and has none any more once its directory was removed or moved away. It
 //! takes writes all the same, so whoever stops it must not depend on the file.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use crate::mutex::lock;
 use crate::postgres::Settings;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::pidfile::{self, Found};
@@ -16,12 +17,12 @@ pub(super) struct Server(Arc<Mutex<Option<Postmaster>>>);
 impl Server {
     /// One that has just been started.
     pub(super) fn started(&self, postmaster: &Postmaster) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(postmaster.clone());
+        *lock(&self.0) = Some(postmaster.clone());
     }
 
     /// The last one that was started or found, running or not. Nobody but the jobs starts one here, so this needs no disk.
     pub(super) fn last(&self) -> Option<Postmaster> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = lock(&self.0);
         known.clone()
     }
 
@@ -38,7 +39,7 @@ impl Server {
                 Some(postmaster)
             }
             Found::None | Found::Stale { .. } | Found::SingleUser(_) => {
-                let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let known = lock(&self.0);
                 known.clone().filter(Postmaster::is_alive)
             }
         }

@@ -10,13 +10,14 @@
 //! in between: health checks, which mostly come on a connection of their own, and the member's own work.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
 use crate::clock;
+use crate::mutex::lock;
 use crate::types::Moment;
 
 /// Time for a TLS handshake and the head of the first request together.
@@ -106,7 +107,7 @@ impl Table {
 impl Connections {
     /// No other code runs while the table is locked: dropping a task locks it again.
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     /// Makes room for one more below `cap`; `false` = every connection is being answered.
@@ -189,7 +190,7 @@ struct QueuePosition {
 
 impl Mark {
     fn place(&self) -> MutexGuard<'_, QueuePosition> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.place)
     }
 
     fn enter(self: &Arc<Self>, phase: Phase) {

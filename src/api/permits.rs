@@ -4,9 +4,11 @@
 //! in the way of another.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Semaphore;
+
+use crate::mutex::lock;
 
 /// What happens to who loses a place.
 type OnEviction = Box<dyn FnOnce() + Send>;
@@ -94,7 +96,7 @@ impl Permits {
 
 impl Shared {
     fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.taken)
     }
 }
 

@@ -2,7 +2,7 @@
 //! cluster, told when it changes. `POST /router`: the figures of the router beside this member. `DELETE /router`: readers that a router would
 //! rather have at a replica.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -11,6 +11,7 @@ use axum::http::Response;
 use serde_json::Value;
 
 use crate::clock;
+use crate::mutex::lock;
 use crate::node::{Command, NodeView};
 use crate::router::figures::RouterCounters;
 use crate::router::report::{self, Availability, Report, Seen};
@@ -32,10 +33,7 @@ const ROUTER_COUNTERS_LIFE: Duration = Duration::from_secs(60);
 impl Api {
     /// The figures of this member's router, if it has one.
     pub(super) fn fresh_router_counters(&self) -> Option<RouterCounters> {
-        let router_counters = self
-            .router_counters
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let router_counters = lock(&self.router_counters);
         let current =
             |(at, _): &&(Moment, RouterCounters)| clock::now().since(*at) < ROUTER_COUNTERS_LIFE;
         router_counters
@@ -51,10 +49,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     let router_counters = serde_json::from_value(Value::Object(body));
     let router_counters = router_counters
         .map_err(|error| api.text(400, &format!("These are no figures: {error}")))?;
-    let mut told = api
-        .router_counters
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut told = lock(&api.router_counters);
     *told = Some((clock::now(), router_counters));
     Ok(api.text(200, "OK"))
 }

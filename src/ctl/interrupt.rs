@@ -2,11 +2,13 @@
 //! waiting for an answer to a question.
 
 use std::io::Write as _;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, isatty, tcgetattr, tcsetattr};
 use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
+
+use crate::mutex::lock;
 
 /// Who has the terminal.
 enum Terminal {
@@ -20,7 +22,7 @@ enum Terminal {
 static TERMINAL: Mutex<Terminal> = Mutex::new(Terminal::Ours);
 
 fn terminal() -> MutexGuard<'static, Terminal> {
-    TERMINAL.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&TERMINAL)
 }
 
 /// Watches for Ctrl-C from now on.

@@ -12,7 +12,7 @@ mod watcher;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex as Blocking, PoisonError};
+use std::sync::{Arc, Mutex as Blocking};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -30,6 +30,7 @@ use super::{
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config::{DcsSection, Secret};
+use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
@@ -489,8 +490,7 @@ impl Consul {
 
     /// How the member's service is wanted now.
     fn service(&self) -> Option<ServiceSettings> {
-        let service = self.service.lock();
-        service.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.service).clone()
     }
 
     /// Registers or deregisters this node's service if what it publishes has changed, or if the agent has dropped it. A failure is
@@ -807,7 +807,7 @@ impl Dcs for Consul {
         if let DcsSection::Consul(section) = section {
             let settings = Settings::of(section, &self.scope);
             self.agent.set_access(&settings);
-            *self.service.lock().unwrap_or_else(PoisonError::into_inner) = settings.service;
+            *lock(&self.service) = settings.service;
         }
     }
 }

@@ -6,7 +6,7 @@
 //! otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -15,6 +15,7 @@ use super::{keys, news};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::cluster::wire::{self, Entry};
+use crate::mutex::lock;
 use crate::types::{MemberName, Moment, Revision};
 
 /// One key as the store has it.
@@ -308,7 +309,7 @@ impl Copy {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Every change is one assignment after all that can fail: a panic elsewhere leaves it usable.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

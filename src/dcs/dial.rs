@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::clock;
+use crate::mutex::lock;
 
 /// What this process knows of names.
 static NAMES: Names = Names(Mutex::new(BTreeMap::new()));
@@ -56,7 +57,7 @@ struct Names(Mutex<BTreeMap<String, Vec<SocketAddr>>>);
 impl Names {
     fn known(&self) -> MutexGuard<'_, BTreeMap<String, Vec<SocketAddr>>> {
         // Every change is one assignment: a panic elsewhere leaves it usable.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     async fn dial(

@@ -15,7 +15,7 @@ mod watcher;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -146,11 +146,6 @@ impl Session {
 
 fn lease_id(session: Option<&str>) -> Option<i64> {
     session?.parse().ok().filter(|id| *id != 0)
-}
-
-fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What the mutexes here guard is replaced as a whole, so a panic elsewhere leaves it usable.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A read of the leader key, and of what is newest, with a renewal right beside it, on one node.

@@ -2,7 +2,7 @@
 //!
 //! Knows no store. It tells apart what matters for a write: nobody can have seen the request, or it may have been carried out.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -20,6 +20,7 @@ use tokio_rustls::TlsConnector;
 use super::dial::dial;
 use super::tunnel::Proxy;
 use crate::clock;
+use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;
 
@@ -303,7 +304,7 @@ impl Server {
 
     fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Sender>> {
         // Taken and put back whole: a panic elsewhere leaves it usable.
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 
     /// Sends over a kept connection, or over a new one when the server has closed that in the meantime.

@@ -14,7 +14,7 @@ mod object;
 mod watcher;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -32,6 +32,7 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
+use crate::mutex::lock;
 use crate::types::{MemberName, Moment, Revision};
 
 /// The `kubernetes` section of the configuration, names and meanings as Patroni has them.
@@ -297,8 +298,7 @@ impl Kubernetes {
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
         // Every change is one call: a panic elsewhere leaves it usable.
-        let kept = self.services_kept.lock();
-        kept.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.services_kept)
     }
 
     /// Kubernetes' controller manager deletes each of the Endpoints that has no Service of its name when it starts, and at once when that

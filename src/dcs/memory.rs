@@ -5,7 +5,7 @@
 //! faults that a real store shows. It never waits and never reads a clock of its own.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,6 +17,7 @@ use super::{
 };
 use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Leader, Member};
+use crate::mutex::lock;
 use crate::types::{MemberName, Moment, Revision};
 
 /// One value in the store.
@@ -493,7 +494,7 @@ impl MemoryStore {
 
     /// Direct access for tests: look, or change behind everybody's back.
     pub fn with<T>(&self, action: impl FnOnce(&mut MemoryState) -> T) -> T {
-        let mut state = unpoisoned(&self.shared);
+        let mut state = lock(&self.shared);
         let result = action(&mut state);
         self.publish(&state);
         result
@@ -525,7 +526,7 @@ pub struct MemoryDcs {
 impl MemoryDcs {
     /// Switches a fault of this connection on or off.
     pub fn set_fault(&self, fault: Fault) {
-        *unpoisoned(&self.fault) = fault;
+        *lock(&self.fault) = fault;
         if fault == Fault::None {
             // A watch that had to restart reports a change; so does this one.
             self.store.version.send_modify(|_| {});
@@ -537,7 +538,7 @@ impl MemoryDcs {
         &self,
         action: impl FnOnce(&mut MemoryState, Moment, &mut MemoryNode) -> T,
     ) -> Result<T, DcsError> {
-        let fault = *unpoisoned(&self.fault);
+        let fault = *lock(&self.fault);
         let lost = |detail: &str| DcsError {
             store: "memory".to_owned(),
             detail: detail.to_owned(),
@@ -547,7 +548,7 @@ impl MemoryDcs {
             return Err(lost("unreachable"));
         }
         let now = (self.store.clock)();
-        let mut node = unpoisoned(&self.node);
+        let mut node = lock(&self.node);
         let result = self.store.with(|state| action(state, now, &mut node));
         if fault == Fault::AnswersLost {
             return Err(lost("the answer was lost"));
@@ -561,11 +562,6 @@ impl MemoryDcs {
     ) -> Write<T> {
         self.request(action).unwrap_or_else(Write::Unknown)
     }
-}
-
-fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere leaves plain data behind, each call of which is complete or not begun.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait]
@@ -640,6 +636,6 @@ impl Dcs for MemoryDcs {
     }
 
     fn set_timings(&self, ttl: Duration, _retry_timeout: Duration) {
-        unpoisoned(&self.node).set_ttl(ttl);
+        lock(&self.node).set_ttl(ttl);
     }
 }

@@ -32,7 +32,6 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use self::client::Client;
-use self::disk::lock;
 use self::node::Running;
 use self::state::{Action, Change, Command, Guard, Outcome, Record};
 use self::transport::{Credentials, Introduction};
@@ -43,6 +42,7 @@ use super::{
 use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Leader, Member};
 use crate::config::{self, Secret};
+use crate::mutex::lock;
 use crate::obstacle::outlast;
 use crate::types::{Moment, Revision};
 

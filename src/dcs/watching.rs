@@ -1,9 +1,11 @@
 //! The task that hears of changes for one connection to a store. It ends with the connection.
 
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use tokio::task::JoinHandle;
+
+use crate::mutex::lock;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -41,7 +43,7 @@ impl Watching {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

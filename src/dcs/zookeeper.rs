@@ -14,7 +14,7 @@ mod reader;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex as Blocking, PoisonError};
+use std::sync::{Arc, Mutex as Blocking};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -35,6 +35,7 @@ use super::{
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::config::Secret;
+use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
@@ -189,7 +190,7 @@ fn acls(settings: &[(String, Vec<String>)]) -> anyhow::Result<Vec<Acl>> {
 }
 
 fn current(timings: &Blocking<Timings>) -> Timings {
-    *timings.lock().unwrap_or_else(PoisonError::into_inner)
+    *lock(timings)
 }
 
 /// One node's connections to ZooKeeper.
@@ -1116,8 +1117,7 @@ impl Dcs for Zookeeper {
     }
 
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        *self.timings.lock().unwrap_or_else(PoisonError::into_inner) =
-            Timings { ttl, retry_timeout };
+        *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
     /// Ends nothing: the keys of a member that stops stay until its session ends.

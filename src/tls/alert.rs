@@ -3,10 +3,12 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::mutex::lock;
 
 /// The last such word on any connection of a client, until somebody asks.
 #[derive(Debug, Default)]
@@ -26,7 +28,7 @@ impl Alert {
 
     fn last(&self) -> std::sync::MutexGuard<'_, Option<String>> {
         // Replaced whole: a panic elsewhere leaves it usable.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, ring};
@@ -14,6 +14,7 @@ use super::pem::{Fingerprint, Pem, TlsError};
 use super::self_signed::server_verifier;
 use super::system::{BUNDLES, SystemAuthorities};
 use crate::config::Secret;
+use crate::mutex::lock;
 
 /// Whose certificates are believed.
 #[derive(Clone)]
@@ -199,7 +200,7 @@ impl Tls {
     /// What a new connection needs. Files that cannot be loaded leave the old ones in use until they change.
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
         // Each part is replaced whole: a panic elsewhere leaves it usable.
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = lock(&self.loaded);
         let (seen, current) = &mut *loaded;
         let now = Fingerprint::take(&self.files);
         if *seen != now {

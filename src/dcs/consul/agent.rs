@@ -2,7 +2,7 @@
 //!
 //! Knows Consul's API and the retry budget (spec/dcs.md §4.3), not what the keys are for.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,6 +19,7 @@ use crate::dcs::copy::{Contents, Stored};
 use crate::dcs::http::{Answer, NoAnswer, Request, Server};
 use crate::dcs::keys::{Keys, LEADER};
 use crate::dcs::{DcsError, Identity, Timings};
+use crate::mutex::lock;
 use crate::percent;
 use crate::tls::client::Tls;
 use crate::types::Moment;
@@ -175,22 +176,20 @@ impl Agent {
     }
 
     pub(super) fn timings(&self) -> Timings {
-        *self.timings.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.timings)
     }
 
     pub(super) fn set_timings(&self, ttl: Duration, retry_timeout: Duration) {
-        *self.timings.lock().unwrap_or_else(PoisonError::into_inner) =
-            Timings { ttl, retry_timeout };
+        *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
     fn access(&self) -> Access {
-        let access = self.access.lock();
-        access.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.access).clone()
     }
 
     /// Token, data centre and consistency of the next requests.
     pub(super) fn set_access(&self, settings: &Settings) {
-        *self.access.lock().unwrap_or_else(PoisonError::into_inner) = Access::of(settings);
+        *lock(&self.access) = Access::of(settings);
     }
 
     /// Whether who waits for changes is answered by any server, not by the leader alone (`consistency: stale`).

@@ -3,7 +3,7 @@
 //! Knows what an answer's status means, not what the keys are for.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -21,6 +21,7 @@ use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::http::{Answer, Lines, NoAnswer, Request, Server};
 use crate::dcs::{DcsError, Identity, Timings};
+use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
 
@@ -99,11 +100,6 @@ pub(super) struct Pool {
     departures: watch::Sender<u64>,
 }
 
-fn unpoisoned<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What the mutexes here guard is replaced as a whole, so a panic elsewhere leaves it usable.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The header of a user and a password.
 fn basic((user, password): (String, Secret)) -> String {
     format!(
@@ -138,10 +134,10 @@ impl Pool {
             departures: watch::Sender::new(0),
         };
         for url in &pool.configured {
-            unpoisoned(&pool.nodes).push(Arc::new(pool.node(url)?));
+            lock(&pool.nodes).push(Arc::new(pool.node(url)?));
         }
         let place = place::of(pool.me.as_ref(), &pool.configured);
-        unpoisoned(&pool.nodes).rotate_left(place);
+        lock(&pool.nodes).rotate_left(place);
         Ok(pool)
     }
 
@@ -150,15 +146,15 @@ impl Pool {
     }
 
     pub(super) fn timings(&self) -> Timings {
-        *unpoisoned(&self.timings)
+        *lock(&self.timings)
     }
 
     pub(super) fn set_timings(&self, timings: Timings) {
-        *unpoisoned(&self.timings) = timings;
+        *lock(&self.timings) = timings;
     }
 
     pub(super) fn set_credentials(&self, credentials: Option<(String, Secret)>) {
-        *unpoisoned(&self.authorization) = credentials.map(basic);
+        *lock(&self.authorization) = credentials.map(basic);
     }
 
     /// When a call that begins now must have ended.
@@ -168,11 +164,11 @@ impl Pool {
 
     /// How many nodes requests can go to.
     pub(super) fn known_nodes(&self) -> usize {
-        unpoisoned(&self.nodes).len()
+        lock(&self.nodes).len()
     }
 
     fn current(&self) -> Option<(Arc<Server>, usize)> {
-        let nodes = unpoisoned(&self.nodes);
+        let nodes = lock(&self.nodes);
         nodes.first().map(|node| (Arc::clone(node), nodes.len()))
     }
 
@@ -183,7 +179,7 @@ impl Pool {
 
     /// The next request begins with another node.
     fn leave(&self, failed: &Arc<Server>) {
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         if nodes
             .first()
             .is_some_and(|first| Arc::ptr_eq(first, failed))
@@ -197,7 +193,7 @@ impl Pool {
 
     fn request(&self, method: Method, target: &str, body: Option<&str>) -> Request {
         let mut request = Request::new(method, target);
-        if let Some(authorization) = unpoisoned(&self.authorization).clone() {
+        if let Some(authorization) = lock(&self.authorization).clone() {
             request = request.header("authorization", authorization);
         }
         match body {
@@ -361,7 +357,7 @@ impl Pool {
                 urls = found;
             }
         }
-        let known: Vec<String> = unpoisoned(&self.nodes)
+        let known: Vec<String> = lock(&self.nodes)
             .iter()
             .map(|node| node.url().to_owned())
             .collect();
@@ -369,7 +365,7 @@ impl Pool {
             if let Ok(node) = self.node(&url)
                 && !known.iter().any(|known| known == node.url())
             {
-                unpoisoned(&self.nodes).push(Arc::new(node));
+                lock(&self.nodes).push(Arc::new(node));
             }
         }
     }
@@ -401,7 +397,7 @@ impl Pool {
         let urls: Vec<String> = found.iter().map(|node| node.url().to_owned()).collect();
         let place = Arc::clone(&found[place::of(self.me.as_ref(), &urls)]);
         found.shuffle(&mut rand::rng());
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         // The node in use, with its connections, stays the first; unless all members may have begun with it, because no other one is
         // configured.
         let placed = self.placed.swap(true, Ordering::Relaxed);

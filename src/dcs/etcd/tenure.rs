@@ -5,9 +5,10 @@
 //! the key again for as long as the lease should last, and nobody else takes it earlier. (Set back, a clock keeps a key too long: then
 //! nobody leads meanwhile, which is safe.)
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use crate::mutex::lock;
 use crate::types::Moment;
 
 /// What was seen of the key.
@@ -33,7 +34,7 @@ struct Seen {
 impl Tenure {
     fn state(&self) -> MutexGuard<'_, State> {
         // Every change is one assignment: a panic elsewhere leaves it usable.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// A read has found the key as of this change, or not at all.

@@ -18,13 +18,13 @@ use tonic::Code;
 use tonic::codegen::http::Uri;
 
 use super::transport::{self, Timeouts};
-use super::unpoisoned;
 use crate::clock;
 use crate::config::Secret;
 use crate::dcs::etcd_hosts::place;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::{DcsError, Timings};
+use crate::mutex::lock;
 use crate::tls::alert::is_turned_away;
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
@@ -214,20 +214,18 @@ impl Pool {
     }
 
     pub(super) fn timings(&self) -> Timings {
-        *unpoisoned(&self.timings)
+        *lock(&self.timings)
     }
 
     pub(super) fn set_timings(&self, timings: Timings) {
-        *unpoisoned(&self.timings) = timings;
+        *lock(&self.timings) = timings;
     }
 
     pub(super) fn set_credentials(&self, credentials: Option<(String, Secret)>) {
-        if std::mem::replace(&mut *unpoisoned(&self.credentials), credentials.clone())
-            == credentials
-        {
+        if std::mem::replace(&mut *lock(&self.credentials), credentials.clone()) == credentials {
             return;
         }
-        for node in &unpoisoned(&self.nodes).list {
+        for node in &lock(&self.nodes).list {
             node.forget_token();
         }
         // Whom the cluster does not tell its nodes may be told now.
@@ -241,7 +239,7 @@ impl Pool {
 
     /// The newest place in history that any answer has shown.
     fn seen(&self) -> Stamp {
-        *unpoisoned(&self.seen)
+        *lock(&self.seen)
     }
 
     /// Changes whenever requests have to leave the node they went to, or their connection to it: what else goes there has to follow.
@@ -297,7 +295,7 @@ impl Pool {
                 Err(Attempt::Unauthenticated(detail)) => {
                     logins += 1;
                     node.forget_token();
-                    if logins > 2 || unpoisoned(&self.credentials).is_none() {
+                    if logins > 2 || lock(&self.credentials).is_none() {
                         return Err(Failure::Forbidden(format!("{}: {detail}", node.url)));
                     }
                     continue;
@@ -392,7 +390,7 @@ impl Pool {
 
     /// The node's client, with a token if it needs one.
     async fn connected(&self, node: &Arc<Node>) -> Result<Client, Attempt> {
-        let existing = unpoisoned(&node.connection).clone();
+        let existing = lock(&node.connection).clone();
         let mut connection = match existing {
             Some(connection) => connection,
             None => Connection {
@@ -400,7 +398,7 @@ impl Pool {
                 authenticated: false,
             },
         };
-        let credentials = unpoisoned(&self.credentials).clone();
+        let credentials = lock(&self.credentials).clone();
         if !connection.authenticated
             && let Some((user, password)) = credentials
         {
@@ -419,7 +417,7 @@ impl Pool {
         }
         connection.authenticated = true;
         let client = connection.client.clone();
-        *unpoisoned(&node.connection) = Some(connection);
+        *lock(&node.connection) = Some(connection);
         Ok(client)
     }
 
@@ -491,7 +489,7 @@ impl Pool {
         urls.dedup();
         let place = urls[place::of(self.me.as_ref(), &urls)].clone();
         urls.shuffle(&mut rand::rng());
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         let current = nodes.list.get(nodes.current).map(|node| node.url.clone());
         // The node that has just answered stays first, even if the cluster calls it by another name; unless all members may have begun
         // with it, because no other one is configured.
@@ -527,7 +525,7 @@ impl Pool {
     }
 
     pub(super) fn known_nodes(&self) -> usize {
-        unpoisoned(&self.nodes).list.len()
+        lock(&self.nodes).list.len()
     }
 
     fn current(&self) -> Arc<Node> {
@@ -535,7 +533,7 @@ impl Pool {
     }
 
     fn next_node(&self) -> (Arc<Node>, usize) {
-        let nodes = unpoisoned(&self.nodes);
+        let nodes = lock(&self.nodes);
         let count = nodes.list.len();
         let node = nodes.list.get(nodes.current % count.max(1)).map(Arc::clone);
         // DNS has not named any node yet. The placeholder is no URL, so that nothing is sent and the error says why.
@@ -544,7 +542,7 @@ impl Pool {
 
     /// Moves on from a node that failed, unless somebody else already has.
     fn leave(&self, failed: &Arc<Node>) {
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         let count = nodes.list.len().max(1);
         if nodes
             .list
@@ -560,7 +558,7 @@ impl Pool {
 
     /// After a round without success the configured hosts count again: the list may be of a cluster that has moved.
     fn all_failed(&self) {
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         for url in &self.configured {
             if !nodes.list.iter().any(|node| node.url == *url) {
                 nodes.list.push(Node::new(url));
@@ -577,7 +575,7 @@ impl Pool {
         let Ok(urls) = tokio::time::timeout(left, srv::urls(srv)).await else {
             return;
         };
-        let mut nodes = unpoisoned(&self.nodes);
+        let mut nodes = lock(&self.nodes);
         for url in &urls {
             if !nodes.list.iter().any(|node| node.url == *url) {
                 nodes.list.push(Node::new(url));
@@ -586,7 +584,7 @@ impl Pool {
     }
 
     fn note(&self, stamp: Stamp, start_over: bool) {
-        let mut seen = unpoisoned(&self.seen);
+        let mut seen = lock(&self.seen);
         if start_over || seen.cluster != stamp.cluster {
             if seen.cluster != 0 {
                 tracing::warn!(
@@ -610,11 +608,11 @@ impl Node {
     }
 
     fn disconnect(&self) {
-        *unpoisoned(&self.connection) = None;
+        *lock(&self.connection) = None;
     }
 
     fn forget_token(&self) {
-        if let Some(connection) = unpoisoned(&self.connection).as_mut() {
+        if let Some(connection) = lock(&self.connection).as_mut() {
             connection.authenticated = false;
         }
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::Method;
@@ -17,6 +17,7 @@ use super::object::{Object, version};
 use crate::clock;
 use crate::dcs::http::{Answer, Lines, NoAnswer, Request, Server};
 use crate::dcs::{DcsError, Timings};
+use crate::mutex::lock;
 use crate::percent;
 use crate::types::Moment;
 
@@ -74,11 +75,6 @@ pub(super) struct Api {
     timings: Mutex<Timings>,
     /// Counts how often a server did not answer.
     departures: watch::Sender<u64>,
-}
-
-fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // What is inside is put there whole.
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Api {

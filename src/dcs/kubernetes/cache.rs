@@ -4,7 +4,7 @@
 //! it change; what time the record itself tells is never compared with anything, so no clock of another machine matters (spec/dcs.md §5.7).
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -13,6 +13,7 @@ use super::object::{Names, Object, Part, Record};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dcs::news;
+use crate::mutex::lock;
 use crate::types::{MemberName, Moment};
 
 /// The two kinds of objects that are listed and watched.
@@ -72,7 +73,7 @@ impl Cache {
 
     /// The ttl of a record that tells none.
     pub(super) fn set_ttl(&self, ttl: Duration) {
-        *self.ttl.lock().unwrap_or_else(PoisonError::into_inner) = ttl;
+        *lock(&self.ttl) = ttl;
     }
 
     /// The watch of a kind has (not) given a sign of life.
@@ -219,7 +220,7 @@ impl Cache {
         // Anybody with the right to can write there: no number may be too large to reckon with.
         let told = record.ttl.as_deref().and_then(|text| text.parse().ok());
         let ttl = told.map_or_else(
-            || *self.ttl.lock().unwrap_or_else(PoisonError::into_inner),
+            || *lock(&self.ttl),
             |seconds: u32| Duration::from_secs(seconds.into()),
         );
         Some(*since + ttl)
@@ -238,7 +239,7 @@ impl Cache {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Every change is one assignment after all that can fail: a panic elsewhere leaves it usable.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

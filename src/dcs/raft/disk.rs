@@ -11,7 +11,7 @@ use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::ops::{Bound, RangeBounds};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage, RaftStateMachine};
@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::pace::Pace;
 use super::state::{Command, Outcome, Renewals, State};
+use crate::mutex::lock;
 use crate::types::Moment;
 
 openraft::declare_raft_types!(
@@ -48,13 +49,6 @@ const READ_BYTES: usize = 1 << 20;
 const FILE_BYTES: usize = 4 << 20;
 const MAGIC: &[u8; 4] = b"HWR1";
 const HEADER: usize = 16;
-
-/// Locks a mutex; a panic elsewhere does not make the data unusable, every section leaves it consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}
 
 fn storage_error(
     subject: ErrorSubject<NodeId>,

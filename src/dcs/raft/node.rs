@@ -28,12 +28,13 @@ use tokio::time::{sleep, timeout};
 
 use self::network::Network;
 use super::Settings;
-use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig, lock};
+use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig};
 use super::messages::{Numbered, Reply, Request, Stage, Status};
 use super::pace::ElectionTimeout;
 use super::peer::{Peer, PeerSettings, Troubles};
 use super::state::{Action, Command, Due, Outcome, Record, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
+use crate::mutex::lock;
 use crate::obstacle;
 use crate::types::Moment;
 

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::disk::{NodeId, lock};
+use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
 use super::transport::{Connection, Credentials, Introduction};
 use crate::dcs::dial;
+use crate::mutex::lock;
 use crate::types::Moment;
 
 /// The first pause after a failed attempt; doubles up to [`LONGEST_PAUSE`].

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
@@ -17,6 +17,7 @@ use super::proto::{Code, EVENT, Header, Reply, Request, Session, header};
 use crate::clock;
 use crate::config::Secret;
 use crate::dcs::dial;
+use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;
 
@@ -65,12 +66,12 @@ impl Servers {
 
     /// Why the last attempt to connect failed; `None` after one that did not.
     pub(super) fn trouble(&self) -> Option<String> {
-        let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
+        let trouble = lock(&self.trouble);
         (!trouble.is_empty()).then(|| trouble.clone())
     }
 
     fn note(&self, trouble: &str) {
-        trouble.clone_into(&mut self.trouble.lock().unwrap_or_else(PoisonError::into_inner));
+        trouble.clone_into(&mut lock(&self.trouble));
     }
 
     /// The list, for messages.
@@ -81,24 +82,17 @@ impl Servers {
     }
 
     fn addresses(&self) -> Vec<String> {
-        let addresses = self.addresses.lock();
-        addresses.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.addresses).clone()
     }
 
     /// A new list; connections that stand go on.
     pub(super) fn replace(&self, addresses: Vec<String>) {
-        *self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = addresses;
+        *lock(&self.addresses) = addresses;
     }
 
     /// The next attempt begins with another server.
     fn rotate(&self, failed: &str) {
-        let mut addresses = self
-            .addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut addresses = lock(&self.addresses);
         if addresses.first().is_some_and(|first| first == failed) {
             addresses.rotate_left(1);
         }

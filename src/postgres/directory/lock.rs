@@ -9,11 +9,12 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
+use crate::mutex::lock;
 use crate::postgres::Settings;
 use crate::postgres::directory::outside;
 use crate::postgres::directory::with_suffix;
@@ -93,7 +94,7 @@ impl DirectoryLock {
     }
 
     fn places(&self) -> MutexGuard<'_, Vec<LockTarget>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Locks all places, as far as they are there; `false`: somebody else has one.

@@ -8,9 +8,11 @@ use openraft::{BasicNode, ChangeMembers, Raft, ServerState};
 use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
-use super::super::disk::{Directory, NodeFile, NodeId, TypeConfig, lock};
+use super::super::disk::{Directory, NodeFile, NodeId, TypeConfig};
 use super::super::messages::{Reply, Request, Stage};
 use super::{ATTEMPT, KEEP_ENTRIES, Node, PAUSE, REVIVE};
+
+use crate::mutex::lock;
 
 /// A voter that sees no leader for that long asks whether it still is one.
 const LEADERLESS: Duration = Duration::from_secs(5);

@@ -17,10 +17,12 @@ use openraft::raft::{
 };
 use openraft::{BasicNode, LogId, RaftNetwork, RaftNetworkFactory, Vote};
 
-use super::super::disk::{NodeId, TypeConfig, lock};
+use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::super::peer::CallError;
 use super::{Node, PAUSE};
+
+use crate::mutex::lock;
 
 /// Makes the outgoing links of Raft.
 pub(super) struct Network(pub(super) Arc<Node>);

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use super::super::disk::lock;
 use super::*;
 
 mod released;
 
 use released::Released;
+
+use crate::mutex::lock;
 
 fn credentials(cluster: &str, secret: Option<&str>) -> Credentials {
     Credentials {

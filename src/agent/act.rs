@@ -540,25 +540,6 @@ enum Grant {
     Take,
 }
 
-/// What a job is called in logs and in answers to people ("restart already in progress").
-pub(super) fn job_name(job: &Job) -> &'static str {
-    match job {
-        Job::Bootstrap => "bootstrap",
-        Job::Clone { .. } => "bootstrap from leader",
-        Job::StartPrimary { .. } => "starting primary after failure",
-        Job::StartStandby { .. } => "restarting after failure",
-        Job::RestartToFollow { .. } => "changing primary_conninfo and restarting",
-        Job::Promote => "promote",
-        Job::Stop { .. } => "demote",
-        Job::Restart { .. } => "restart",
-        Job::CheckDivergence { .. } => "checking timelines",
-        Job::CopySlots { .. } => "copy_logical_slots",
-        Job::CrashRecovery => "doing crash recovery in a single user mode",
-        Job::Rewind { .. } => "running pg_rewind",
-        Job::Replace { .. } => "reinitialize",
-    }
-}
-
 /// What the answer to a renewal says of the lease. A store that rejects the request (a token that ran out, rights that were taken) has
 /// not said that the key is somebody else's: the lease goes on to its end, and no error of a store ends it sooner.
 fn renewal(reply: &dcs::Write) -> Outcome {

@@ -15,7 +15,6 @@ use crate::restart::RestartConditions;
 use crate::timestamps;
 
 use super::Agent;
-use super::act::job_name;
 
 /// A request that waits for the core's decision.
 #[derive(Debug)]
@@ -90,7 +89,7 @@ impl Agent {
                     self.restarting = Some(reply);
                     false
                 } else if let Some(job) = self.busy() {
-                    send(reply, RestartOutcome::Busy(job_name(job).to_owned()));
+                    send(reply, RestartOutcome::Busy(job.busy_name().to_owned()));
                     false
                 } else if self.restart_wanted(&conditions) {
                     self.queue_restart(&conditions, Some(reply));
@@ -137,7 +136,7 @@ impl Agent {
                 if let Some(job) = self.busy()
                     && !force
                 {
-                    send(reply, ReinitializeOutcome::Busy(job_name(job).to_owned()));
+                    send(reply, ReinitializeOutcome::Busy(job.busy_name().to_owned()));
                     return false;
                 }
                 let request = Request::Reinitialize { force, from_leader };
@@ -312,7 +311,7 @@ impl Agent {
                     RestartOutcome::Busy(
                         self.job
                             .running()
-                            .map_or("another job", job_name)
+                            .map_or("another job", Job::busy_name)
                             .to_owned(),
                     ),
                 );
@@ -337,7 +336,7 @@ impl Agent {
                     Refused::JobRunning => ReinitializeOutcome::Busy(
                         self.job
                             .running()
-                            .map_or("another job", job_name)
+                            .map_or("another job", Job::busy_name)
                             .to_owned(),
                     ),
                 },

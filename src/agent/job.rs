@@ -306,7 +306,7 @@ impl JobSlot {
     pub(super) fn in_numbers(&self) -> Option<RunningJob> {
         let running = self.running.as_ref()?;
         Some(RunningJob {
-            name: super::measure::name(&running.job),
+            name: running.job.label(),
             since: running.since,
             bytes: running.progress.borrow().bytes,
         })

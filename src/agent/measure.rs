@@ -1,6 +1,5 @@
 //! What the loop measures of itself, for `/metrics`.
 
-use crate::ha::decision::Job;
 use crate::ha::observation::{Observation, Position};
 use crate::types::Moment;
 
@@ -36,24 +35,5 @@ impl Agent {
             _ if leads => {}
             _ => self.leaderless_since = None,
         }
-    }
-}
-
-/// Its name among the labels.
-pub(super) fn name(job: &Job) -> &'static str {
-    match job {
-        Job::Bootstrap => "bootstrap",
-        Job::Clone { .. } => "clone",
-        Job::StartPrimary { .. } => "start_primary",
-        Job::StartStandby { .. } => "start_standby",
-        Job::RestartToFollow { .. } => "restart_to_follow",
-        Job::Promote => "promote",
-        Job::Stop { .. } => "stop",
-        Job::Restart { .. } => "restart",
-        Job::CheckDivergence { .. } => "check_divergence",
-        Job::CrashRecovery => "crash_recovery",
-        Job::Rewind { .. } => "rewind",
-        Job::Replace { .. } => "replace",
-        Job::CopySlots { .. } => "copy_slots",
     }
 }

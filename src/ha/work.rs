@@ -79,31 +79,76 @@ pub enum Job {
 }
 
 impl Job {
-    /// Its name for people, as upstream's logs have it where they have one.
+    /// The job's name as a label of metrics.
+    #[must_use]
+    pub fn label(&self) -> &'static str {
+        self.names().0
+    }
+
+    /// The job's name in logs and explanations. It is Patroni's where Patroni has one.
     #[must_use]
     pub fn name(&self) -> &'static str {
+        self.names().1
+    }
+
+    /// The job's name in the answer to a request that it blocks, as in "restart already in progress".
+    #[must_use]
+    pub fn busy_name(&self) -> &'static str {
+        self.names().2
+    }
+
+    /// [`Job::label`], [`Job::name`] and [`Job::busy_name`], in that order. Tools read all three, so they cannot be made alike.
+    fn names(&self) -> (&'static str, &'static str, &'static str) {
         match self {
-            Job::Bootstrap => "bootstrap",
-            Job::Clone { .. } => "bootstrap from another server",
-            Job::StartPrimary { .. } => "starting primary",
-            Job::StartStandby { .. } => "starting as a secondary",
-            Job::RestartToFollow { .. } => "changing primary_conninfo and restarting",
-            Job::Promote => "promote",
+            Job::Bootstrap => ("bootstrap", "bootstrap", "bootstrap"),
+            Job::Clone { .. } => (
+                "clone",
+                "bootstrap from another server",
+                "bootstrap from leader",
+            ),
+            Job::StartPrimary { .. } => (
+                "start_primary",
+                "starting primary",
+                "starting primary after failure",
+            ),
+            Job::StartStandby { .. } => (
+                "start_standby",
+                "starting as a secondary",
+                "restarting after failure",
+            ),
+            Job::RestartToFollow { .. } => (
+                "restart_to_follow",
+                "changing primary_conninfo and restarting",
+                "changing primary_conninfo and restarting",
+            ),
+            Job::Promote => ("promote", "promote", "promote"),
             Job::Stop {
                 purpose: StopPurpose::Switchover,
                 ..
-            } => "switchover: demote",
-            Job::Stop { .. } => "stopping",
+            } => ("stop", "switchover: demote", "demote"),
+            Job::Stop { .. } => ("stop", "stopping", "demote"),
             Job::Restart {
                 data: Data::Upgraded,
                 ..
-            } => "upgrade",
-            Job::Restart { .. } => "restart",
-            Job::CopySlots { .. } => "copying logical replication slots",
-            Job::CheckDivergence { .. } => "comparing histories",
-            Job::CrashRecovery => "doing crash recovery in a single user mode",
-            Job::Rewind { .. } => "running pg_rewind",
-            Job::Replace { .. } => "reinitialize",
+            } => ("restart", "upgrade", "restart"),
+            Job::Restart { .. } => ("restart", "restart", "restart"),
+            Job::CopySlots { .. } => (
+                "copy_slots",
+                "copying logical replication slots",
+                "copy_logical_slots",
+            ),
+            Job::CheckDivergence { .. } => (
+                "check_divergence",
+                "comparing histories",
+                "checking timelines",
+            ),
+            Job::CrashRecovery => (
+                "crash_recovery",
+                "doing crash recovery in a single user mode",
+                "doing crash recovery in a single user mode",
+            ),
+            Job::Rewind { .. } => ("rewind", "running pg_rewind", "running pg_rewind"),
+            Job::Replace { .. } => ("replace", "reinitialize", "reinitialize"),
         }
     }
 }

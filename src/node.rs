@@ -375,6 +375,12 @@ impl NodeView {
         self.leader_until.is_some_and(|until| until > now)
     }
 
+    /// Whether this member holds the leader key and its PostgreSQL runs as a primary.
+    #[must_use]
+    pub fn takes_writes(&self, now: Moment) -> bool {
+        self.is_leader(now) && self.role == Role::Primary && self.state == PgState::Running
+    }
+
     /// C of spec §4: the cached snapshot, unless a read failed since or it is older than `ttl`.
     #[must_use]
     pub fn current_cluster(&self, now: Moment) -> Option<&Arc<Cluster>> {

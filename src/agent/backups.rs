@@ -36,7 +36,7 @@ use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::upgrade::marks;
-use crate::types::{Moment, PgState, Role, SystemId, WallTime};
+use crate::types::{Moment, PgState, SystemId, WallTime};
 use crate::{causes, clock};
 
 use super::log_dedup::LogDedup;
@@ -788,11 +788,7 @@ fn named(backup: &Backup, number: u32) -> String {
 
 /// The leader, with a PostgreSQL that takes writes.
 fn is_on_duty(view: &NodeView, now: Moment) -> bool {
-    view.is_leader(now)
-        && view.role == Role::Primary
-        && view.state == PgState::Running
-        && view.system_id.is_some()
-        && !view.settings.standby_cluster
+    view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
 }
 
 /// Tries a restore.

@@ -325,10 +325,7 @@ impl CoordinatorTask {
     /// The coordinator's leader, with a PostgreSQL that takes writes.
     fn is_on_duty(&self, now: Moment) -> bool {
         let view = self.view.borrow();
-        view.leader_until.is_some_and(|until| until > now)
-            && view.role == Role::Primary
-            && view.state == PgState::Running
-            && !view.settings.standby_cluster
+        view.takes_writes(now) && !view.settings.standby_cluster
     }
 
     /// Says once what went wrong, until it is something else. After an error nothing is known of the session.

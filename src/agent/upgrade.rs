@@ -15,14 +15,14 @@ use tokio::task::spawn_blocking;
 
 use crate::clock;
 use crate::ha::decision::Data;
-use crate::node::{Command, CommandSender, NodeView, RestartOutcome, ViewReceiver};
+use crate::node::{Command, CommandSender, RestartOutcome, ViewReceiver};
 use crate::peers::Client;
 use crate::postgres::majors;
 use crate::postgres::sql::Target;
 use crate::postgres::upgrade::{self, Prepared};
 use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, directory};
-use crate::types::{Moment, PgState, PgVersion, Role};
+use crate::types::{Moment, PgVersion};
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use rebuild::rebuild_indexes;
@@ -237,7 +237,7 @@ async fn upgrade_now(
             outcome = &mut outcome => break outcome.map_err(|_| gone())?,
             changed = view.changed() => {
                 changed.map_err(|_| gone())?;
-                if !takes_writes(&view.borrow_and_update(), clock::now()) {
+                if !view.borrow_and_update().takes_writes(clock::now()) {
                     since.get_or_insert_with(clock::now);
                 }
             }
@@ -266,7 +266,7 @@ async fn upgrade_now(
                 let view = view.borrow_and_update();
                 let version = view.postgres.as_ref().map(|it| it.server_version);
                 let is_new = version.is_some_and(|it| it.first_of_major() == to);
-                if is_new && takes_writes(&view, now) {
+                if is_new && view.takes_writes(now) {
                     return Ok(now.since(since));
                 }
             }
@@ -282,9 +282,4 @@ async fn upgrade_now(
     tokio::time::timeout(PATIENCE, runs)
         .await
         .unwrap_or_else(|_| Err(late()))
-}
-
-/// The leader, with a server that takes writes.
-fn takes_writes(view: &NodeView, now: Moment) -> bool {
-    view.is_leader(now) && view.role == Role::Primary && view.state == PgState::Running
 }

@@ -20,7 +20,7 @@ use crate::postgres::{Settings, directory, subscriptions};
 use crate::types::{PgState, PgVersion, ReplicationState};
 use crate::upgrade::Finding;
 
-use super::{UpgradeWorker, beside, takes_writes};
+use super::{UpgradeWorker, beside};
 
 /// For members to come into order that have just been started.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
@@ -133,7 +133,7 @@ fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
 
 /// The state in which the cluster is.
 fn of_cluster(view: &NodeView) -> Vec<Finding> {
-    let reason = if !takes_writes(view, clock::now()) {
+    let reason = if !view.takes_writes(clock::now()) {
         "only the leader can upgrade, and only while its PostgreSQL takes writes"
     } else if view.settings.pause {
         "the cluster is paused, and its replicas would not follow: patronictl resume"

@@ -6,12 +6,12 @@ use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::collations::{self, RebuildError, Stale};
 
-use super::{UpgradeWorker, takes_writes};
+use super::UpgradeWorker;
 
 impl UpgradeWorker {
     pub(super) async fn rebuild(&mut self, reply: oneshot::Sender<Result<Vec<String>, String>>) {
         let settings = self.settings();
-        let is_leader = takes_writes(&self.view.borrow(), clock::now());
+        let is_leader = self.view.borrow().takes_writes(clock::now());
         let found = match is_leader {
             true => collations::survey(&settings)
                 .await

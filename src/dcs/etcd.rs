@@ -8,7 +8,6 @@ mod pool;
 mod tenure;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +19,6 @@ use tokio::sync::watch;
 use self::pool::{Failure, Kind, Known, Pool, Reply};
 use self::tenure::Tenure;
 use super::copy::{self, Contents, Copy, Stored};
-use super::etcd_hosts::address;
-use super::etcd_hosts::srv::Srv;
 use super::keys::{self, Keys};
 use super::watching::Watching;
 use super::{
@@ -30,58 +27,18 @@ use super::{
 };
 use crate::clock;
 use crate::cluster::{Cluster, Leader, Member};
-use crate::config::{DcsSection, Secret};
+use crate::config::DcsSection;
 use crate::percent;
-use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
-/// The `etcd` section of the configuration, names and meanings as Patroni has them.
-#[derive(Debug, Clone, Default)]
-pub struct Settings {
-    /// `host`, `host:port`, `[::1]:2379` or whole URLs; from `host`, `hosts`, `url` or `proxy`.
-    pub hosts: Vec<String>,
-    /// Domain whose service records name the hosts (`srv`, `discovery_srv`, `srv_domain`); tried before `hosts`.
-    pub srv: Option<String>,
-    /// Suffix of the service's name (`srv_suffix`).
-    pub srv_suffix: Option<String>,
-    /// `http` (the default when empty) or `https`, for hosts without a scheme.
-    pub protocol: String,
-    /// User, if etcd has authentication on.
-    pub username: Option<String>,
-    /// The user's password.
-    pub password: Option<Secret>,
-    /// Turns on the verification of the server.
-    pub cacert: Option<PathBuf>,
-    /// Client certificate; without `key` a PEM file that holds both.
-    pub cert: Option<PathBuf>,
-    /// Key of the client certificate.
-    pub key: Option<PathBuf>,
-    /// Use the configured hosts only, do not ask the cluster for its nodes; `proxy` implies it.
-    pub use_proxies: bool,
-}
+pub use super::etcd_hosts::settings::Settings;
 
 /// Opens the store. Nothing is sent yet: an unreachable store shows with the first call. Needs a running tokio runtime.
 ///
 /// # Errors
 /// Settings that can never work: no host, a host that is no address, an unreadable certificate.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Etcd>> {
-    let srv = settings.srv.as_ref().map(|domain| Srv {
-        domain: domain.clone(),
-        suffix: settings.srv_suffix.clone(),
-    });
-    let urls = if srv.is_some() && settings.hosts.is_empty() {
-        Vec::new()
-    } else {
-        address::urls(&settings.hosts, &settings.protocol)?
-    };
-    let trust = settings
-        .cacert
-        .clone()
-        .map_or(Trust::Anybody, |path| Trust::Authorities(path.into()));
-    let tls = Tls::new(
-        trust,
-        TlsIdentity::of_files(settings.cert.as_ref(), settings.key.as_ref(), None),
-    )?;
+    let (srv, urls, tls) = (settings.srv(), settings.urls()?, settings.tls()?);
     let credentials = settings.username.clone().zip(settings.password.clone());
     let discovers = !settings.use_proxies;
     let pool = Arc::new(Pool::new(urls, srv, discovers, tls, credentials, identity)?);

@@ -3,4 +3,5 @@
 pub(crate) mod address;
 pub(crate) mod place;
 pub(crate) mod schedule;
+pub(crate) mod settings;
 pub(crate) mod srv;

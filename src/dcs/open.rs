@@ -77,9 +77,7 @@ fn connect(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
         #[cfg(feature = "etcd")]
         DcsSection::Etcd(section) => Ok(super::etcd::connect(identity, &etcd_settings(section))?),
         #[cfg(feature = "etcd3")]
-        DcsSection::Etcd3(section) => {
-            Ok(super::etcd3::connect(identity, &etcd3_settings(section))?)
-        }
+        DcsSection::Etcd3(section) => Ok(super::etcd3::connect(identity, &etcd_settings(section))?),
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(section) => Ok(super::kubernetes::connect(
             identity,
@@ -107,25 +105,9 @@ fn connect(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
     }
 }
 
-#[cfg(feature = "etcd")]
-fn etcd_settings(section: &crate::config::Etcd) -> super::etcd::Settings {
-    super::etcd::Settings {
-        hosts: section.endpoints.clone(),
-        srv: section.srv.clone(),
-        srv_suffix: section.srv_suffix.clone(),
-        protocol: if section.https { "https" } else { "http" }.to_owned(),
-        username: section.username.clone(),
-        password: section.password.clone(),
-        cacert: section.tls.cacert.clone(),
-        cert: section.tls.cert.clone(),
-        key: section.tls.key.clone(),
-        use_proxies: section.use_proxies,
-    }
-}
-
-#[cfg(feature = "etcd3")]
-fn etcd3_settings(section: &crate::config::Etcd) -> super::etcd3::Settings {
-    super::etcd3::Settings {
+#[cfg(any(feature = "etcd", feature = "etcd3"))]
+fn etcd_settings(section: &crate::config::Etcd) -> super::etcd_hosts::settings::Settings {
+    super::etcd_hosts::settings::Settings {
         hosts: section.endpoints.clone(),
         srv: section.srv.clone(),
         srv_suffix: section.srv_suffix.clone(),

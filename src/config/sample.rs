@@ -14,25 +14,18 @@ use crate::types::PgVersion;
 pub(crate) const FIXME: &str = "#FIXME";
 
 /// Sections in the order of the output; other top-level keys are not printed.
-const ORDER: [&str; 18] = [
-    "scope",
-    "namespace",
-    "name",
-    "log",
-    "restapi",
-    "ctl",
-    "citus",
-    "consul",
-    "etcd",
-    "etcd3",
-    "exhibitor",
-    "kubernetes",
-    "raft",
-    "zookeeper",
-    "bootstrap",
-    "postgresql",
-    "watchdog",
-    "tags",
+const ORDER: [&[&str]; 3] = [
+    &[
+        "scope",
+        "namespace",
+        "name",
+        "log",
+        "restapi",
+        "ctl",
+        "citus",
+    ],
+    &super::variables::STORE_SECTIONS,
+    &["bootstrap", "postgresql", "watchdog", "tags"],
 ];
 
 /// Why there is no sample.
@@ -111,7 +104,7 @@ pub fn render(environment: &dyn Environment, version: PgVersion) -> Result<Strin
 /// The text of a configuration in the order of the sample; no trailing newline.
 pub(crate) fn text(config: &Map<String, Value>) -> String {
     let mut text = String::new();
-    for key in ORDER {
+    for key in ORDER.concat() {
         let Some(section) = config.get(key) else {
             continue;
         };

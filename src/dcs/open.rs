@@ -1,4 +1,12 @@
-//! The registry: which store a configuration names, and how it is opened. Adding a store touches its own file and this one.
+//! Opens the store that a configuration names.
+//!
+//! To add a store:
+//!
+//! 1. Implement [`super::Dcs`] in a module beside this one, behind a feature in `Cargo.toml`. `dcs/memory.rs` is the reference.
+//! 2. Add its name to `STORE_SECTIONS` and its variables to the table, both in `config/variables.rs`.
+//! 3. Give it a variant of [`DcsSection`] and an arm in `section`, both in `config/stores.rs`.
+//! 4. Add it to `STORES` and `connect` in this file, and to `ctl/settings.rs` if `--dcs-url` is to accept it.
+//! 5. Register it in `tests/dcs/main.rs`, which runs the same suite against every store.
 
 use anyhow::bail;
 

@@ -25,7 +25,8 @@ use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 use crate::{causes, clock};
 
-use super::{DataOrigin, Work};
+use super::Work;
+use super::create::DataOrigin;
 
 impl Work {
     /// The files that were restored beside the data directory take its place, with the settings of today: a member that starts without its

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
+use crate::agent::callbacks::Known;
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::Upstream;
 use crate::postgres::directory::exchange::Occasion;
@@ -15,7 +16,7 @@ use crate::postgres::wal::archive::{self, Last};
 use crate::postgres::{control, directory};
 use crate::{causes, clock};
 
-use super::{Ended, Known, Reporter, Sessions, Work};
+use super::{Ended, Reporter, Sessions, Work};
 
 /// For the archive to take another segment of the last WAL before the upgrade: nobody can write meanwhile. It had all before.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(20);

@@ -1,0 +1,78 @@
+//! Archives the WAL that a stopped server has left behind.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::ha::observation::ControlState;
+use crate::postgres::control;
+use crate::postgres::wal::archive::{self, Last};
+
+use super::{ARCHIVE_LIMIT, Work};
+
+impl Work {
+    /// The command that archives WAL, when archiving is on.
+    pub(super) async fn archive_command(&self) -> Option<String> {
+        let mode = self.setting_of_server("archive_mode").await?;
+        let is_on = crate::config::value::parse_bool(&Value::from(mode.as_str())) == Some(true);
+        if !is_on && mode != "always" {
+            return None;
+        }
+        self.setting_of_server("archive_command").await
+    }
+
+    /// Whoever continues from the archive of a cluster that has become a standby cluster needs its very last record too: with it no
+    /// rewind is needed here later (spec/postgres-management.md §4.4).
+    pub(super) async fn archive_the_end(&self, limit: Duration, name: Last) {
+        let Some(command) = self.archive_command().await else {
+            return;
+        };
+        let settings = self.settings();
+        let file = match control::read(settings).await {
+            Ok(control) if control.state == ControlState::ShutDown => control.redo_wal_file,
+            Ok(control) => {
+                tracing::warn!(state = ?control.state, "the last WAL is not archived: PostgreSQL was not shut down cleanly");
+                return;
+            }
+            Err(error) => {
+                tracing::warn!("the last WAL is not archived: {error}");
+                return;
+            }
+        };
+        // An archive that stands still must not keep the cluster's only leader from coming back.
+        let late = tokio::time::sleep(limit);
+        match archive::archive_until(settings, self.version, &command, (&file, name), late).await {
+            Ok(failed) if failed.is_empty() => {
+                tracing::info!(file, "archived the WAL up to the shutdown checkpoint");
+            }
+            Ok(failed) => tracing::warn!(?failed, "the last WAL could not be archived"),
+            Err(error) => tracing::warn!("the last WAL is not archived: {error}"),
+        }
+    }
+
+    /// Hands the archive what this server wrote and did not archive any more: a new primary archives its own WAL only, so what is lost here
+    /// is missing there for ever (spec/postgres-management.md §10.6).
+    pub(super) async fn archive_waiting(&self) {
+        let waiting = match archive::not_archived(self.settings(), self.version) {
+            Ok(waiting) if waiting.is_empty() => return,
+            Ok(waiting) => waiting.len(),
+            Err(error) => {
+                return tracing::warn!("cannot tell what WAL waits for the archive: {error}");
+            }
+        };
+        let Some(command) = self.archive_command().await else {
+            // A library archives in a running server only.
+            return tracing::warn!(
+                "{waiting} WAL segments were not archived and will not be: archive_mode is off, or there is no archive_command"
+            );
+        };
+        let late = tokio::time::sleep(ARCHIVE_LIMIT);
+        match archive::archive_ready(self.settings(), self.version, &command, late).await {
+            Ok(failed) if failed.is_empty() => {
+                tracing::info!("archived {waiting} WAL segments that had waited for it");
+            }
+            Ok(failed) => tracing::warn!(segments = failed.len(), "WAL could not be archived"),
+            Err(error) => tracing::warn!("cannot archive the WAL that waits: {error}"),
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Fills the data directory with a copy of another server, for a new member or to replace the data that is there.
+
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::agent::callbacks::Known;
+use crate::agent::job::{Ended, Reporter};
+use crate::agent::plan::{StartAs, address_of};
+use crate::ha::decision::ReplaceReason;
+use crate::ha::observation::{Divergence, JobEnd, Upstream};
+use crate::postgres::clone::{self, CloneRequest};
+use crate::postgres::control;
+use crate::postgres::directory::{self, Removal};
+use crate::postgres::files::conninfo::Conninfo;
+use crate::postgres::files::write;
+use crate::postgres::sql::{SqlError, Target};
+use crate::postgres::stop::Mode;
+use crate::postgres::wal::archive;
+
+use super::{Sessions, Work, passwords};
+
+impl Work {
+    pub(super) async fn copy_from(
+        &self,
+        from: &Upstream,
+        because: Option<ReplaceReason>,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        match self.with_programs_of(from).await? {
+            Some(fitting) => fitting.copy(from, because, reporter).await,
+            None => self.copy(from, because, reporter).await,
+        }
+    }
+
+    async fn copy(
+        &self,
+        from: &Upstream,
+        because: Option<ReplaceReason>,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let effective = &self.plan.effective;
+        let source_name = from.as_source(self.leader.as_ref());
+        if because.is_some() {
+            tracing::info!("trying to bootstrap from {source_name}");
+        }
+        let section = |name: &str| effective.section.0.get(name);
+        // Nobody has a backup of data that have just been upgraded.
+        let is_from_leader = matches!(
+            because,
+            Some(ReplaceReason::RequestedFromLeader | ReplaceReason::Upgraded)
+        );
+        let names = match (&self.plan.standby_cluster, from) {
+            // None means a base backup.
+            _ if is_from_leader => &Vec::new(),
+            (Some(standby), Upstream::Remote { .. } | Upstream::Nobody)
+                if !standby.create_replica_methods.is_empty() =>
+            {
+                &standby.create_replica_methods
+            }
+            _ => &effective.create_replica_methods,
+        };
+        let replace = because.map(|because| match because.on_request() {
+            true => Removal::Reinitialise,
+            false => Removal::Configured,
+        });
+        let source = address_of(from).map(|address| clone::Source {
+            conninfo: Conninfo::new(
+                &address,
+                &settings.replication,
+                &settings.database,
+                self.version,
+            )
+            .with("application_name", &self.plan.me.application_name()),
+            passwords: passwords(&address, &settings.replication),
+            version: self.version,
+            sql: Some(Target::remote(
+                &address,
+                &settings.database,
+                settings.rewind_credentials(self.version),
+            )),
+        });
+        let (mut methods, problems) =
+            clone::methods(names, section, source.is_some(), self.version);
+        for problem in problems {
+            tracing::warn!("{problem}");
+        }
+        let begins_there = matches!(methods.first(), Some(clone::Method::BaseBackup(_)));
+        let is_unasked = because.is_some_and(|because| !because.on_request());
+        self.check_source(from, is_unasked || (replace.is_some() && begins_there))
+            .await?;
+        let followed = self.followed_backup(from).await?;
+        let follows_archive = followed.is_some();
+        if let Some(backup) = followed {
+            methods = vec![backup];
+        }
+        // Who has methods of their own has chosen.
+        if matches!(methods[..], [clone::Method::BaseBackup(_)])
+            && !is_from_leader
+            && let Some(backup) = self.backup_as_seed(from).await
+        {
+            methods.insert(0, backup);
+        }
+        let progress = clone::Progress::default();
+        let request = CloneRequest {
+            settings,
+            scope: &self.plan.scope,
+            methods: &methods,
+            source: source.as_ref(),
+            replace,
+            keep_replaced: effective.keep_diverged,
+            only_if_kept: because == Some(ReplaceReason::Unrewindable),
+            system_id: self.system_id.as_ref(),
+            progress: &progress,
+        };
+        let copying = clone::clone(&request, std::future::pending::<()>());
+        let mut copying = std::pin::pin!(copying);
+        let method = loop {
+            tokio::select! {
+                done = &mut copying => break done?,
+                () = tokio::time::sleep(Duration::from_secs(1)) => {
+                    let (done, total) = progress.bytes();
+                    if let Some(percent) = (done * 100).checked_div(total) {
+                        reporter.send_if_modified(|report| {
+                            let text = Some(format!("copying: {} of {} MB, {} %", done >> 20, total >> 20, percent.min(100)));
+                            let changed = report.text != text;
+                            report.text = text;
+                            report.bytes = Some((done, total));
+                            changed
+                        });
+                    }
+                }
+            }
+        };
+        tracing::info!("replica has been created using {method}");
+        if follows_archive {
+            // Once it is promoted it would write into the place of the other.
+            archive::forget_commands(settings)?;
+        }
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::Standby(from), None);
+        write::restore(
+            settings,
+            &layout.wanted.parameters,
+            layout.wanted.custom_conf.is_some(),
+        )?;
+        write::write(settings, &layout.wanted)?;
+        tracing::info!("bootstrapped from {source_name}");
+        Ok(Ended {
+            follows: Some(from.clone()),
+            divergence: Some(Divergence::Unchecked),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// Whether the source of a copy lets this node in, and has this cluster's data: what is here is not given up for a copy that will never
+    /// begin, nor for another cluster's. One that does not answer is an obstacle only if it `must_answer`.
+    pub(super) async fn check_source(
+        &self,
+        source: &Upstream,
+        must_answer: bool,
+    ) -> anyhow::Result<()> {
+        let Some(address) = address_of(source) else {
+            return Ok(());
+        };
+        let settings = self.settings();
+        let wanted = match &self.system_id {
+            Some(known) => Some(known.clone()),
+            None => control::system_id(settings).await,
+        };
+        let target = Target::remote(&address, &settings.database, &settings.replication)
+            .replication()
+            .of_system(wanted);
+        match target.connect().await {
+            Ok(_) => Ok(()),
+            Err(error @ SqlError::OtherSystem { .. }) => bail!(
+                "nothing is copied from {}: {error}; the data directory is left as it is",
+                address.host
+            ),
+            Err(error) if must_answer => bail!(
+                "the source, {}, does not let this node in: {error}; the data directory is left as it is",
+                address.host
+            ),
+            Err(_) => Ok(()),
+        }
+    }
+
+    pub(super) async fn replace(
+        &self,
+        from: &Upstream,
+        because: ReplaceReason,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
+        self.check_source(from, !because.on_request()).await?;
+        if let Some(postmaster) = self.postmaster() {
+            let limit = Some(Duration::from_secs(10));
+            self.stop_server(
+                &postmaster,
+                Mode::Immediate,
+                limit,
+                Sessions::CutOff,
+                &mut (),
+            )
+            .await?;
+            self.caller.tell(&self.plan, Known::stopped);
+        }
+        // What was not copied or rewound to its end has torn segments.
+        let data_dir = &self.settings().data_dir;
+        if directory::incomplete(data_dir).is_none() && directory::half_rewound(data_dir).is_none()
+        {
+            self.archive_waiting().await;
+        }
+        self.copy_from(from, Some(because), reporter).await
+    }
+}

@@ -1,0 +1,402 @@
+//! Creates a new cluster with initdb or a custom method, and sets up its users and databases.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use serde_json::Value;
+
+use crate::agent::backups::reached;
+use crate::agent::job::Ended;
+use crate::agent::plan::{Restored, StartAs};
+use crate::agent::server_files::ServerFiles;
+use crate::backup::timelines::Newest;
+use crate::ha::observation::JobEnd;
+use crate::postgres::copies;
+use crate::postgres::directory;
+use crate::postgres::files::params::{Parameters, PendingRestart};
+use crate::postgres::process;
+use crate::postgres::process::start::Output;
+use crate::postgres::provision;
+use crate::postgres::scripts;
+use crate::postgres::sql::Target;
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
+
+use super::Work;
+
+/// Who has brought the data of a new cluster.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DataOrigin<'a> {
+    /// A method of the configuration.
+    Method,
+    /// A backup. The recovery has to come to the `end` at least.
+    Backup {
+        end: Option<&'a Newest>,
+        /// The cluster takes the place of the one that made it.
+        replaces: bool,
+    },
+}
+
+impl Work {
+    pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
+        match self.create_cluster().await {
+            Ok(raised) => Ok(Ended {
+                raised: Some(raised),
+                ..JobEnd::Done.into()
+            }),
+            Err(error) => {
+                if let Some(postmaster) = self.postmaster() {
+                    stop::stop(
+                        self.settings(),
+                        &postmaster,
+                        Mode::Immediate,
+                        Some(Duration::from_secs(10)),
+                        &mut (),
+                    )
+                    .await?;
+                }
+                match bootstrap::clean_up(self.settings()) {
+                    Ok(cleaned) => {
+                        tracing::info!(?cleaned, "cleaned up after the failed bootstrap")
+                    }
+                    Err(error) => {
+                        tracing::error!("cannot clean up after the failed bootstrap: {error}")
+                    }
+                }
+                Err(error)
+            }
+        }
+    }
+
+    async fn create_cluster(&self) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        for warning in &self.plan.bootstrap.warnings {
+            tracing::warn!("{warning}");
+        }
+        if let Some(restore) = &self.plan.bootstrap.restore {
+            return self.restore_cluster(restore).await;
+        }
+        let never = std::future::pending::<()>;
+        match &self.plan.bootstrap.custom {
+            Some(section) => {
+                let plan = &self.plan;
+                bootstrap::custom(
+                    settings,
+                    &plan.bootstrap.method,
+                    section,
+                    &plan.scope,
+                    never(),
+                )
+                .await?
+            }
+            None => {
+                bootstrap::initdb(
+                    settings,
+                    &Value::Array(self.plan.bootstrap.initdb.clone()),
+                    &self.plan.bootstrap.initdb_words,
+                    never(),
+                )
+                .await?
+            }
+        }
+        write::bring_to_config_dir(settings)?;
+        if let Some(section) = &self.plan.bootstrap.custom {
+            return self.finish_custom(section, DataOrigin::Method).await;
+        }
+        let hba_is_ours = self.plan.effective.pg_hba.is_some()
+            || self.plan.effective.parameters.get("hba_file").is_some();
+        if !hba_is_ours {
+            let section = Value::Array(self.plan.bootstrap.initdb.clone());
+            let words = &self.plan.bootstrap.initdb_words;
+            let is_ours_to_say = self.plan.effective.pg_ident.is_none()
+                && settings.superuser.password.is_some()
+                && !bootstrap::names_authentication(&section, words);
+            if is_ours_to_say && !self.plan.bootstrap.trusts_socket {
+                bootstrap::identify_local_users(settings, self.version)?;
+            }
+            bootstrap::append_hba(settings, &self.hba_of_new_cluster())?;
+        }
+        let scripts = match &self.plan.bootstrap.scripts {
+            Some(directory) => scripts::find(directory)?,
+            None => Vec::new(),
+        };
+        let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
+        // Who waits for the image `postgres` waits for the second start.
+        let bootstrap = &self.plan.bootstrap;
+        let has_initial_contents =
+            bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
+        if has_initial_contents {
+            self.initialize_contents(&scripts, limit).await?;
+        }
+        let raised = self
+            .with_server_files()?
+            .start(&StartAs::Primary, limit)
+            .await?;
+        if !has_initial_contents {
+            self.populate(settings, true).await?;
+        }
+        if let Some(citus) = &self.plan.citus {
+            let coordinator = citus.coordinator.as_ref();
+            let coordinator = coordinator.map(|(host, port)| (host.as_str(), *port));
+            postgres::citus::set_up(settings, &citus.database, coordinator)
+                .await
+                .with_context(|| format!("set Citus up in database {:?}", citus.database))?;
+        }
+        directory::mark_complete(&settings.data_dir)?;
+        Ok(raised)
+    }
+
+    /// The same with what scripts have written into the server's files.
+    fn with_server_files(&self) -> anyhow::Result<Work> {
+        let mut plan = (*self.plan).clone();
+        let custom = plan.effective.custom_conf.clone();
+        write::take_over(self.settings(), custom.as_deref())?;
+        let files = ServerFiles::read(self.settings(), custom.as_deref());
+        files.lay_over(&mut plan.effective, &plan.bootstrap);
+        let plan = Arc::new(plan);
+        Ok(Work {
+            plan,
+            ..self.clone()
+        })
+    }
+
+    /// The lines of pg_hba.conf after those of initdb.
+    fn hba_of_new_cluster(&self) -> Vec<String> {
+        let Some(access) = &self.plan.bootstrap.access else {
+            return self.plan.bootstrap.pg_hba.clone();
+        };
+        let encryption = self.plan.effective.parameters.get("password_encryption");
+        let encryption = match encryption {
+            Some("scram-sha-256") => "scram-sha-256",
+            None if self.version.at_least(14) => "scram-sha-256",
+            // This method takes passwords of either form.
+            _ => "md5",
+        };
+        let user = self.settings().replication.username.as_deref();
+        access.lines(user.unwrap_or("all"), encryption)
+    }
+
+    /// Everything that a client may count on, on a server that no client reaches yet; then that server is stopped.
+    async fn initialize_contents(
+        &self,
+        scripts: &[PathBuf],
+        limit: Duration,
+    ) -> anyhow::Result<()> {
+        let closed = provision::Closed::prepare(self.settings())?;
+        let mut layout = self.plan.layout(self.version, &StartAs::Primary, None);
+        layout.arguments.extend(closed.arguments.iter().cloned());
+        layout.output = Output::StandardOutput;
+        self.launch(&layout, limit).await?;
+        let bootstrap = &self.plan.bootstrap;
+        // First of all: what the configuration says of users and databases wins over what comes from elsewhere.
+        if let Some(import) = &bootstrap.import {
+            self.import(import, &closed.settings).await?;
+        }
+        let official = bootstrap.official;
+        self.populate(&closed.settings, !official).await?;
+        let database = bootstrap.database.as_deref();
+        let database = database.unwrap_or(&closed.settings.database);
+        scripts::run(&closed.settings, database, scripts, official).await?;
+        if official {
+            self.add_replication_users(&closed.settings).await?;
+        }
+        if let Some(postmaster) = self.postmaster() {
+            stop::stop(self.settings(), &postmaster, Mode::Fast, None, &mut ()).await?;
+        }
+        // Word for word what tools wait for, where they look for it.
+        let done = "\nPostgreSQL init process complete; ready for start up.\n";
+        if let Err(error) = writeln!(std::io::stdout(), "{done}") {
+            tracing::debug!(%error, "nobody reads the standard output");
+        }
+        Ok(())
+    }
+
+    /// The replication user after the scripts, which may make a role of that name without knowing of ours. A member that is alone needs none and
+    /// leaves theirs as it is.
+    async fn add_replication_users(&self, settings: &Settings) -> anyhow::Result<()> {
+        let session = provision::session(settings, &settings.database)
+            .await
+            .context("connect to the new cluster")?;
+        if self.plan.bootstrap.is_alone
+            && let Some(user) = &settings.replication.username
+        {
+            let there = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text";
+            if !session.query(there, &[user]).await?.is_empty() {
+                tracing::info!(
+                    "the role {user} was made by a script and stays as it is; for further members, give its password in PATRONI_REPLICATION_PASSWORD"
+                );
+                return Ok(());
+            }
+        }
+        bootstrap::create_replication_users(session.client(), settings, self.version).await?;
+        Ok(())
+    }
+
+    /// Users, their databases and the hook (spec/postgres-management.md §7.4). `settings`: how the server is reached now. `replicates`: with the
+    /// replication user.
+    async fn populate(&self, settings: &Settings, replicates: bool) -> anyhow::Result<()> {
+        let session = Target::local(settings)
+            .named("Patroni")
+            .statement_limit(None)
+            .connect()
+            .await
+            .context("connect to the new cluster")?;
+        bootstrap::create_superuser(session.client(), settings).await?;
+        if let Some(database) = &self.plan.bootstrap.database {
+            provision::database(settings, database).await?;
+        }
+        if let Some(application) = &self.plan.bootstrap.application {
+            provision::application(settings, application).await?;
+        }
+        if let Some(command) = &self.plan.bootstrap.post_bootstrap {
+            let never = std::future::pending::<()>();
+            bootstrap::post_bootstrap(settings, command, self.version, never).await?;
+        }
+        if replicates {
+            bootstrap::create_replication_users(session.client(), settings, self.version).await?;
+        }
+        Ok(())
+    }
+
+    /// What a custom method has brought is recovered, with access for this machine only, and then configured like any other primary.
+    pub(super) async fn finish_custom(
+        &self,
+        section: &serde_json::Map<String, Value>,
+        origin: DataOrigin<'_>,
+    ) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        let recovery_conf = section
+            .get("recovery_conf")
+            .and_then(Value::as_object)
+            .map(|map| {
+                map.iter()
+                    .filter(|(_, value)| !value.is_null())
+                    .map(|(name, value)| match value {
+                        Value::String(text) => (name.clone(), text.clone()),
+                        other => (name.clone(), other.to_string()),
+                    })
+                    .collect::<Parameters>()
+            });
+        let restored = Restored {
+            keep: section
+                .get("keep_existing_recovery_conf")
+                .is_some_and(|value| crate::config::value::parse_bool(value) == Some(true)),
+            recovery_conf: recovery_conf.filter(|settings| !settings.is_empty()),
+            local_addresses: local_addresses(settings).await,
+        };
+        write::remove_trigger_file(
+            settings,
+            restored
+                .recovery_conf
+                .as_ref()
+                .unwrap_or(&Parameters::new()),
+        )?;
+        let mut layout = self
+            .plan
+            .layout(self.version, &StartAs::Restored(&restored), None);
+        // What the original does to the world around it is in the data, too.
+        let is_copy = matches!(
+            origin,
+            DataOrigin::Backup {
+                replaces: false,
+                ..
+            }
+        );
+        if is_copy {
+            layout.arguments.extend(copies::quiet(self.version));
+        }
+        // Without the parameters: the recovery replaces pg_hba.conf also where `hba_file` is set.
+        let custom_conf = layout.wanted.custom_conf.is_some();
+        write::back_up(settings, &Parameters::new(), custom_conf)?;
+        // It may be long until it accepts even the first connection: everything since the backup comes from the archive.
+        let recovered = async {
+            self.spawn_postmaster(&layout).await?;
+            self.end_of_recovery().await?;
+            match (origin, command_to_the_end(section)) {
+                (DataOrigin::Backup { end: Some(end), .. }, _) => {
+                    reached::check(settings, end).await?;
+                }
+                (DataOrigin::Method, Some(command)) => reached::probe(settings, command).await?,
+                (DataOrigin::Backup { end: None, .. }, _) | (DataOrigin::Method, None) => {}
+            }
+            // Before the hook, which may enable them.
+            if is_copy {
+                copies::disable(settings).await?;
+            }
+            self.populate(settings, true).await
+        };
+        let recovered = recovered.await;
+        // After a failure, too: where `config_dir` is elsewhere, the next attempt finds the file.
+        write::restore_hba(settings)?;
+        recovered?;
+
+        // A primary does without `hot_standby`. Patroni restarts the server for it, and whoever has connected by then is thrown out.
+        let is_for_method = matches!(origin, DataOrigin::Method);
+        let restart = (is_for_method && restored.without_hot_standby(self.version))
+            || is_copy
+            || self.plan.effective.parameters.get("hba_file").is_some()
+            || !layout.raised.is_empty();
+        let postmaster = self
+            .postmaster()
+            .ok_or_else(|| anyhow!("PostgreSQL has ended after its recovery"))?;
+        let raised = if restart {
+            stop::stop(settings, &postmaster, Mode::Fast, None, &mut ()).await?;
+            let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
+            self.start(&StartAs::Primary, limit).await?
+        } else {
+            let layout = self.plan.layout(self.version, &StartAs::Primary, None);
+            write::write(settings, &layout.wanted)?;
+            process::reload(&postmaster)?;
+            layout.raised
+        };
+        directory::mark_complete(&settings.data_dir)?;
+        Ok(raised)
+    }
+
+    /// Waits as long as the recovery takes.
+    async fn end_of_recovery(&self) -> anyhow::Result<()> {
+        tracing::info!("waiting for end of recovery after bootstrap");
+        loop {
+            if self.postmaster().is_none() {
+                bail!(
+                    "PostgreSQL ended during its recovery; its reason is in its log output above"
+                );
+            }
+            let target = Target::local(self.settings())
+                .named("Patroni")
+                .statement_limit(None);
+            if let Ok(session) = target.connect().await
+                && let Ok(false) = session.is_in_recovery().await
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// The `restore_command` of a custom bootstrap that is to recover everything there is.
+fn command_to_the_end(section: &serde_json::Map<String, Value>) -> Option<&str> {
+    let recovery = section.get("recovery_conf")?.as_object()?;
+    let is_target = |name: &str| {
+        name.starts_with("recovery_target")
+            && !["recovery_target_timeline", "recovery_target_action"].contains(&name)
+    };
+    let command = recovery.get("restore_command")?.as_str()?;
+    let is_endless = !recovery.keys().any(|name| is_target(name));
+    (is_endless && !command.trim().is_empty()).then_some(command)
+}
+
+/// What the local replication host resolves to; nothing if that is a socket.
+async fn local_addresses(settings: &Settings) -> Vec<std::net::IpAddr> {
+    let LocalHost::Tcp(host) = settings.local_replication_host() else {
+        return Vec::new();
+    };
+    let found = tokio::net::lookup_host((host.as_str(), settings.port)).await;
+    found
+        .map(|addresses| addresses.map(|address| address.ip()).collect())
+        .unwrap_or_default()
+}

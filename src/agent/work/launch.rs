@@ -1,0 +1,276 @@
+//! Starts and restarts PostgreSQL, as a primary or as a standby.
+
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::agent::callbacks::Known;
+use crate::agent::job::Ended;
+use crate::agent::lineage::remote_timeline;
+use crate::agent::plan::{Layout, StartAs};
+use crate::clock;
+use crate::config::secrets;
+use crate::ha::decision::Data;
+use crate::ha::observation::{ControlState, JobEnd, Upstream};
+use crate::postgres::control;
+use crate::postgres::directory;
+use crate::postgres::directory::exchange::contents;
+use crate::postgres::files::conninfo;
+use crate::postgres::files::locales;
+use crate::postgres::files::params::PendingRestart;
+use crate::postgres::files::write::Recovery;
+use crate::postgres::process::Postmaster;
+use crate::postgres::process::hooks::Event;
+use crate::postgres::process::start::{self, StartError};
+use crate::postgres::ready::{self, Readiness};
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::upgrade::marks;
+use crate::postgres::{directory::former_primary, files::write, process::single_user};
+use crate::types::Timeline;
+
+use super::{STANDBY_START_LIMIT, Sessions, Work};
+
+impl Work {
+    /// Writes the files and starts the server; returns when it accepts connections.
+    pub(super) async fn start(
+        &self,
+        way: &StartAs<'_>,
+        limit: Duration,
+    ) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
+        let limits = control::read(settings)
+            .await
+            .ok()
+            .map(|control| control.limits);
+        let layout = self.plan.layout(self.version, way, limits);
+        self.launch(&layout, limit).await?;
+        Ok(layout.raised)
+    }
+
+    /// Starts the postmaster. One that is no standby takes writes as soon as it is up: between the look at the lease and the start there is
+    /// nothing that could take time. `Err`: the lease has been lost.
+    fn begin(&self, layout: &Layout) -> anyhow::Result<Result<Postmaster, StartError>> {
+        let standby = directory::is_standby(&self.settings().data_dir);
+        if self.leased && !standby && !self.authority.holds(clock::now()) {
+            bail!("the leader key is not ours any more; not starting PostgreSQL as a primary");
+        }
+        // A disk that hung may have kept it here since.
+        if self.gate.is_shut() {
+            bail!("cancelled; not starting PostgreSQL");
+        }
+        Ok(start::start(
+            self.settings(),
+            &layout.arguments,
+            layout.output,
+        ))
+    }
+
+    pub(super) async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
+        let settings = self.settings();
+        let postmaster = self.spawn_postmaster(layout).await?;
+        match tokio::time::timeout(limit, ready::wait(settings, &postmaster)).await {
+            Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
+            Ok(Readiness::Stopping | Readiness::Exited) => {
+                if let Some((setting, locale)) = locales::missing(settings).await {
+                    bail!(
+                        "PostgreSQL ended while starting: this system has no locale {locale:?}, which the data directory names ({setting}). \
+                         Add it to the image, or set {setting} to one that `locale -a` lists"
+                    );
+                }
+                bail!("PostgreSQL ended while starting; its reason is in its log output above")
+            }
+            Err(_) => bail!(
+                "PostgreSQL is not ready after {} s; it goes on starting",
+                limit.as_secs()
+            ),
+        }
+    }
+
+    /// The files of a server that has started are good ones.
+    fn back_up(&self, layout: &Layout) -> Result<(), write::FileError> {
+        let custom = layout.wanted.custom_conf.is_some();
+        write::back_up(self.settings(), &layout.wanted.parameters, custom)
+    }
+
+    /// Writes the files and starts the postmaster.
+    pub(super) async fn spawn_postmaster(&self, layout: &Layout) -> anyhow::Result<Postmaster> {
+        let settings = self.settings();
+        contents::resume(&settings.data_dir)?;
+        directory::check_startable(&settings.data_dir)?;
+        // A tool may have made it anew.
+        self.lock.take(settings).await?;
+        for problem in &layout.problems {
+            tracing::warn!("{problem}");
+        }
+        directory::close_to_others(&settings.data_dir)?;
+        directory::ensure_support(
+            settings,
+            layout.wanted.parameters.get("stats_temp_directory"),
+        )?;
+        write::restore(
+            settings,
+            &layout.wanted.parameters,
+            layout.wanted.custom_conf.is_some(),
+        )?;
+        if let Some(file) = write::supply_hba(settings, &layout.wanted)? {
+            let file = file.display();
+            tracing::warn!(
+                "there was no {file}: one was written that lets everybody in with a password"
+            );
+        }
+        write::write(settings, &layout.wanted)?;
+        let takes_histories = match &layout.wanted.recovery {
+            Recovery::Set(recovery) => recovery.parameters.get("restore_command").is_some(),
+            Recovery::Untouched => true,
+            Recovery::Removed => false,
+        };
+        let newest = match takes_histories {
+            true => self.newest_history().await,
+            false => None,
+        };
+        write::limit_histories(settings, newest)?;
+        // A rewind takes it away, and the volume may be all that is left of this container.
+        if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
+            tracing::warn!("the passwords that were made are not kept with the data: {error}");
+        }
+        marks::use_up(&settings.data_dir)?;
+        let postmaster = match self.begin(layout)? {
+            Err(StartError::Survivors(_)) => {
+                stop::bury(settings).await;
+                self.begin(layout)??
+            }
+            started => started?,
+        };
+        self.server.started(&postmaster);
+        if let Err(error) = self.guard.watch(postmaster.pid()) {
+            tracing::warn!("{error}");
+        }
+        Ok(postmaster)
+    }
+
+    /// The newest timeline that the server may follow by itself. It chooses one when it starts, so a remote server that nobody has asked yet
+    /// is asked now.
+    async fn newest_history(&self) -> Option<Timeline> {
+        let standby = self.plan.standby_cluster.as_ref();
+        match (self.newest_history, standby.and_then(|it| it.host.clone())) {
+            (None, Some(host)) => {
+                let remote = conninfo::Upstream {
+                    host,
+                    port: standby.and_then(|it| it.port.clone()).unwrap_or_default(),
+                    dbname: None,
+                };
+                remote_timeline(self.settings(), &remote).await
+            }
+            (known, _) => known,
+        }
+    }
+
+    pub(super) async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
+        let raised = self.start(&StartAs::Primary, limit).await?;
+        Ok(Ended {
+            raised: Some(raised),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    pub(super) async fn start_standby(&self, of: &Upstream) -> anyhow::Result<Ended> {
+        let data_dir = &self.settings().data_dir;
+        match (of, self.was_primary_on) {
+            (Upstream::Nobody, Some(timeline)) => {
+                former_primary::write(data_dir, &self.plan.me, timeline)?;
+            }
+            (Upstream::Nobody, None) => {}
+            (Upstream::Member { .. } | Upstream::Remote { .. }, _) => {
+                former_primary::remove(data_dir)?;
+            }
+        }
+        if self.plan.bootstrap.is_alone && matches!(of, Upstream::Nobody) {
+            self.lower_limits(of).await;
+        }
+        let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_LIMIT);
+        let raised = self.start(&StartAs::Standby(of), limit).await?;
+        Ok(Ended {
+            raised: Some(raised),
+            follows: Some(of.clone()),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// A member that is alone starts as a standby, too, before it leads again. Smaller limits than it had would wait for one more restart.
+    async fn lower_limits(&self, of: &Upstream) {
+        let Ok(control) = control::read(self.settings()).await else {
+            return;
+        };
+        let way = StartAs::Standby(of);
+        let layout = self.plan.layout(self.version, &way, Some(control.limits));
+        let is_standby = directory::is_standby(&self.settings().data_dir);
+        if control.state != ControlState::ShutDown || is_standby || layout.raised.is_empty() {
+            return;
+        }
+        let arguments = self
+            .plan
+            .layout(self.version, &StartAs::Primary, None)
+            .arguments;
+        match single_user::lower_limits(self.settings(), &arguments).await {
+            Ok(()) => tracing::info!("{} lowered", names_of(&layout.raised)),
+            Err(error) => tracing::warn!(
+                "{} can be lowered with one more restart only: {error}",
+                names_of(&layout.raised)
+            ),
+        }
+    }
+
+    pub(super) async fn restart_to_follow(&self, of: &Upstream) -> anyhow::Result<Ended> {
+        if let Some(postmaster) = self.postmaster() {
+            self.checkpoint_before_stop().await;
+            let sessions = Sessions::Drained;
+            self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
+                .await?;
+        }
+        self.caller.known().starting(Event::OnRestart);
+        self.start_standby(of).await
+    }
+
+    pub(super) async fn restart(&self, limit: Duration, data: Data) -> anyhow::Result<Ended> {
+        let standby = directory::is_standby(&self.settings().data_dir);
+        if let Some(postmaster) = self.postmaster() {
+            self.checkpoint_before_stop().await;
+            let sessions = match data {
+                // An older server's logical slots do not come along.
+                Data::Upgraded if self.version.at_least(17) => Sessions::DrainedForUpgrade,
+                Data::Present | Data::Restored | Data::Upgraded => Sessions::Drained,
+            };
+            self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
+                .await?;
+        }
+        let exchanged = match data {
+            Data::Present => Ok(()),
+            Data::Restored => self.take_restored_files(),
+            // The loop starts it, once the cluster knows whose successor these data are.
+            Data::Upgraded => match self.upgrade().await {
+                Ok(()) => {
+                    self.caller.tell(&self.plan, Known::stopped);
+                    return Ok(JobEnd::Done.into());
+                }
+                failed => failed,
+            },
+        };
+        let way = match (&self.restart_upstream, standby) {
+            (_, false) => StartAs::Primary,
+            (Some(upstream), true) => StartAs::Standby(upstream),
+            (None, true) => StartAs::AnyStandby,
+        };
+        self.caller.known().starting(Event::OnRestart);
+        // With the files that it had, if the others could not be put in their place.
+        let raised = self.start(&way, limit).await?;
+        exchanged?;
+        Ok(Ended {
+            raised: Some(raised),
+            ..JobEnd::Done.into()
+        })
+    }
+}
+
+fn names_of(settings: &PendingRestart) -> String {
+    settings.keys().cloned().collect::<Vec<_>>().join(", ")
+}

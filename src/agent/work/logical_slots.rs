@@ -1,0 +1,79 @@
+//! Copies the leader's logical replication slots to this standby.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+
+use crate::agent::callbacks::Known;
+use crate::agent::job::Ended;
+use crate::agent::plan::{StartAs, address_of};
+use crate::ha::observation::{JobEnd, Upstream};
+use crate::postgres::control;
+use crate::postgres::process::hooks::Event;
+use crate::postgres::stop::Mode;
+use crate::postgres::wal::slot_copy;
+
+use super::{STANDBY_START_LIMIT, Sessions, Work};
+
+/// How long the leader may take to hand out its slots.
+const COPY_LIMIT: Duration = Duration::from_secs(5);
+
+impl Work {
+    /// Reads the slots first: without them nothing is stopped (spec/postgres-management.md §11.6).
+    pub(super) async fn copy_slots(
+        &self,
+        from: &Upstream,
+        slots: &[String],
+    ) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let address = address_of(from).ok_or_else(|| anyhow!("no address to copy slots from"))?;
+        let mut wanted = self.logical_slots.clone();
+        wanted.retain(|name, _| slots.contains(name));
+        let here = control::read(settings).await?;
+        let reading = async {
+            let copies = slot_copy::read(settings, self.version, &address, &wanted, &here).await?;
+            slot_copy::await_replay(settings, &copies).await?;
+            Ok::<_, slot_copy::CopyError>(copies)
+        };
+        let copies = tokio::time::timeout(COPY_LIMIT, reading)
+            .await
+            .with_context(|| {
+                let limit = COPY_LIMIT.as_secs();
+                format!(
+                    "within {limit} s the WAL was not here, or not replayed up to what the slots' consumers have; the next try goes on"
+                )
+            })
+            .and_then(|copies| Ok(copies?))
+            .with_context(|| format!("read slots from {}", address.host))?;
+        if copies.is_empty() {
+            bail!(
+                "nothing to copy on {} for the slots {}",
+                address.host,
+                slots.join(", ")
+            );
+        }
+        if let Some(postmaster) = self.postmaster() {
+            self.checkpoint_before_stop().await;
+            let sessions = Sessions::Drained;
+            self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
+                .await?;
+            self.caller.tell(&self.plan, Known::stopped);
+        }
+        self.caller.known().starting(Event::OnStart);
+        let installed = match control::read(settings).await {
+            Ok(here) => slot_copy::install(&settings.data_dir, &copies, &here).map_err(Into::into),
+            Err(error) => Err(anyhow::Error::from(error)),
+        };
+        let way = match &self.restart_upstream {
+            Some(upstream) => StartAs::Standby(upstream),
+            None => StartAs::AnyStandby,
+        };
+        let limit = settings.pg_ctl_timeout.max(STANDBY_START_LIMIT);
+        let raised = self.start(&way, limit).await?;
+        tracing::info!(slots = ?installed?, "copied logical replication slots");
+        Ok(Ended {
+            raised: Some(raised),
+            ..JobEnd::Done.into()
+        })
+    }
+}

@@ -1,0 +1,129 @@
+//! Promotes the standby. The lease is checked right before the point of no return.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+
+use crate::agent::callbacks::Known;
+use crate::agent::job::{Ended, Reporter};
+use crate::agent::plan::StartAs;
+use crate::backup::options::is_fetch;
+use crate::citus::agenda::Phase;
+use crate::clock;
+use crate::ha::observation::{Divergence, JobEnd, Upstream};
+use crate::postgres::conflicts;
+use crate::postgres::control;
+use crate::postgres::directory::promotion;
+use crate::postgres::process::{self, Postmaster};
+use crate::postgres::promote::{self, Promoted};
+use crate::postgres::skipped_history;
+use crate::postgres::wal::silent_archive;
+use crate::postgres::{files::write, process::hooks};
+
+use super::Work;
+
+/// For the archive to hand out a few small files after a promotion.
+const HISTORIES_LIMIT: Duration = Duration::from_secs(10);
+
+impl Work {
+    pub(super) async fn promote(&self, reporter: &Reporter) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let postmaster = self
+            .postmaster()
+            .ok_or_else(|| anyhow!("PostgreSQL is not running"))?;
+        // It has run when an earlier agent has told PostgreSQL already.
+        let is_told = promotion::is_pending(&settings.data_dir);
+        if let Some(command) = self.plan.effective.pre_promote.as_ref()
+            && !is_told
+        {
+            hooks::run(
+                "postgresql.pre_promote",
+                command,
+                &[],
+                &[],
+                Some(self.patience),
+                std::future::pending::<()>(),
+            )
+            .await?;
+        }
+        let told = self.tell_citus(Phase::BeforePromote);
+        let (cut, ()) = tokio::join!(self.cut_receiver(&postmaster), told);
+        cut?;
+        // The number of its timeline must be one that the archive does not have yet.
+        write::limit_histories(settings, None)?;
+        // The point of no return. Nothing may come between these checks and the signal.
+        if !self.gate.pass() {
+            bail!("cancelled; not promoting");
+        }
+        if !self.authority.holds(clock::now()) {
+            bail!("the leader key is not ours any more; not promoting");
+        }
+        promote::promote(settings, &postmaster).await?;
+        self.caller.tell(&self.plan, Known::promoted);
+        // The loop looks again.
+        reporter.send_modify(|_| {});
+        let promoted = tokio::select! {
+            promoted = promote::finished(settings, &postmaster) => promoted,
+            never = conflicts::end_blockers(settings, self.version, &postmaster) => match never {},
+            never = silent_archive::give_up(&postmaster, is_fetch) => match never {},
+        };
+        match promoted {
+            Promoted::InProduction => {}
+            Promoted::Exited => bail!("PostgreSQL ended while it was being promoted"),
+        }
+        let layout = self
+            .plan
+            .layout(self.version, &StartAs::RunningPrimary, None);
+        write::write(settings, &layout.wanted)?;
+        process::reload(&postmaster)?;
+        self.supply_histories().await;
+        Ok(Ended {
+            divergence: Some(Divergence::Unchecked),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// The other standbys may ask for the history of timelines that are not this cluster's.
+    async fn supply_histories(&self) {
+        let (recovery, _) = self
+            .plan
+            .recovery(self.version.first_of_major(), &Upstream::Nobody);
+        let Some(command) = recovery.parameters.get("restore_command") else {
+            return;
+        };
+        let supplying = skipped_history::supply(self.settings(), self.version, command);
+        match tokio::time::timeout(HISTORIES_LIMIT, supplying).await {
+            Ok(Ok(0)) => {}
+            Ok(Ok(files)) => {
+                tracing::info!(
+                    "{files} history files of other timelines are kept for the standbys"
+                );
+            }
+            Ok(Err(error)) => tracing::warn!("histories for the standbys: {error}"),
+            Err(_) => tracing::warn!("histories for the standbys: the archive does not answer"),
+        }
+    }
+
+    /// A standby that is promoted must not wait for its receiver to notice it (13+).
+    async fn cut_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
+        if !self.version.at_least(13) {
+            return Ok(());
+        }
+        let settings = self.settings();
+        let mut layout = self.plan.layout(
+            self.version,
+            &StartAs::Standby(&Upstream::Nobody),
+            control::read(settings).await.ok().map(|c| c.limits),
+        );
+        conflicts::forbid_delay(&mut layout.wanted.parameters);
+        let rewrite = async {
+            write::write(settings, &layout.wanted)
+                .map(|_| ())
+                .map_err(std::io::Error::other)
+        };
+        if !promote::cut_receiver(postmaster, rewrite).await? {
+            tracing::warn!("the WAL receiver is still there; promoting anyway");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,170 @@
+//! Prepares a data directory to follow a leader: crash recovery, the comparison of histories, and pg_rewind.
+
+use anyhow::{anyhow, bail};
+
+use crate::agent::callbacks::Known;
+use crate::agent::job::Ended;
+use crate::agent::plan::{StartAs, address_of};
+use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
+use crate::postgres::comparison::{self, Verdict};
+use crate::postgres::directory;
+use crate::postgres::files::conninfo::Conninfo;
+use crate::postgres::rewind::{self, RewindError, RewindRequest};
+use crate::postgres::stop::{self, Mode};
+use crate::postgres::wal::missing_wal::{self, Missing};
+use crate::postgres::{files::write, process::single_user};
+
+use super::{Sessions, Work, passwords};
+
+impl Work {
+    pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
+        directory::check_startable(&self.settings().data_dir)?;
+        stop::bury(self.settings()).await;
+        self.archive_waiting().await;
+        single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
+        Ok(JobEnd::Done.into())
+    }
+
+    /// Compares histories (spec/ha.md §15, spec/postgres-management.md §10.3).
+    pub(super) async fn check_divergence(&self, with: &Upstream) -> anyhow::Result<Ended> {
+        let name = self.source_of(with)?;
+        let address = address_of(with)
+            .ok_or_else(|| anyhow!("{name} has no address to compare histories with"))?;
+        let running = self.postmaster().is_some();
+        let compared = comparison::check(self.settings(), self.version, &address, running).await;
+        let divergence = match compared.verdict {
+            Verdict::Same { reason } => {
+                tracing::info!(leader = %name, "histories agree: {reason}");
+                Divergence::Prefix { of: name }
+            }
+            Verdict::Diverged { reason } => {
+                tracing::warn!(leader = %name, "histories have diverged: {reason}");
+                Divergence::Diverged {
+                    from: name,
+                    detail: reason,
+                }
+            }
+            Verdict::Undecided { reason } => {
+                bail!("cannot compare histories with {name} yet: {reason}")
+            }
+        };
+        let agrees = matches!(divergence, Divergence::Prefix { .. });
+        let missing_wal = match running && agrees && compared.is_segments_behind {
+            true => self.missing_wal(with).await,
+            false => None,
+        };
+        Ok(Ended {
+            divergence: Some(divergence),
+            missing_wal,
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// Histories are compared while a standby does not stream. That it never will is the one reason that only the server's log has.
+    async fn missing_wal(&self, leader: &Upstream) -> Option<Missing> {
+        let source = self.restart_upstream.as_ref().unwrap_or(leader);
+        let address = address_of(source)?;
+        match missing_wal::look(self.settings(), self.version, &address).await {
+            Ok(missing) => missing,
+            Err(error) => {
+                tracing::debug!(
+                    "cannot tell whether the WAL is there that is needed next: {error}"
+                );
+                None
+            }
+        }
+    }
+
+    /// The command that brings WAL back from the archive. From 13 on pg_rewind runs it itself and takes it from the files of the server
+    /// that it rewinds, where a former primary has none of those that a standby is given.
+    async fn restore_command_for_rewind(&self, from: &Upstream) -> anyhow::Result<Option<String>> {
+        let (recovery, _) = self.plan.recovery(self.version.first_of_major(), from);
+        let command = recovery.parameters.get("restore_command");
+        let Some(command) = command.filter(|command| !command.is_empty()) else {
+            // Before 12 it is no setting of the server.
+            return Ok(match self.version.at_least(12) {
+                true => self.setting_of_server("restore_command").await,
+                false => None,
+            });
+        };
+        if self.version.at_least(13) {
+            let mut layout = self
+                .plan
+                .layout(self.version, &StartAs::RunningPrimary, None);
+            let parameters = &mut layout.wanted.parameters;
+            parameters.set("restore_command", command);
+            write::write(self.settings(), &layout.wanted)?;
+        }
+        Ok(Some(command.to_owned()))
+    }
+
+    pub(super) async fn rewind(&self, from: &Upstream) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let address = address_of(from).ok_or_else(|| anyhow!("no address to rewind from"))?;
+        let credentials = settings.rewind_credentials(self.version);
+        match rewind::source_is_ready(settings, self.version, &address).await {
+            Ok(true) => {}
+            Ok(false) => {
+                bail!(
+                    "{} has not written a checkpoint of its timeline yet",
+                    self.source_of(from)?
+                )
+            }
+            Err(error) => bail!(
+                "{} is no source of a rewind now: {error}",
+                self.source_of(from)?
+            ),
+        }
+        if let Some(postmaster) = self.postmaster() {
+            self.stop_server(&postmaster, Mode::Fast, None, Sessions::CutOff, &mut ())
+                .await?;
+            self.caller.tell(&self.plan, Known::stopped);
+        }
+        self.archive_waiting().await;
+        let source = Conninfo::new(&address, credentials, &settings.database, self.version);
+        let lines = passwords(&address, credentials);
+        let (options, problems) = rewind::options(&self.plan.effective.rewind);
+        for problem in problems {
+            tracing::warn!("{problem}");
+        }
+        let restore_command = self.restore_command_for_rewind(from).await?;
+        let request = RewindRequest {
+            settings,
+            version: self.version,
+            source: &source,
+            passwords: lines.as_ref(),
+            options: &options,
+            restore_command: restore_command.as_deref(),
+        };
+        tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
+        match rewind::run(&request, std::future::pending::<()>()).await {
+            Ok(()) => {
+                let of = self.source_of(from)?;
+                Ok(Ended {
+                    divergence: Some(Divergence::Prefix { of }),
+                    ..JobEnd::Done.into()
+                })
+            }
+            // It did not run: that says nothing about the directory.
+            Err(
+                error @ (RewindError::NoRoom { .. }
+                | RewindError::OtherSystem { .. }
+                | RewindError::NotRun(_)
+                | RewindError::File(_)),
+            ) => Err(error.into()),
+            Err(error @ RewindError::Failed { for_good, .. }) => {
+                let from = self.source_of(from)?;
+                Ok(Ended {
+                    divergence: Some(Divergence::RewindFailed { from, for_good }),
+                    ..JobEnd::Failed(error.to_string()).into()
+                })
+            }
+        }
+    }
+
+    fn source_of(&self, upstream: &Upstream) -> anyhow::Result<Source> {
+        upstream
+            .source()
+            .ok_or_else(|| anyhow!("there is no server to compare histories with"))
+    }
+}

@@ -84,7 +84,7 @@ pub fn beats() -> tokio::time::Interval {
     beats_every(BEAT)
 }
 
-/// The same with another time between them, best a half or a quarter of [`BEAT`].
+/// Like [`beats`], with another interval, ideally a half or a quarter of [`BEAT`].
 #[must_use]
 pub fn beats_every(every: Duration) -> tokio::time::Interval {
     let mut beats = tokio::time::interval_at(next(every, Duration::ZERO), every);

@@ -204,7 +204,7 @@ pub struct Loaded {
     pub config: Config,
     /// To be logged once logging runs.
     pub warnings: Vec<String>,
-    /// The same, about what is as it should be.
+    /// Informational messages, to be logged once logging runs.
     pub notes: Vec<String>,
     source: Source,
 }
@@ -446,7 +446,7 @@ impl Config {
         format!("{scheme}://{}/patroni", self.restapi.connect_address)
     }
 
-    /// The same as seen from this host: where it listens, or loopback if that is everywhere.
+    /// The URL of this member's REST API as seen from this host: where it listens, or loopback if that is everywhere.
     #[must_use]
     pub fn local_api_url(&self) -> String {
         let mut address = self.restapi.listen.or_port(8008);

@@ -361,7 +361,7 @@ impl Session<'_> {
         self.open_part(config, part).await
     }
 
-    /// The same for a command that is always about one group: the configuration's own unless another is named.
+    /// Opens the cluster for a command that is always about one Citus group: the configured one, unless another is named.
     async fn open_default(&mut self, argument: &ClusterArgument) -> Result<Target, Failure> {
         let cluster = argument.cluster.as_deref();
         let config = settings::load(&self.arguments, cluster, self.environment)?;

@@ -97,7 +97,7 @@ pub struct DcsError {
 }
 
 impl DcsError {
-    /// The same from a store that answered and lets this node in no more.
+    /// Marks the error as coming from a store that answered and denies this node access.
     #[cfg(any(
         feature = "consul",
         feature = "etcd",
@@ -124,7 +124,7 @@ pub enum Write<T = ()> {
 }
 
 impl<T> Write<T> {
-    /// The same outcome with another payload.
+    /// Converts the payload and keeps the outcome.
     pub(crate) fn map<U>(self, payload: impl FnOnce(T) -> U) -> Write<U> {
         match self {
             Write::Done(value) => Write::Done(payload(value)),
@@ -317,7 +317,7 @@ pub(crate) struct Timings {
 }
 
 impl Identity {
-    /// Those that a connection starts with.
+    /// The timings that a connection starts with.
     pub(crate) fn timings(&self) -> Timings {
         Timings {
             ttl: self.ttl,

@@ -58,7 +58,7 @@ impl LiveStatus {
 }
 
 impl PartialEq for LiveStatus {
-    /// The same way to ask.
+    /// Two handles are equal if they lead to the same task.
     fn eq(&self, other: &Self) -> bool {
         self.0.same_channel(&other.0)
     }
@@ -91,7 +91,7 @@ pub struct NodeView {
     pub live: Option<LiveStatus>,
     /// What is known of backups, and the way to whoever makes them.
     pub backups: Option<Backups>,
-    /// The same for upgrades to another major version.
+    /// The state of major upgrades, and the channel to their worker.
     pub upgrades: Option<Upgrades>,
     /// The server's system identifier, unless unknown or bootstrapping.
     pub system_id: Option<SystemId>,
@@ -143,7 +143,7 @@ pub struct NodeView {
     pub next_turn: Moment,
     /// The core's last reason, one line for people.
     pub reason: String,
-    /// The same as an explanation: why this node is or is not the leader.
+    /// Why this node is or is not the leader, according to the core's last reason.
     pub explanation: Explanation,
     /// Counters for `/metrics`.
     pub counters: Counters,
@@ -176,7 +176,7 @@ pub struct Snapshot {
 }
 
 impl PartialEq for Snapshot {
-    /// The same snapshot, not an equal one: comparing contents is the reader's business.
+    /// Compares identity, not contents: that is left to the reader.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.cluster, &other.cluster) && self.read_at == other.read_at
     }

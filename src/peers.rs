@@ -213,7 +213,7 @@ impl Client {
         })
     }
 
-    /// The same client for this member alone: whoever else has its address is asked who it is, and nothing more.
+    /// A client for this member alone: whoever else has its address is asked who it is, and nothing more.
     #[must_use]
     pub fn only(&self, member: Sought) -> Client {
         Client {

@@ -14,7 +14,7 @@ pub(crate) fn encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-/// The same with slashes as they are: a path of several segments.
+/// Encodes a path of several segments, leaving the slashes as they are.
 pub(crate) fn path_encoded(text: &str) -> String {
     const IN_PATHS: &AsciiSet = &RESERVED.remove(b'/');
     utf8_percent_encode(text, IN_PATHS).to_string()
@@ -25,7 +25,7 @@ pub(crate) fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// The same in a query, where `+` is a space.
+/// Decodes a part of a query, where `+` is a space.
 pub(crate) fn query_decoded(text: &str) -> String {
     decoded(&text.replace('+', " "))
 }

@@ -499,7 +499,7 @@ fn is_it(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
 pub struct Copies {
     /// Present ones that are behind: name, database, where to.
     pub behind: Vec<(String, String, Lsn)>,
-    /// Those that are to be copied from the leader.
+    /// The slots that are to be copied from the leader.
     pub missing: Vec<String>,
 }
 

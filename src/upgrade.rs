@@ -68,7 +68,7 @@ pub struct Upgrades {
 }
 
 impl PartialEq for Upgrades {
-    /// The same way.
+    /// Two handles are equal if they lead to the same worker.
     fn eq(&self, other: &Self) -> bool {
         self.requests.same_channel(&other.requests)
     }

@@ -200,7 +200,7 @@ impl Watchdog {
         self.attempt(true);
     }
 
-    /// The same, but `false` if a pipe stands for the device and nobody reads from it yet: then it is worth another try in a moment.
+    /// Like [`Watchdog::arm`], but returns `false` if a pipe stands for the device and has no reader yet, so that the caller can try again.
     #[must_use]
     pub fn arm_if_read(&mut self) -> bool {
         self.attempt(false)

@@ -145,7 +145,7 @@ impl Agent {
         }
     }
 
-    /// The same for the leader key, on which everything here depends.
+    /// Logs and counts a failed renewal of the leader key, on which everything here depends.
     fn note_renewal(&mut self, renewal: &dcs::Write) {
         let why = match renewal {
             dcs::Write::Done(()) => {

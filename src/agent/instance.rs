@@ -68,7 +68,7 @@ pub(super) struct Instance {
     /// Where the loop reads and writes them.
     pub(super) blocking_worker: BlockingWorker,
     pub(super) postmaster: Option<Postmaster>,
-    /// The same for the jobs.
+    /// The running postmaster, shared with the jobs.
     pub(super) server: Server,
     pub(super) lock: DirectoryLock,
     /// Since when the present postmaster has been starting.

@@ -328,7 +328,7 @@ pub(super) struct RetryBackoff {
     failed: HashMap<Discriminant<Job>, (Moment, Duration)>,
     /// When a job last saw the server up, until that has ended.
     started: Option<Moment>,
-    /// The same for starts of a server that does not last.
+    /// The backoff for starting a server that keeps crashing: until when it lasts, and how long it is.
     ended: Option<(Moment, Duration)>,
 }
 

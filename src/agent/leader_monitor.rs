@@ -25,7 +25,7 @@ const BEAT: Duration = Duration::from_millis(512);
 const MISSED: Duration = Duration::from_millis(512 + 128);
 /// Who lives answers within this time.
 const ANSWER: Duration = Duration::from_millis(250);
-/// The same after its connection was closed: a process that has ended does so, and a host that goes with it refuses nothing.
+/// The time to answer after the leader's connection was closed. It is short because a host that went down with the process sends no refusal.
 const ANSWER_AFTER_END: Duration = Duration::from_millis(100);
 /// Between two questions to somebody silent.
 const AGAIN: Duration = Duration::from_millis(100);

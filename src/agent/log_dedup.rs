@@ -36,7 +36,7 @@ pub(super) struct LoggedProblems {
     pub(super) lock: LogDedup,
     /// Another document cannot be written.
     pub(super) write: LogDedup,
-    /// Nor this member's.
+    /// This member's own document cannot be written.
     pub(super) member: LogDedup,
     /// A turn takes too long.
     pub(super) turn: LogDedup,

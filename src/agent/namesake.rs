@@ -19,7 +19,7 @@ use super::{Agent, End};
 
 /// How long a namesake may take to answer at the start, when nothing else waits.
 const AT_START: Duration = Duration::from_secs(3);
-/// The same within a turn.
+/// How long a namesake may take to answer during a turn.
 const IN_A_TURN: Duration = Duration::from_secs(1);
 
 /// What the member of this name had published before this process.

@@ -26,7 +26,7 @@ const SAMPLE_LIMIT: Duration = Duration::from_secs(3);
 const WHILE_LEADER_STOPS: Duration = Duration::from_millis(100);
 /// After that it is no hand-over any more, and the timer will do.
 const LEADER_STOPS_FOR: Duration = Duration::from_secs(10);
-/// The same for statements that a turn ends with.
+/// How long the statements at the end of a turn may hold it up.
 const UPKEEP_LIMIT: Duration = Duration::from_secs(2);
 
 impl Agent {

@@ -177,7 +177,7 @@ impl Agent {
         }
     }
 
-    /// The same for one call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
+    /// Like [`Agent::budget`], for one call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
     pub(super) fn store_budget(&self) -> Duration {
         let wanted = self.settings.retry_timeout;
         match self.lead.held() {

@@ -18,7 +18,7 @@ use super::effective::Effective;
 use super::plan::StartAs;
 use super::{Agent, FILES_LIMIT};
 
-/// Those of the controlled ones that are no setting of `postgresql.parameters`.
+/// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
 const ELSEWHERE: [(&str, &str); 3] = [
     ("listen_addresses", "PATRONI_POSTGRESQL_LISTEN"),
     ("port", "PATRONI_POSTGRESQL_LISTEN"),

@@ -21,7 +21,7 @@ use super::blocking_worker::BlockingWorker;
 
 /// Between two looks, while something is wrong.
 const PERIOD: Duration = Duration::from_secs(3);
-/// The same while nothing is, at most: each look wakes three threads, which is much of what an idle node does.
+/// The longest time between checks while nothing is wrong. Each check wakes three threads, which is much of what an idle node does.
 const PERIOD_MAX: Duration = Duration::from_secs(10);
 /// How long a look at a file system may take.
 const FILES_LIMIT: Duration = Duration::from_secs(5);

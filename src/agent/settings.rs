@@ -233,7 +233,7 @@ impl Agent {
         self.configure_for(self.known_role());
     }
 
-    /// The same for a server that is about to be started in this role; that it is down says nothing of what it will be.
+    /// Applies the configuration for a server that is about to be started in this role; that it is down says nothing of what it will be.
     pub(super) fn prepare_role(&mut self, role: Role) {
         if self.configured_for != Some(role) {
             self.configure_for(Some(role));

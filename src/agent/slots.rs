@@ -34,7 +34,7 @@ use super::plan::address_of;
 
 /// How long the statements about physical slots and drops of one turn may take together.
 const STATEMENTS_LIMIT: Duration = Duration::from_secs(10);
-/// The same for logical slots: creating one waits for the transactions that run, moving one decodes WAL.
+/// The time limit for logical slots: creating one waits for the transactions that run, moving one decodes WAL.
 const LOGICAL_LIMIT: Duration = Duration::from_secs(60);
 
 /// The work beside the loop, and what it has shown.
@@ -57,7 +57,7 @@ pub(super) struct Slots {
     fetched: bool,
     /// What was complained about last, so that it is said once.
     logged: BTreeSet<String>,
-    /// The same for slots that the server has refused to make.
+    /// The slots that the server has refused to create, so that each refusal is logged once.
     refusals: Rc<RefCell<BTreeSet<String>>>,
     /// What went wrong with the last statements.
     failures: Rc<RefCell<BTreeSet<String>>>,

@@ -100,7 +100,7 @@ pub(super) struct Work {
 impl Work {
     /// Carries a job out.
     pub(super) async fn run(self, job: Job, reporter: Reporter) -> Ended {
-        // Those two are for a server that runs, and has it.
+        // A stop and a promotion act on a running server, which holds the directory's lock already.
         if !matches!(job, Job::Stop { .. } | Job::Promote) {
             // A new server must not be taken for what was left of the last.
             for blocking_worker in &self.blocking_workers {

@@ -3,7 +3,7 @@
 
 use rustls::CipherSuite;
 
-/// Those of TLS 1.2, by their names in OpenSSL.
+/// The cipher suites of TLS 1.2, by their names in OpenSSL.
 const SUITES: [(&str, CipherSuite); 6] = [
     (
         "ECDHE-ECDSA-AES256-GCM-SHA384",

@@ -72,7 +72,7 @@ struct Table {
 type Queue = BTreeMap<u64, Arc<Mark>>;
 
 impl Table {
-    /// Those that wait in this phase; `None`: it is no waiting for the other side.
+    /// The queue of connections that wait in this phase. `None` means that the phase does not wait for the client.
     fn queue(&mut self, phase: Phase) -> Option<&mut Queue> {
         match phase {
             Phase::Beginning => Some(&mut self.beginning),

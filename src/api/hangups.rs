@@ -29,7 +29,7 @@ impl Hangups {
         Ok(epoll::add(self.0.get_ref(), stream, number, hangs_up)?)
     }
 
-    /// Who has hung up now. Nobody is lost when this is dropped.
+    /// Waits for clients to hang up and returns their numbers. It is cancel safe.
     pub(super) async fn next(&self) -> io::Result<Vec<u64>> {
         loop {
             let mut ready = self.0.readable().await?;

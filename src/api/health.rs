@@ -67,7 +67,7 @@ pub fn json_role(view: &NodeView) -> Role {
 /// Which of `sync_standby` and `quorum_standby` holds for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncDuty {
-    /// Neither.
+    /// The node is neither a synchronous nor a quorum standby.
     None,
     /// `sync_standby`.
     Sync,

@@ -286,7 +286,7 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     page.text
 }
 
-/// Those of the backups, where there are any.
+/// Adds the metrics of the backups.
 fn backing_up(page: &mut Page, report: &Report) {
     if report.repository.is_empty() {
         return;

@@ -61,7 +61,7 @@ impl PendingConnections {
         Ok(())
     }
 
-    /// Those who speak now. Nobody is lost when this is dropped.
+    /// Waits for data on pending connections and returns those that have some. It is cancel safe.
     pub(super) async fn speaking(&mut self) -> io::Result<Vec<(TcpStream, IpAddr)>> {
         loop {
             let mut ready = self.poll.readable().await?;

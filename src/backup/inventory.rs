@@ -101,7 +101,7 @@ impl Made {
 
 /// The remark in the repository for [`Made::proven`]: a time.
 pub const PROVEN: &str = "howdah-restored";
-/// The same for [`Made::disproven`]: a time, a blank and a text.
+/// The remark in the repository for [`Made::disproven`]: a time, a blank and a text.
 pub const DISPROVEN: &str = "howdah-restore-failed";
 
 /// What there is of one cluster as long as it had the same major version.

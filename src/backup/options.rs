@@ -226,7 +226,7 @@ impl Address {
         recovering(&format!("{} archive-get", self.in_postgresql()))
     }
 
-    /// The same for a server on other files than the member's: the program wants to know where it runs.
+    /// The `restore_command` for a server on other files than the member's: the program wants to know where it runs.
     #[must_use]
     pub fn restore_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");

@@ -273,7 +273,7 @@ pub struct Backups {
 }
 
 impl PartialEq for Backups {
-    /// The same way.
+    /// Two handles are equal if they lead to the same worker.
     fn eq(&self, other: &Self) -> bool {
         self.requests.same_channel(&other.requests)
     }

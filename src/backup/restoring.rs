@@ -25,7 +25,7 @@ pub enum Unreachable {
     NoSuchBackup {
         /// The name.
         label: String,
-        /// The others.
+        /// The labels of the backups that exist.
         there: String,
     },
     /// The recovery could not go from this backup to the target.
@@ -224,7 +224,7 @@ pub fn choose<'a>(
     })
 }
 
-/// The same restore as PostgreSQL has to be told of it, when it begins with this backup: along a timeline with a number, as others may be there by
+/// The restore as PostgreSQL has to be told of it, when it begins with this backup: along a timeline with a number, as others may be there by
 /// the time it looks for the latest.
 #[must_use]
 pub fn settled(restore: &Restore, made: &Made, epoch: Option<&Epoch>) -> Restore {

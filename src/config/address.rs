@@ -22,7 +22,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// The same with this port where none is given.
+    /// This address, with `port` if it has none.
     #[must_use]
     pub fn or_port(&self, port: u16) -> HostPort {
         HostPort {

@@ -87,7 +87,7 @@ impl Address {
         last.map(|(_, value)| percent::decoded(value))
     }
 
-    /// The same with further options of libpq, which win over those of the address. Without the password.
+    /// The connection string without the password, with further options of libpq that override those of the address.
     #[must_use]
     pub fn with(&self, options: &[(&str, &str)]) -> String {
         let mut uri = self.uri.clone();

@@ -50,7 +50,7 @@ pub(crate) struct Sources {
 pub(crate) struct Layers {
     /// Without defaults: what files and environment say, in the order in which they say it.
     pub local: Map<String, Value>,
-    /// Those of the table of variables.
+    /// The defaults from the table of variables.
     pub defaults: Map<String, Value>,
     /// Whether a file or `PATRONI_CONFIGURATION` took part.
     pub from_file: bool,

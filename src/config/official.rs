@@ -14,7 +14,7 @@ use super::{Fault, Listen, Secret, server_files};
 /// What the names of all of them begin with.
 const PREFIX: &str = "POSTGRES_";
 
-/// Those that a file can say, named by `<name>_FILE`.
+/// The variables whose value can come from a file that `<name>_FILE` names.
 pub(super) const WITH_FILES: [&str; 4] = [
     "POSTGRES_PASSWORD",
     "POSTGRES_USER",

@@ -266,7 +266,7 @@ pub struct LocalPostgres {
     pub config_base_name: String,
     /// Directory of the binaries; `None` = `PATH`.
     pub bin_dir: Option<PathBuf>,
-    /// The same for data of another major version than those are of. Nobody configures it: the agent finds it.
+    /// The directory of the binaries for data of another major version than `bin_dir` serves. It is not configured: the agent finds it.
     pub programs: Option<PathBuf>,
     /// Renamed binaries.
     pub bin_name: BTreeMap<String, String>,

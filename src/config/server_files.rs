@@ -34,7 +34,7 @@ pub fn read(file: &Path) -> Vec<Statement> {
     found
 }
 
-/// The same for a text that stands in this file from the line after `before` on. It includes nothing.
+/// Like [`read`], for a text that stands in this file from the line after `before` on. It includes nothing.
 #[must_use]
 pub fn of_text(text: &str, file: &Path, before: usize) -> Vec<Statement> {
     let lines = text.lines().enumerate();
@@ -98,7 +98,7 @@ fn include(file: &Path, depth: usize, found: &mut Vec<Statement>) {
     }
 }
 
-/// Those that `include_dir` takes, in its order.
+/// The files that `include_dir` takes, in its order.
 fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {

@@ -6,7 +6,7 @@ use ring::{digest, hmac, pbkdf2};
 
 use super::Secret;
 
-/// Those who may log in, the one that initdb has made before all others.
+/// The superusers who may log in, beginning with the one that initdb created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superusers {
     first: String,

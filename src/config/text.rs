@@ -11,7 +11,7 @@ pub fn read(path: &Path) -> std::io::Result<String> {
     decode(std::fs::read(path)?)
 }
 
-/// The same of what was read already.
+/// Like [`read`], for bytes that have been read already.
 ///
 /// # Errors
 /// It is no text; then the place is named.

@@ -67,7 +67,7 @@ struct State {
     untold: Option<(u64, Moment)>,
     /// When the last question was asked whose answer has shown that the copy was complete.
     confirmed: Option<Moment>,
-    /// The same of an answer that is newer than the copy: it confirms that once it is complete up to this count.
+    /// An answer that is newer than the copy, and when it was asked for. It confirms the copy once that is complete up to this count.
     answered: Option<(u64, Moment)>,
 }
 

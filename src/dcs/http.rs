@@ -206,20 +206,20 @@ impl Server {
         })
     }
 
-    /// The same server by name, reached at one of its addresses.
+    /// Connects to this address while keeping the server's name.
     pub(super) fn reached_at(mut self, address: &str, port: u16) -> Self {
         self.url = format!("{} at {address}:{port}", self.url);
         self.address = (address.to_owned(), port);
         self
     }
 
-    /// The same server, whose certificate has another name.
+    /// Expects this name in the server's certificate.
     pub(super) fn certified_as(mut self, name: &str) -> Self {
         name.clone_into(&mut self.host);
         self
     }
 
-    /// The same server, reached through a proxy.
+    /// Connects to the server through a proxy.
     pub(super) fn behind(mut self, proxy: Proxy) -> Self {
         self.proxy = Some(proxy);
         self
@@ -267,7 +267,7 @@ impl Server {
         }
     }
 
-    /// The same for an answer without end, of which lines are read as they come. `deadline` is for its beginning.
+    /// Sends a request whose answer is an endless stream of lines. `deadline` applies to the beginning of the answer.
     ///
     /// # Errors
     /// No answer begins.

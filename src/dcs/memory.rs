@@ -486,7 +486,7 @@ impl MemoryStore {
         })
     }
 
-    /// The same as [`MemoryStore::handle`], as everybody holds it.
+    /// Like [`MemoryStore::handle`], but returns a [`Store`].
     #[must_use]
     pub fn open(&self, identity: &Identity) -> Store {
         self.handle(identity)

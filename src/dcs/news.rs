@@ -37,7 +37,7 @@ pub fn is_news(
     }
 }
 
-/// The same rule between two snapshots, for stores that only say that something has changed.
+/// Applies [`is_news`] to two snapshots, for stores that only say that something has changed.
 #[must_use]
 pub fn is_news_between(
     me: Option<&MemberName>,

@@ -72,7 +72,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Z
     connect_with(identity, settings, |_| None)
 }
 
-/// The same, with a task that keeps the list of servers right.
+/// Like [`connect`], with a task that keeps the list of servers right.
 fn connect_with(
     identity: &Identity,
     settings: &Settings,
@@ -223,7 +223,7 @@ impl Drop for Zookeeper {
 struct Owner {
     /// With the shortest timeout that was ever agreed for it.
     session: Option<Session>,
-    /// Those that were too short for a longer `ttl`: [`Dcs::renew`] moves the leader key to the present one.
+    /// Earlier sessions that were too short for a longer `ttl`: [`Dcs::renew`] moves the leader key to the present one.
     previous: Vec<i64>,
     connection: Option<Connection>,
     /// When the last successful reopening was sent.
@@ -686,7 +686,7 @@ impl Zookeeper {
         self.claim_on(deadline, &mut owner, me, over).await
     }
 
-    /// The same on a session that has just been renewed and is long enough.
+    /// Creates the leader node on a session that has just been renewed and is long enough.
     async fn claim_on(
         &self,
         deadline: Moment,

@@ -141,7 +141,7 @@ pub(super) fn release(turn: &mut Turn<'_>) -> Choice {
     })
 }
 
-/// The same in failsafe mode: the members' word of this turn is a confirmation, too.
+/// Like [`release`], in failsafe mode, where the members' agreement in this turn also confirms the lease.
 pub(super) fn release_by_agreement(turn: &Turn<'_>) -> Choice {
     let tried = &turn.obs.tried;
     let agreed = match tried.failsafe {

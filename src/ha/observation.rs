@@ -194,7 +194,7 @@ pub struct Settings {
     pub may_rewind: bool,
     /// A diverged directory may be replaced by a clone (`remove_data_directory_on_diverged_timelines`).
     pub may_replace_diverged: bool,
-    /// The same after a failed rewind (`remove_data_directory_on_rewind_failure`).
+    /// The directory may be replaced by a clone after a failed rewind (`remove_data_directory_on_rewind_failure`).
     pub may_replace_unrewindable: bool,
     /// One that no rewind can mend may be replaced if it is kept aside (`keep_diverged`).
     pub may_set_aside: bool,

@@ -126,7 +126,7 @@ fn release(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     ))
 }
 
-/// The same while the store is silent: the key expires by itself.
+/// Shuts down while the store does not answer. The leader key then expires by itself.
 pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     if !turn.obs.stopping {
         return PASS;

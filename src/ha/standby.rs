@@ -199,7 +199,7 @@ fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
     below && !turn.memory.fresh && !proven()
 }
 
-/// The same of a running server: one that streams from there does continue that history.
+/// Like [`may_have_left_the_remote`], for a running server. One that streams from the remote primary does continue its history.
 fn stands_still_below_the_remote(turn: &Turn<'_>) -> bool {
     may_have_left_the_remote(turn) && !upstream::is_streaming(turn)
 }

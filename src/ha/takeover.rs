@@ -21,7 +21,7 @@ use super::{failsafe, switchover, sync};
 
 /// Members that live answer within this time; the others count as nothing.
 const ANSWER: Duration = Duration::from_millis(300);
-/// The others are about to notice, or to be cut off, too.
+/// How soon to look again while the other standbys are about to notice the silence, or to be cut off, too.
 const SOON_MILLIS: u64 = 30;
 /// Once they have not for so long, it takes more than a moment.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -213,7 +213,7 @@ pub enum Why {
     CannotRejoin { leader: Source, detail: String },
     /// The WAL that this standby needs next is gone, and it is not replaced by itself.
     WalGone { leader: Source, segment: String },
-    /// The same, and it is.
+    /// The WAL that this standby needs next is gone, so the standby is cloned again.
     RecloningForWal { leader: Source, segment: String },
     /// pg_rewind did not finish in the data directory, and nothing else may replace it.
     HalfRewound { mark: String },
@@ -302,7 +302,7 @@ pub enum Why {
     SuspectingLeader { leader: MemberName },
     /// Another member hears it.
     LeaderHeard { leader: MemberName, by: MemberName },
-    /// Nor do the others answer: it may be this member that is cut off.
+    /// Neither the leader nor the other members answer, so it may be this member that is cut off.
     HearingNobody { leader: MemberName },
     /// Nobody hears it, and it could still acknowledge commits with those that cannot be cut off.
     CannotCutOff {
@@ -312,7 +312,7 @@ pub enum Why {
     },
     /// This standby receives nothing from it any more.
     CuttingOff { leader: MemberName },
-    /// The same, when nobody leads and the last leader's PostgreSQL still sends WAL.
+    /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although nobody leads.
     LeavingLast { leader: MemberName },
     /// Enough of them do so, and this one has everything.
     TakingOver { leader: MemberName },
@@ -418,7 +418,7 @@ pub enum Why {
         leader: MemberName,
         upstream: String,
     },
-    /// The same with a restart.
+    /// PostgreSQL is restarted to follow another upstream.
     RestartingToFollow { upstream: String },
     /// The leader's member document is missing.
     LeaderUnknown { leader: Source },

@@ -156,11 +156,11 @@ impl Job {
 /// With which files a server is started again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
-    /// Those that it has.
+    /// The files that it has.
     Present,
-    /// Those of an earlier moment, which were restored beside them.
+    /// The files of an earlier moment, which were restored beside them.
     Restored,
-    /// Those of another major version, which are made of them. The server stays down until the cluster knows of it (`ha::upgrade`).
+    /// The files of another major version, which are made of them. The server stays down until the cluster knows of it (`ha::upgrade`).
     Upgraded,
 }
 

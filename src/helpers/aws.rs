@@ -221,7 +221,7 @@ impl Instance {
         format!("https://{service}.{}.amazonaws.com{country}", self.region)
     }
 
-    /// Those of the role that a token in a file stands for. The request needs no signature: the token is the proof.
+    /// The keys of the role that a token in a file stands for. The request needs no signature: the token is the proof.
     async fn keys_of_web_identity(
         &self,
         client: &Client,
@@ -262,7 +262,7 @@ impl Instance {
         }
     }
 
-    /// Those of the environment, else those of a web identity, else those of the instance's role.
+    /// The keys from the environment, else those of a web identity, else those of the instance's role.
     async fn keys(&self, client: &Client, variables: &Variables) -> Result<Keys, String> {
         let named = |name: &str| {
             variables

@@ -71,7 +71,7 @@ struct Restore {
 }
 
 impl Restore {
-    /// And how often it is tried again.
+    /// Parses the arguments into the restore and its number of retries.
     fn new(arguments: &[String], variables: &Variables) -> Result<(Restore, u32), String> {
         let known = [
             "scope",

@@ -64,7 +64,7 @@ impl Kept {
         }
     }
 
-    /// The same, and the peer is to speak so often; one that does not know how does as usual.
+    /// Like [`Kept::new`], and asks the peer for a heartbeat at this interval. A peer that cannot do that keeps its usual one.
     pub(crate) fn beating(client: Client, api_url: &str, every: Duration) -> Kept {
         Kept {
             every: Some(every),

@@ -266,7 +266,7 @@ pub async fn clone(
     let mut failures = Vec::new();
     let mut removal = removal;
     for method in request.methods {
-        // Nor may a method work on what nobody has given up.
+        // A method with `keep_data` must not work on data that nobody has given up.
         let keep =
             !request.only_if_kept && matches!(method, Method::Custom(custom) if custom.keep_data);
         if keep {

@@ -356,7 +356,7 @@ impl Drop for Unfinished<'_> {
 /// pg_rewind removes every file from it that the source has not.
 const REWINDING: &str = ".rewinding";
 
-/// The same in the directory, once pg_rewind has ended: what lies beside it may be lost, or could not be written.
+/// Marks an unfinished rewind inside the directory, once pg_rewind has ended. The mark beside it may be lost, or may never have been written.
 const HALF_REWOUND: &str = ".howdah-half-rewound";
 
 fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {

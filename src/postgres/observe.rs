@@ -178,7 +178,7 @@ impl Sample {
         }
     }
 
-    /// The same, as the surface shows it.
+    /// This sample as the REST API shows it.
     #[must_use]
     pub fn status(&self) -> PostgresStatus {
         let xlog = match self.in_recovery {

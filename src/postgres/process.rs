@@ -81,7 +81,7 @@ impl Process {
         Ok(process.is_alive().then_some(process))
     }
 
-    /// The same, collecting the exit status if it turns out to be our child. Not for children that somebody waits for.
+    /// Makes the handle collect the exit status if the process is our child. Do not use it for children that somebody waits for.
     #[must_use]
     pub(super) fn collecting(mut self) -> Process {
         self.collect = true;
@@ -337,7 +337,7 @@ pub fn condemn(server: &Postmaster) -> bool {
 /// How long a server may take to notice that it was stopped, if it is not waiting for a disk.
 const STANDS: Duration = Duration::from_millis(100);
 
-/// The same for what is left of a server whose postmaster has ended.
+/// Like [`condemn`], for what is left of a server whose postmaster has ended.
 #[must_use]
 pub fn condemn_survivors(settings: &Settings) -> bool {
     let all = survivors(settings);

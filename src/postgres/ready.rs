@@ -123,7 +123,7 @@ pub async fn wait(settings: &Settings, postmaster: &Postmaster) -> Readiness {
     }
 }
 
-/// The same as one look, without waiting: for an observation while the server starts.
+/// Checks once, without waiting, whether the start-up has an outcome.
 pub async fn now(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness> {
     look(settings, postmaster).await
 }

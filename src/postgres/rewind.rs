@@ -202,7 +202,7 @@ async fn rewind(
             .filter(|command| !command.is_empty());
         let for_good = missing.is_some() && restore.is_none();
         let restore = restore.filter(|_| !restores_itself);
-        // The same segment twice: fetching it did not help.
+        // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)
             && fetched.as_ref() != Some(&segment)
         {

@@ -3,7 +3,7 @@
 //!
 //! What people run themselves, in scripts, hooks and `ctl query`, has the settings that the server has for them.
 
-/// Those that the owner of a database may set and that change what a statement does, or whether it is let in at all. All supported releases
+/// The settings that the owner of a database may set and that change what a statement does, or whether it is let in at all. All supported releases
 /// know them, and let everybody set them.
 const FIXED: [(&str, &str); 10] = [
     ("search_path", "pg_catalog"),

@@ -86,7 +86,7 @@ pub enum UpgradeError {
     /// A file could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The same.
+    /// An I/O operation failed without a known path.
     #[error("{0}")]
     Io(#[from] io::Error),
     /// A program could not be run, or failed.
@@ -95,7 +95,7 @@ pub enum UpgradeError {
     /// The server did not say what it is.
     #[error("cannot ask PostgreSQL: {0}")]
     Sql(#[from] SqlError),
-    /// Nor did its control file.
+    /// The server's control file could not be read.
     #[error(transparent)]
     Control(#[from] ControlError),
 }
@@ -107,7 +107,7 @@ pub struct Preparation {
     pub settings: Settings,
     /// Its programs.
     pub old_programs: PathBuf,
-    /// Those of the other major.
+    /// The programs of the new major version.
     pub new_programs: PathBuf,
     /// Which one that is.
     pub to: PgVersion,

@@ -171,9 +171,9 @@ impl RouterCounters {
 pub struct PortCounters {
     /// Connections since the router was started.
     pub accepted: u64,
-    /// Those that are open.
+    /// Connections that are open.
     pub open: u64,
-    /// Those of them that wait for a server.
+    /// Open connections that wait for a server.
     pub waiting: u64,
     /// Connections that had to wait, the waiting ones not included.
     pub waited: u64,

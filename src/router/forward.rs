@@ -142,7 +142,7 @@ pub(super) struct Forwarder {
     due: BTreeSet<(Moment, Key)>,
     /// A round is among them.
     makes_rounds: bool,
-    /// Those with more to carry than their share.
+    /// Sessions with more to carry than their share.
     busy: Vec<(Key, Side)>,
     /// Sessions at each replica, and the last time that it got one.
     load: BTreeMap<MemberName, (usize, u64)>,
@@ -380,7 +380,7 @@ impl Forwarder {
             if now >= until {
                 return self.refuse(key, Refusal::NoServer);
             }
-            // Those that could not be reached may be there again after a pause.
+            // Servers that could not be reached may be there again after a pause.
             let again = if unreachable.is_empty() {
                 until
             } else {

@@ -19,7 +19,7 @@ pub(super) enum Opening {
     Cancel,
     /// Whether the server speaks TLS; it answers with one byte.
     AsksTls,
-    /// The same for what Kerberos encrypts.
+    /// The client asks whether the server speaks GSSAPI encryption. The server answers with one byte.
     AsksGssapi,
     /// User, database and options, in the clear.
     Startup,

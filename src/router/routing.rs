@@ -48,7 +48,7 @@ pub(super) struct Backend {
     /// Host and port, as the member publishes them.
     pub(super) host: String,
     pub(super) port: u16,
-    /// The same in numbers, filled in by who can look names up.
+    /// The resolved addresses of the host, filled in by the thread that can look names up.
     pub(super) addresses: Vec<SocketAddr>,
 }
 
@@ -354,7 +354,7 @@ impl RoutingState {
 
     /// The latest that anybody knows of the store. Revisions begin anew with a new store, so who is silent is asked last.
     fn latest(&self) -> Option<&Seen> {
-        // Those who were given and have yet to speak could say that this is another cluster.
+        // Configured members that have not reported yet could say that this is another cluster.
         if self.judge.is_none() && self.ours().count() <= self.unheard.len() {
             return None;
         }

@@ -25,7 +25,7 @@ pub(crate) enum Trust {
     Authorities(Pem),
     /// What an authority in the system's bundle has signed.
     System,
-    /// The same certificates, whatever name they are made out to.
+    /// Trusts what the inner value trusts, whatever name the certificate is issued to.
     AnyName(Box<Trust>),
 }
 

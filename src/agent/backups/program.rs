@@ -66,7 +66,7 @@ pub(in crate::agent) fn configure(
     place(&Home::of(data_dir).configuration(), &text)
 }
 
-/// The same for the cluster of which this one is made.
+/// Like [`configure`], for the cluster that this one is restored from.
 ///
 /// # Errors
 /// It cannot be written.
@@ -106,7 +106,7 @@ pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
     remove(&Home::of(data_dir).configuration())
 }
 
-/// The same for the cluster of which this one was made.
+/// Like [`forget`], for the cluster that this one was restored from.
 ///
 /// # Errors
 /// It is there and cannot be removed.
@@ -131,7 +131,7 @@ pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, Progr
     Ok(inventory::read(&run(command, Some(INFO_LIMIT)).await?)?)
 }
 
-/// The same, with the epochs of the cluster's life that lead to what there is.
+/// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups.
 ///
 /// # Errors
 /// [`ProgramError`].

@@ -26,7 +26,7 @@ pub(in crate::agent) async fn check(settings: &Settings, newest: &Newest) -> any
     Ok(())
 }
 
-/// The same for an archive that cannot be listed: asks this `restore_command` for what would come next. Its source may still be writing, so that
+/// Like [`check`], for an archive that cannot be listed: asks this `restore_command` for what would come next. Its source may still be writing, so that
 /// only a gap is a failure.
 pub(in crate::agent) async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
     // A method may bring data that need no recovery.

@@ -17,9 +17,9 @@ use super::Agent;
 #[derive(Default)]
 pub(super) struct UserSlots {
     own: OwnSlots,
-    /// Those that this leader has had, so that each is spoken of once.
+    /// The user slots that this leader has had, so that each is spoken of once.
     had: BTreeSet<String>,
-    /// Those whose removal was announced.
+    /// The user slots whose removal was announced.
     announced: BTreeSet<String>,
 }
 

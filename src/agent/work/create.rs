@@ -149,7 +149,7 @@ impl Work {
         Ok(raised)
     }
 
-    /// The same with what scripts have written into the server's files.
+    /// A copy of this `Work` whose plan includes what scripts have written into the server's files.
     fn with_server_files(&self) -> anyhow::Result<Work> {
         let mut plan = (*self.plan).clone();
         let custom = plan.effective.custom_conf.clone();

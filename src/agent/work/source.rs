@@ -14,7 +14,7 @@ use crate::types::PgVersion;
 use super::Work;
 
 impl Work {
-    /// The same work with the programs that suit this source; `None`: these do, or the source does not say, and whoever copies from it will
+    /// A copy of this `Work` with the programs that suit the source. `None`: the present ones do, or the source does not say, and the copy will
     /// tell why.
     pub(super) async fn with_programs_of(&self, from: &Upstream) -> anyhow::Result<Option<Work>> {
         let Some(address) = address_of(from) else {
@@ -35,7 +35,7 @@ impl Work {
         Ok(Some(fitting))
     }
 
-    /// The same work with the programs of this major version, which `whose` data are of.
+    /// A copy of this `Work` with the programs of this major version. `whose` names the data that need them.
     pub(super) async fn served_by(&self, version: PgVersion, whose: &str) -> anyhow::Result<Work> {
         let programs = majors::of(self.settings(), version).await.ok_or_else(|| {
             anyhow!(

@@ -383,7 +383,7 @@ impl Agent {
         self.run(deadline, Kind::Once, ops).await
     }
 
-    /// The same for steps that may run twice.
+    /// Runs a transaction whose steps are safe to run twice.
     pub(super) async fn repeatable(
         &self,
         deadline: Moment,

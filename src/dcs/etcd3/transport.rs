@@ -124,7 +124,7 @@ impl Connector {
     }
 }
 
-/// The same TLS settings, for HTTP/2 on top.
+/// A copy of the TLS settings that negotiates HTTP/2.
 fn http2(tls: &ClientConfig) -> Arc<ClientConfig> {
     let mut tls = tls.clone();
     tls.alpn_protocols = vec![b"h2".to_vec()];

@@ -176,7 +176,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
     }
 }
 
-/// The same over TCP: the answer is too long for one packet.
+/// Asks the name server over TCP, for an answer that is too long for one packet.
 async fn ask_at_length(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(io::Error::other)?;

@@ -123,7 +123,7 @@ impl Record {
         }
     }
 
-    /// The same leader has held the key since then; it may have renewed it.
+    /// Whether one leader has held the key from one record to the other, with or without renewals.
     pub(super) fn is_same_tenure(&self, other: &Record) -> bool {
         self.leader == other.leader && self.acquired == other.acquired
     }
@@ -147,7 +147,7 @@ impl Record {
         }
     }
 
-    /// The same tenure, renewed.
+    /// The record that the present leader writes to renew its lease.
     pub(super) fn renewed(&self, ttl: u64, now: WallTime) -> Record {
         Record {
             renewed: Some(time_text(now)),

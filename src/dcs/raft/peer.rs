@@ -22,7 +22,7 @@ use crate::types::Moment;
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
 /// A peer that comes back is seen that soon.
 const LONGEST_PAUSE: Duration = Duration::from_millis(800);
-/// The same trouble with the same address is logged that often.
+/// How often a recurring problem with one address is logged.
 const REPEAT_LOG: Duration = Duration::from_secs(60);
 /// An unused connection is closed after that.
 const IDLE: Duration = Duration::from_secs(60);

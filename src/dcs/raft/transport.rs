@@ -211,7 +211,7 @@ impl Credentials {
         })
     }
 
-    /// The other side of the handshake.
+    /// The accepting side of the handshake.
     ///
     /// # Errors
     /// As [`Credentials::connect`]; the caller has been told why.

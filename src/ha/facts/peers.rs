@@ -11,11 +11,11 @@ use super::super::turn::Turn;
 
 /// How long a living member may take to answer (spec/ha.md §6.2).
 pub(in crate::ha) const PATIENCE: Duration = Duration::from_secs(2);
-/// The same for a member whose key is gone: most likely it is dead, and the election waits for it.
+/// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
 const PATIENCE_ABSENT: Duration = Duration::from_millis(100);
 
 impl Turn<'_> {
-    /// Those who could lead instead of this node, as the documents say; only `named` if given.
+    /// The members who could lead instead of this node, as the documents say; only `named` if given.
     pub(in crate::ha) fn candidates(
         &self,
         cluster: &Cluster,

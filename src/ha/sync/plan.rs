@@ -122,7 +122,7 @@ pub(in crate::ha) struct Situation {
     pub(in crate::ha) strict: bool,
     /// The standbys that are there and picked for duty.
     pub(in crate::ha) active: Nodes,
-    /// Those of the listed that are known to hold everything acknowledged before the present list was in force.
+    /// The listed standbys that are known to hold everything acknowledged before the present list was in force.
     pub(in crate::ha) ready: Nodes,
     /// Listed standbys may still be on their way to this new primary: do not give them up yet.
     pub(in crate::ha) reconnecting: bool,

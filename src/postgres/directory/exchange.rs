@@ -18,9 +18,9 @@ use crate::postgres::files::write::{FileError, sync_directory};
 /// What the other files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occasion {
-    /// Those of an earlier moment.
+    /// The files of an earlier moment.
     Restore,
-    /// Those of another major version.
+    /// The files of another major version.
     Upgrade,
 }
 

@@ -143,7 +143,7 @@ impl Landing {
 /// Where a part of the copy goes.
 struct Destination {
     path: PathBuf,
-    /// The same part in the source's data directory.
+    /// The path of this part in the source's data directory.
     on_source: String,
     /// Which names there a copy of this version does not go together with.
     in_the_way: fn(&str, PgVersion) -> bool,

@@ -39,7 +39,7 @@ struct LockTarget {
     identity: Identity,
     /// Closed in every program that this process starts. By that an agent is told from what it has started.
     own: File,
-    /// The same lock, for everything that this process starts.
+    /// A descriptor of the lock that every program started by this process inherits.
     _inherited: OwnedFd,
     is_held: bool,
 }

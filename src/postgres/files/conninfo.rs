@@ -197,7 +197,7 @@ impl Conninfo {
         self
     }
 
-    /// The same for a tool of this version that may run for hours: it ends soon after its server has vanished.
+    /// These connection settings for a tool of this version that may run for hours: it ends soon after its server has vanished.
     #[must_use]
     pub fn noticing_silence(&self, version: PgVersion) -> Self {
         let mut conninfo = self.clone();
@@ -209,7 +209,7 @@ impl Conninfo {
         conninfo
     }
 
-    /// The same for a command line, which everybody on this machine can read: the password of the client's key comes from a service file.
+    /// These settings for a command line, which everybody on this machine can read: the password of the client's key comes from a service file.
     #[must_use]
     pub fn for_command_line(&self) -> Self {
         let mut conninfo = self.clone();

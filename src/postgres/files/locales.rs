@@ -20,7 +20,7 @@ pub async fn missing(settings: &Settings) -> Option<(String, String)> {
     named.into_iter().find(|(_, locale)| !there.have(locale))
 }
 
-/// Those that this system has.
+/// The locales that this system has.
 pub struct Locales(Vec<String>);
 
 impl Locales {

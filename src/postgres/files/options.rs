@@ -7,7 +7,7 @@ use serde_json::Value;
 
 /// Options that `initdb` gets from us or must not have.
 pub const FORBIDDEN_INITDB: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
-/// The same for `pg_basebackup`.
+/// Options that `pg_basebackup` gets from us or must not have.
 pub const FORBIDDEN_BASEBACKUP: [&str; 11] = [
     "pgdata",
     "format",
@@ -21,7 +21,7 @@ pub const FORBIDDEN_BASEBACKUP: [&str; 11] = [
     "username",
     "password",
 ];
-/// The same for `pg_rewind`.
+/// Options that `pg_rewind` gets from us or must not have.
 pub const FORBIDDEN_REWIND: [&str; 10] = [
     "target-pgdata",
     "source-pgdata",

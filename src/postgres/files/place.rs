@@ -142,7 +142,7 @@ pub(super) fn replace(
     replace_read(path, content, mode, owner, None)
 }
 
-/// The same for a file that others write, too. `before`: what it was when it was read; is it something else right before the exchange, that is an
+/// Replaces a file that others write, too. `before` is what was read from it. If it differs right before the exchange, that is an
 /// interruption.
 fn replace_read(
     path: &Path,

@@ -33,9 +33,9 @@ pub(super) struct Resort {
     database: String,
     /// Statements that recall the rules of before.
     recall: Vec<String>,
-    /// Those that build the indexes anew.
+    /// Statements that build the indexes anew.
     rebuild: Vec<String>,
-    /// Those that write down the rules of now.
+    /// Statements that record the present collation rules.
     refresh: Vec<String>,
 }
 

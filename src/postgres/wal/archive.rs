@@ -90,11 +90,11 @@ pub enum Last {
     Partial,
 }
 
-/// The same, and then the segment `last` as far as it is filled, which PostgreSQL itself would not archive yet. The names of those that
+/// Like [`archive_ready`], and also archives the unfinished segment `last`, which PostgreSQL itself would not yet. Returns the names that
 /// the command refused.
 ///
 /// # Errors
-/// As above.
+/// See [`archive_ready`].
 pub async fn archive_until(
     settings: &Settings,
     version: PgVersion,

@@ -21,7 +21,7 @@ pub const MOMENT: Duration = Duration::from_secs(1);
 /// Time for a consumer to catch up before a major upgrade, which takes a slot along only if everything in it was confirmed.
 pub const BEFORE_UPGRADE: Duration = Duration::from_secs(60);
 
-/// Those that are connected when a stop begins.
+/// The consumers of logical slots that are connected when a stop begins.
 #[derive(Debug, Default)]
 pub struct Consumers {
     senders: Vec<Sender>,

@@ -108,7 +108,7 @@ impl Readiness {
         }
     }
 
-    /// Those that are not ready.
+    /// The copied slots that are not ready.
     pub fn waiting(&self) -> impl Iterator<Item = &str> {
         self.waiting.keys().map(String::as_str)
     }

@@ -113,7 +113,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// The other way.
+/// Decodes hexadecimal text.
 ///
 /// # Errors
 /// `InvalidData`.

@@ -79,7 +79,6 @@ pub enum End {
     Failure,
 }
 
-/// One node's agent.
 pub struct Agent {
     me: MemberName,
     addresses: Addresses,

@@ -226,7 +226,6 @@ impl TlsSettings {
     }
 }
 
-/// `verify_client`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VerifyClient {
     /// Not asked for.
@@ -544,7 +543,6 @@ impl Api {
         groups.map_or_else(|_| BTreeMap::new(), Result::unwrap_or_default)
     }
 
-    /// Answers one request.
     pub(crate) async fn answer(
         &self,
         request: hyper::Request<Incoming>,

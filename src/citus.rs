@@ -15,7 +15,6 @@ use std::fmt;
 use crate::cluster::{Cluster, Member};
 use crate::types::{MemberName, PgState, Role};
 
-/// The coordinator's group.
 pub const COORDINATOR: u32 = 0;
 
 /// What the name of a primary that is about to stop ends in.
@@ -30,7 +29,6 @@ pub const READ: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg
 pub struct Address {
     /// Host name or address, without brackets.
     pub host: String,
-    /// Port.
     pub port: u16,
 }
 
@@ -129,25 +127,18 @@ pub fn leader_address(cluster: &Cluster, leader: &MemberName) -> Option<Address>
 pub enum Change {
     /// A new row.
     Add {
-        /// The server.
         address: Address,
-        /// Its group.
         group: u32,
-        /// As its primary.
         primary: bool,
     },
     /// Another address for a row.
     Move {
-        /// The row.
         id: i32,
         /// The new address.
         to: Address,
     },
     /// A row less.
-    Remove {
-        /// The server.
-        address: Address,
-    },
+    Remove { address: Address },
 }
 
 impl Change {

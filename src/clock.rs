@@ -30,7 +30,7 @@ pub fn wall() -> WallTime {
     WallTime(chrono::Utc::now().timestamp_millis())
 }
 
-/// Between two beats.
+/// The time between two beats.
 pub const BEAT: Duration = Duration::from_millis(1024);
 
 /// When the runtime's timers began to count.

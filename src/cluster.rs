@@ -18,7 +18,6 @@ use crate::types::{
 pub struct Cluster {
     /// The `initialize` document.
     pub initialize: Initialize,
-    /// Its revision.
     pub initialize_revision: Option<Revision>,
     /// The dynamic configuration; `None` when absent or unreadable: the last known one stays in force.
     pub config: Option<ConfigDocument>,
@@ -135,9 +134,7 @@ impl Cluster {
 pub struct Unreadable {
     /// The key relative to the cluster's path.
     pub key: String,
-    /// Its revision.
     pub revision: Revision,
-    /// The whole text.
     pub text: String,
 }
 
@@ -158,7 +155,6 @@ pub enum Initialize {
 /// The dynamic configuration as stored, an object; the typed form is `config::dynamic`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConfigDocument {
-    /// The object.
     pub data: serde_json::Map<String, serde_json::Value>,
     /// Its revision, for compare-and-set and change detection.
     pub revision: Revision,
@@ -196,7 +192,6 @@ pub struct Member {
     pub proxy_url: Option<String>,
     /// `false` only on a leader that has not finished its post-promote checkpoint.
     pub checkpoint_after_promote: bool,
-    /// Its tags.
     pub tags: Tags,
     /// Settings that wait for a restart: GUC → (old, new). `Some(empty)`: pending without reasons.
     pub pending_restart: Option<BTreeMap<String, PendingChange>>,
@@ -208,7 +203,6 @@ pub struct Member {
     pub receive_lsn: Option<Lsn>,
     /// How it receives WAL.
     pub replication_state: Option<ReplicationState>,
-    /// Its timeline.
     pub timeline: Option<Timeline>,
     /// A restart it has accepted for later, verbatim.
     pub scheduled_restart: Option<serde_json::Map<String, serde_json::Value>>,

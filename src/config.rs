@@ -71,7 +71,6 @@ pub const SERVER_OPTIONS: &str = "HOWDAH_SERVER_OPTIONS";
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes the text.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         Secret(text.into())
@@ -167,9 +166,7 @@ pub struct Config {
     pub namespace: String,
     /// Whether init guards PostgreSQL with a software watchdog.
     pub guard: Guard,
-    /// Log.
     pub log: Log,
-    /// REST API.
     pub restapi: RestApi,
     /// One address that follows the primary.
     pub router: Router,
@@ -185,13 +182,10 @@ pub struct Config {
     pub backup: Option<Backup>,
     /// Hardware or kernel watchdog.
     pub watchdog: Watchdog,
-    /// This member's tags.
     pub tags: Tags,
-    /// Citus.
     pub citus: Option<Citus>,
     /// The data need not survive a crash of the machine.
     pub is_throwaway: bool,
-    /// The store.
     pub dcs: DcsSection,
     /// What files and environment say, merged, without defaults.
     pub local: Raw,
@@ -200,7 +194,6 @@ pub struct Config {
 /// A configuration and what it takes to read it again.
 #[derive(Debug, Clone)]
 pub struct Loaded {
-    /// The configuration.
     pub config: Config,
     /// To be logged once logging runs.
     pub warnings: Vec<String>,

@@ -75,7 +75,6 @@ impl From<crate::dcs::DcsError> for Failure {
 /// Where a command must not choose among the groups.
 const GROUP_MISSING: &str = "For Citus clusters the --group must me specified";
 
-/// What commands return.
 type Done = Result<(), Failure>;
 
 fn error<T>(text: impl Into<String>) -> Result<T, Failure> {

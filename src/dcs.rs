@@ -291,7 +291,6 @@ pub trait Dcs: Send + Sync {
     /// Writes one document; returns its new revision.
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision>;
 
-    /// Deletes one document.
     async fn delete(&self, document: Document, expect: Expect) -> Write;
 
     /// Removes the whole cluster from the store (`ctl remove`).

@@ -15,7 +15,6 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Counts one.
     pub fn observe(&mut self, took: Duration) {
         let bucket = BOUNDS_MS
             .iter()
@@ -43,7 +42,6 @@ impl Histogram {
         self.counts.iter().sum()
     }
 
-    /// Their sum.
     #[must_use]
     pub fn sum(&self) -> Duration {
         self.sum

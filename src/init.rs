@@ -86,7 +86,6 @@ pub struct Options {
     pub data_dir: Option<PathBuf>,
     /// The container's layout; only with it are owners changed, privileges dropped and directories made.
     pub container: Option<Container>,
-    /// Bounds.
     pub limits: Limits,
 }
 

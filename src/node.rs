@@ -68,7 +68,6 @@ impl PartialEq for LiveStatus {
 /// question is answered, so that answers turn negative in time even if the loop hangs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
-    /// My name.
     pub name: MemberName,
     /// The cluster's name.
     pub scope: String,
@@ -160,7 +159,6 @@ pub struct NodeView {
 pub struct RunningJob {
     /// `clone`, `promote`, ….
     pub name: &'static str,
-    /// Since when.
     pub since: Moment,
     /// Bytes copied, and to be copied in all; `None` for work that copies nothing.
     pub bytes: Option<(u64, u64)>,
@@ -221,7 +219,6 @@ impl Default for ViewSettings {
     }
 }
 
-/// `synchronous_mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SynchronousMode {
     /// Asynchronous.
@@ -406,14 +403,11 @@ pub enum Command {
     Restart {
         /// For which servers.
         conditions: RestartConditions,
-        /// The outcome.
         reply: oneshot::Sender<RestartOutcome>,
     },
     /// Restart it with other files than it has, if this member leads; answered when it is over.
     RestartWith {
-        /// Which.
         data: Data,
-        /// The outcome.
         reply: oneshot::Sender<RestartOutcome>,
     },
     /// Restart it later. `false`: another one is scheduled already.
@@ -467,23 +461,18 @@ pub enum Command {
     },
     /// `POST /failsafe`: the primary asks whether it may go on without the store.
     FailsafePing {
-        /// Who asks.
         ping: FailsafePing,
-        /// The answer.
         reply: oneshot::Sender<FailsafeOutcome>,
     },
     /// `DELETE /failsafe`: a former primary releases this member from its word.
     FailsafeRelease {
-        /// What it says.
         release: FailsafeRelease,
         /// Whether there was such a word.
         reply: oneshot::Sender<bool>,
     },
     /// `POST /citus` or `/mpp`, answered when the metadata change is done (or at once if there is nothing to do).
     Citus {
-        /// The event.
         event: CitusEvent,
-        /// Done.
         reply: oneshot::Sender<()>,
     },
 }
@@ -523,9 +512,7 @@ pub enum ReinitializeOutcome {
 pub struct FailsafePing {
     /// The primary's name.
     pub name: MemberName,
-    /// Its `conn_url`.
     pub conn_url: String,
-    /// Its `api_url`.
     pub api_url: String,
     /// Slot name → position, as in `/status`, its own included.
     pub slots: BTreeMap<String, Lsn>,
@@ -538,7 +525,6 @@ pub struct FailsafePing {
 /// The body of `DELETE /failsafe`: a leader that writes no more gives the word back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailsafeRelease {
-    /// Its name.
     pub name: MemberName,
     /// The leadership that is over.
     pub leadership: String,

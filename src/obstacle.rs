@@ -11,7 +11,7 @@ use rustix::fs::Access;
 
 use crate::causes;
 
-/// Between two attempts.
+/// The pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Makes attempts until one succeeds, or fails for good. Each new cause is a line in the log.

@@ -182,9 +182,7 @@ fn connector(settings: &ClientSettings) -> Result<TlsConnector, TlsError> {
 /// An answer of any status.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// Status code.
     pub status: u16,
-    /// Headers.
     pub headers: HeaderMap,
     /// The body as text.
     pub body: String,
@@ -492,9 +490,8 @@ impl Client {
 /// What a process is known by.
 #[derive(Debug, Clone, Copy)]
 pub struct Identity<'a> {
-    /// The member's name.
     pub name: &'a MemberName,
-    /// The cluster's.
+    /// The cluster's name.
     pub scope: &'a str,
     /// [`crate::node::NodeView::instance`].
     pub instance: &'a str,
@@ -526,7 +523,6 @@ pub enum Disagreement {
     /// It said no.
     #[error("status {status}: {text}")]
     Refused {
-        /// The status code.
         status: u16,
         /// The beginning of the body.
         text: String,

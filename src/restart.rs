@@ -61,7 +61,6 @@ impl RestartConditions {
 /// A restart accepted for later.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScheduledRestart {
-    /// When.
     pub at: WallTime,
     /// For which servers.
     pub conditions: RestartConditions,

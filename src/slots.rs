@@ -13,7 +13,6 @@ use crate::types::{Lsn, MemberName, PgVersion, Timeline};
 /// A member, as far as slots are concerned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotMember {
-    /// Its name.
     pub name: MemberName,
     /// The slot through which it streams, wherever it does.
     pub slot: String,
@@ -42,7 +41,6 @@ pub struct SlotInputs<'a> {
     pub nofailover: bool,
     /// All members of the cluster.
     pub members: &'a [SlotMember],
-    /// `use_slots`.
     pub use_slots: bool,
     /// `member_slots_ttl` is above zero: slots of all members are on every node (11+), and survive their member for a while.
     pub retain: bool,
@@ -160,7 +158,6 @@ pub fn add_permanent_physical(
 /// A permanent logical slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogicalSlot {
-    /// Its database.
     pub database: String,
     /// Its output plugin.
     pub plugin: String,
@@ -338,35 +335,18 @@ pub struct PlanInputs<'a> {
 pub enum SlotAction {
     /// `pg_drop_replication_slot`.
     Drop {
-        /// Slot.
         name: String,
         /// Why, for the log.
         reason: &'static str,
     },
     /// `pg_create_physical_replication_slot`, reserving WAL at once from 9.6 on.
-    Create {
-        /// Slot.
-        name: String,
-    },
+    Create { name: String },
     /// `pg_create_logical_replication_slot`.
-    CreateLogical {
-        /// Slot.
-        name: String,
-        /// What it is.
-        slot: LogicalSlot,
-    },
+    CreateLogical { name: String, slot: LogicalSlot },
     /// `pg_replication_slot_advance` (11+).
-    Advance {
-        /// Slot.
-        name: String,
-        /// To where.
-        to: Lsn,
-    },
+    Advance { name: String, to: Lsn },
     /// Nothing can be done: the slot should go, but is in use (`Unable to drop replication slot '<n>', slot is active`).
-    Busy {
-        /// Slot.
-        name: String,
-    },
+    Busy { name: String },
 }
 
 impl SlotAction {

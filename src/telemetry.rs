@@ -35,7 +35,6 @@ use rotated::Rotated;
 /// What the end of the process waits for its last lines.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// How to log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
     /// A template, or the fields of JSON lines.

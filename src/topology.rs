@@ -71,23 +71,18 @@ pub struct Lag {
 /// One member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
-    /// Name.
     pub name: MemberName,
-    /// Place.
     pub place: ClusterRole,
     /// Replication state or PostgreSQL's state; may be empty.
     pub state: String,
-    /// API address.
     pub api_url: Option<String>,
     /// PostgreSQL's address.
     pub address: Option<(String, u16)>,
-    /// Timeline.
     pub timeline: Option<Timeline>,
     /// Settings that wait for a restart.
     pub pending_restart: Option<BTreeMap<String, PendingChange>>,
     /// A restart scheduled for later, as in the member document.
     pub scheduled_restart: Option<Map<String, Value>>,
-    /// Tags.
     pub tags: Map<String, Value>,
     /// The member to stream from.
     pub replicatefrom: Option<MemberName>,

@@ -130,7 +130,6 @@ impl MemberName {
         }
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

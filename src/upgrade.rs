@@ -20,12 +20,10 @@ pub struct Report {
     pub rebuilt: Option<Option<Result<(), String>>>,
 }
 
-/// An upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upgrade {
     /// To which major version.
     pub to: PgVersion,
-    /// Since when.
     pub since: WallTime,
     /// `None`: it is under way. Else for how long nobody could write, or why the cluster has stayed as it was.
     pub end: Option<Result<Duration, String>>,
@@ -40,7 +38,6 @@ pub struct Finding {
     pub blocks: bool,
 }
 
-/// What is wanted.
 #[derive(Debug)]
 pub enum UpgradeRequest {
     /// Rebuild what sorts text by other rules than the server has. A sentence for each part of it, or why that cannot be.
@@ -61,9 +58,7 @@ pub enum UpgradeRequest {
 /// The way to whoever makes upgrades.
 #[derive(Debug, Clone)]
 pub struct Upgrades {
-    /// What is known.
     pub report: watch::Receiver<Arc<Report>>,
-    /// What is wanted.
     pub requests: mpsc::Sender<UpgradeRequest>,
 }
 

@@ -26,7 +26,6 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// By this name.
     #[must_use]
     pub fn named(name: &str) -> Kind {
         match name {
@@ -40,9 +39,7 @@ impl Kind {
 /// What the settings make of the device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rules {
-    /// Its driver.
     pub driver: Kind,
-    /// The device.
     pub device: PathBuf,
     /// Without it this node does not lead.
     pub required: bool,
@@ -97,7 +94,6 @@ pub trait Driver: fmt::Debug + Send {
     fn is_there(&self, kind: Kind, path: &Path) -> bool;
 }
 
-/// The node's device.
 #[derive(Debug)]
 pub struct Watchdog {
     driver: Box<dyn Driver>,

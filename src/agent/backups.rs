@@ -791,7 +791,6 @@ fn is_on_duty(view: &NodeView, now: Moment) -> bool {
     view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
 }
 
-/// Tries a restore.
 async fn try_restore(
     backup: &Backup,
     settings: &Settings,

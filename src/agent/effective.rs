@@ -30,7 +30,6 @@ pub(crate) struct Effective {
     pub(crate) pg_hba: Option<Vec<String>>,
     /// Lines of pg_ident.conf; `None` = the file is left alone.
     pub(crate) pg_ident: Option<Vec<String>>,
-    /// `recovery_conf`.
     pub(crate) recovery_conf: Parameters,
     /// `custom_conf`; may be set and empty (§6.1).
     pub(crate) custom_conf: Option<String>,
@@ -50,7 +49,6 @@ pub(crate) struct Effective {
     pub(crate) create_replica_methods: Vec<String>,
     /// Options of pg_basebackup, as configured; null = none.
     pub(crate) basebackup: Value,
-    /// Callback commands.
     pub(crate) callbacks: Callbacks,
     /// Command before a promotion.
     pub(crate) pre_promote: Option<String>,

@@ -37,7 +37,6 @@ pub(super) struct Progress {
 /// How a job ended, and what it learned on the way that the next observation needs.
 #[derive(Debug)]
 pub(super) struct Ended {
-    /// How.
     pub(super) end: JobEnd,
     /// Result of a comparison of histories.
     pub(super) divergence: Option<Divergence>,
@@ -292,7 +291,6 @@ impl JobSlot {
         }
     }
 
-    /// The running job.
     pub(super) fn running(&self) -> Option<&Job> {
         self.running.as_ref().map(|running| &running.job)
     }

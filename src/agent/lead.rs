@@ -13,7 +13,6 @@ use crate::watchdog::{Rules, Watchdog};
 
 use super::lease::{Authority, Held};
 
-/// See the module.
 pub(super) struct Lead {
     held: Option<Held>,
     authority: Authority,

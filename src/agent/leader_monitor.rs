@@ -136,7 +136,6 @@ enum Answer {
     Server,
     /// Its host is, and PostgreSQL is not.
     Refused,
-    /// Nothing.
     Nothing,
 }
 

@@ -52,7 +52,7 @@ impl Held {
 pub struct Authority(Arc<AtomicU64>);
 
 impl Authority {
-    /// Nobody's.
+    /// An authority that has not been granted.
     #[must_use]
     pub fn new() -> Self {
         Authority::default()
@@ -64,7 +64,6 @@ impl Authority {
         self.0.store(nanos, Ordering::SeqCst);
     }
 
-    /// Gone.
     pub(super) fn revoke(&self) {
         self.0.store(0, Ordering::SeqCst);
     }

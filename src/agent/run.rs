@@ -210,7 +210,6 @@ impl Agent {
         }
     }
 
-    /// Reads the store.
     pub(super) async fn load(&mut self, freshness: Freshness) -> StoreView {
         let asked = clock::now();
         let budget = self.store_budget();

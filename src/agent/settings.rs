@@ -22,7 +22,6 @@ use super::{Addresses, Agent, FILES_LIMIT};
 /// Where the cached dynamic configuration lies in the data directory (spec/configuration.md §2.3).
 pub(super) const DYNAMIC_CACHE: &str = "patroni.dynamic.json";
 
-/// The core's settings.
 pub(super) fn core_settings(
     config: &Config,
     dynamic: &Dynamic,

@@ -42,7 +42,6 @@ enum Phase {
     Gone,
 }
 
-/// The open connections.
 #[derive(Debug)]
 pub(super) struct Connections {
     table: Mutex<Table>,

@@ -13,7 +13,6 @@ use crate::listen;
 use super::Settings;
 use super::pending::watched;
 
-/// The listening socket.
 pub(super) struct ListenSocket {
     /// The setting that it follows.
     listen: String,

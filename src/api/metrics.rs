@@ -88,7 +88,6 @@ impl Page {
     }
 }
 
-/// The whole page.
 #[must_use]
 pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment) -> String {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
@@ -342,7 +341,7 @@ fn backing_up(page: &mut Page, report: &Report) {
     }
 }
 
-/// Ours, beyond upstream's.
+/// Adds the metrics that Patroni does not have.
 fn own(page: &mut Page, view: &NodeView, now: Moment) {
     let counters = &view.counters;
     page.metric(

@@ -43,7 +43,6 @@ impl Api {
     }
 }
 
-/// Takes them.
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let router_counters = serde_json::from_value(Value::Object(body));

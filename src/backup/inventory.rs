@@ -50,7 +50,6 @@ pub struct Made {
     pub ended: WallTime,
     /// The end of the WAL that it needs.
     pub end: Lsn,
-    /// Its timeline there.
     pub timeline: Timeline,
     /// Bytes of the database.
     pub size: u64,

@@ -22,13 +22,11 @@ impl Home {
         Home(crate::config::parent_of(data_dir).join(name))
     }
 
-    /// The directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.0
     }
 
-    /// The configuration file.
     #[must_use]
     pub fn configuration(&self) -> PathBuf {
         self.0.join("pgbackrest.conf")
@@ -56,7 +54,6 @@ pub enum Archive {
     Dropped,
 }
 
-/// The configuration file.
 #[must_use]
 pub fn configuration(backup: &Backup, data_dir: &Path, archive: Archive) -> String {
     let mut more = vec!["compress-type=zst", "start-fast=y"];

@@ -32,7 +32,6 @@ pub const NAME: &str = "howdah";
 pub struct Files {
     /// This member's certificate.
     pub certificate: PathBuf,
-    /// Its key.
     pub key: PathBuf,
     /// The certificate of the other one, which alone is believed.
     pub trusted: PathBuf,
@@ -61,10 +60,8 @@ pub struct Task {
     pub leader: String,
     /// Its certificate, which counts once the store has it, too.
     pub certificate: String,
-    /// Of which kind.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// In which repository.
     pub repository: u32,
     /// How many full ones stay there.
     pub keep: u32,
@@ -77,13 +74,9 @@ pub struct Task {
 pub struct Server {
     /// Where pgBackRest listens there.
     pub host: String,
-    /// Its port.
     pub port: u16,
-    /// Its configuration file.
     pub configuration: PathBuf,
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// PostgreSQL's port.
     pub postgresql_port: u16,
     /// The directory of its socket; `None`: the usual one.
     pub socket_dir: Option<PathBuf>,

@@ -20,7 +20,6 @@ pub struct Report {
     pub stanza: String,
     /// What there was when the repository was last asked; `None`: it has not answered yet.
     pub inventory: Option<Inventory>,
-    /// When that was.
     pub read_at: Option<WallTime>,
     /// The backup that this member makes, and since when.
     pub running: Option<(Kind, WallTime)>,
@@ -43,7 +42,6 @@ pub struct Report {
 pub struct Restoration {
     /// Which moment, for people.
     pub target: String,
-    /// Since when.
     pub since: WallTime,
     /// Subscriptions that take no changes any more, for people.
     pub disabled: Vec<String>,
@@ -60,7 +58,6 @@ pub struct Archive {
     pub since: Option<WallTime>,
     /// Until when everything that was committed is there.
     pub until: Option<WallTime>,
-    /// Their bytes.
     pub bytes: u64,
     /// Bytes that are free where they lie.
     pub free: u64,
@@ -264,7 +261,6 @@ pub enum Taken {
 pub struct Backups {
     /// What they are like.
     pub report: watch::Receiver<Arc<Report>>,
-    /// Where to ask.
     pub requests: mpsc::Sender<BackupRequest>,
     /// Where a leader asks a replica to make one.
     pub tasks: mpsc::Sender<(Task, oneshot::Sender<Progress>)>,

@@ -23,7 +23,6 @@ pub enum Unreachable {
     /// It has no backup of this name.
     #[error("there is no backup {label:?}; there are {there}")]
     NoSuchBackup {
-        /// The name.
         label: String,
         /// The labels of the backups that exist.
         there: String,
@@ -34,7 +33,6 @@ pub enum Unreachable {
          or its own timeline {own}"
     )]
     Elsewhere {
-        /// The name.
         label: String,
         /// Where the target is.
         timeline: Timeline,

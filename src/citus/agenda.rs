@@ -46,9 +46,7 @@ impl Phase {
 /// What a worker's leader says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// What happens.
     pub phase: Phase,
-    /// In which group.
     pub group: u32,
     /// Who says so; counts only while it is the group's leader.
     pub leader: MemberName,

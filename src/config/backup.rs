@@ -50,7 +50,6 @@ pub enum Source {
 /// A repository, and what opens it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repository {
-    /// Where it is.
     pub place: Location,
     /// Encrypts what lies there.
     pub passphrase: Option<Secret>,
@@ -65,11 +64,9 @@ pub enum Location {
     Directory(PathBuf),
     /// S3, or what speaks its protocol.
     S3 {
-        /// The bucket.
         bucket: String,
         /// The path in it.
         path: String,
-        /// The region.
         region: String,
         /// `host[:port]`; `None`: Amazon's own.
         endpoint: Option<String>,
@@ -78,18 +75,15 @@ pub enum Location {
     },
     /// Azure's blob storage.
     Azure {
-        /// The container.
         container: String,
         /// The path in it.
         path: String,
-        /// The storage account.
         account: String,
         /// Its key; `None`: the machine's identity.
         key: Option<Secret>,
     },
     /// Google's cloud storage.
     Gcs {
-        /// The bucket.
         bucket: String,
         /// The path in it.
         path: String,
@@ -117,7 +111,6 @@ impl fmt::Display for Location {
 pub struct Stanza(String);
 
 impl Stanza {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -164,7 +157,7 @@ impl FromStr for Stanza {
     }
 }
 
-/// pgBackRest's own.
+/// pgBackRest's default port.
 const PORT: u16 = 8432;
 
 /// Reads the section; `None`: no repository is named, so there are no backups.

@@ -75,21 +75,16 @@ pub enum ClusterType {
 /// What kind of slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotKind {
-    /// Physical.
     Physical,
-    /// Logical.
     Logical {
-        /// Its database.
         database: String,
         /// Its output plugin.
         plugin: String,
     },
 }
 
-/// A permanent slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PermanentSlot {
-    /// Kind.
     pub kind: SlotKind,
     /// Only on this type of cluster.
     pub cluster_type: Option<ClusterType>,
@@ -117,9 +112,7 @@ pub struct StandbyCluster {
     pub primary_slot_name: Option<String>,
     /// Methods of creating the standby leader.
     pub create_replica_methods: Vec<String>,
-    /// Restore command.
     pub restore_command: Option<String>,
-    /// Archive clean-up command.
     pub archive_cleanup_command: Option<String>,
     /// PostgreSQL's text.
     pub recovery_min_apply_delay: Option<String>,
@@ -134,7 +127,7 @@ pub struct Dynamic {
     pub loop_wait: Duration,
     /// Budget of retries.
     pub retry_timeout: Duration,
-    /// Bytes.
+    /// How far a replica may lag and still be promoted, in bytes.
     pub maximum_lag_on_failover: u64,
     /// Bytes; `None` = lagging synchronous standbys are kept.
     pub maximum_lag_on_syncnode: Option<u64>,
@@ -158,7 +151,6 @@ pub struct Dynamic {
     pub candidate_free_space: u64,
     /// The race waits this long while WAL still advances.
     pub primary_race_backoff: Duration,
-    /// Failsafe mode.
     pub failsafe_mode: bool,
     /// A leader that hears neither the store nor any member lets its commits wait. Howdah's own.
     pub isolation_hold: bool,
@@ -170,7 +162,6 @@ pub struct Dynamic {
     pub pause: bool,
     /// `Off` in a standby cluster, whatever is asked for.
     pub synchronous_mode: SynchronousMode,
-    /// Strict.
     pub synchronous_mode_strict: bool,
     /// At least 1 if strict.
     pub synchronous_node_count: u32,
@@ -182,7 +173,6 @@ pub struct Dynamic {
     pub ignore_slots: Vec<IgnoreSlot>,
     /// Slots that users make on the primary stay. `None`: as the member's own configuration has it (new beyond Patroni).
     pub keep_user_slots: Option<bool>,
-    /// Standby cluster.
     pub standby_cluster: Option<StandbyCluster>,
     /// Section `postgresql`, raw; `effective` reads it.
     pub postgresql: Map<String, Value>,

@@ -38,7 +38,6 @@ pub trait Environment {
     fn may_write(&self, _directory: &Path) -> bool {
         true
     }
-    /// The host's name.
     fn host_name(&self) -> Option<String>;
     /// An address of this host that others can reach, IPv4 preferred.
     fn host_address(&self) -> Option<IpAddr>;
@@ -77,7 +76,6 @@ pub fn pgdata(environment: &dyn Environment) -> Option<String> {
     if is_official { Some(official) } else { given }
 }
 
-/// The real one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessEnvironment;
 
@@ -173,7 +171,6 @@ fn programs(path: Vec<PathBuf>, versions: &Path) -> Option<PathBuf> {
 /// An environment made of maps, for tests and the simulator.
 #[derive(Debug, Clone, Default)]
 pub struct FakeEnvironment {
-    /// Variables.
     pub variables: BTreeMap<String, String>,
     /// Files besides those of the file system.
     pub files: BTreeMap<PathBuf, String>,
@@ -182,7 +179,6 @@ pub struct FakeEnvironment {
 }
 
 impl FakeEnvironment {
-    /// With these variables.
     #[must_use]
     pub fn new(variables: &[(&str, &str)]) -> Self {
         let variables = variables

@@ -46,7 +46,6 @@ pub(crate) struct Sources {
     pub environment: env::Reading,
 }
 
-/// The merged layers.
 pub(crate) struct Layers {
     /// Without defaults: what files and environment say, in the order in which they say it.
     pub local: Map<String, Value>,

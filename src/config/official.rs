@@ -105,7 +105,6 @@ pub(super) fn listen(data_dir: &Path, custom_conf: Option<&str>, port: Option<u1
     }
 }
 
-/// Reads them.
 pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Official {
     let given: Variables = match envy::prefixed(PREFIX).from_iter(environment.variables()) {
         Ok(given) => given,

@@ -8,7 +8,6 @@ use serde_json::Value;
 use super::reader::Reader;
 use super::{HostPort, Secret, value};
 
-/// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pooler {
     /// Where clients come in; `None`: there is no pooler.

@@ -36,7 +36,6 @@ pub struct Restore {
 pub enum Target {
     /// As far as the archive goes.
     End,
-    /// A time.
     Time(DateTime<FixedOffset>),
     /// A name given with `pg_create_restore_point`.
     Name(String),

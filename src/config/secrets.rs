@@ -45,9 +45,7 @@ pub enum SecretsError {
     Io {
         /// "read" or "write".
         doing: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// Somebody else may have planted it.
@@ -55,7 +53,6 @@ pub enum SecretsError {
         "{path} is not used: {why}. If its content is yours, run chown {me} and chmod 600 on it; otherwise remove it"
     )]
     Foreign {
-        /// The file.
         path: PathBuf,
         /// Who could have written it.
         why: String,

@@ -27,7 +27,6 @@ pub enum Guard {
     Auto,
     /// Always: an init process is put before the agent.
     On,
-    /// Never.
     Off,
 }
 
@@ -53,7 +52,6 @@ pub enum LogFormat {
 /// Section `log`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Log {
-    /// Form.
     pub format: LogFormat,
     /// Least severe level logged.
     pub level: LogLevel,
@@ -82,9 +80,7 @@ pub struct Log {
 /// User and password of basic authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BasicAuth {
-    /// User.
     pub username: String,
-    /// Password.
     pub password: Secret,
 }
 
@@ -104,9 +100,9 @@ impl BasicAuth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyClient {
     None,
-    /// Unsafe requests.
+    /// A client certificate is required for requests that change something.
     Optional,
-    /// All.
+    /// A client certificate is required for all requests.
     Required,
 }
 
@@ -141,7 +137,7 @@ pub struct RestApi {
     pub verify_client: VerifyClient,
     /// Who may send unsafe requests; empty = all.
     pub allowlist: Vec<String>,
-    /// Members may.
+    /// Members of the cluster count as being on the allowlist.
     pub allowlist_include_members: bool,
     /// Headers of every answer.
     pub http_extra_headers: BTreeMap<String, String>,
@@ -200,7 +196,6 @@ impl Router {
 /// Section `ctl`; credentials and authorities fall back to `restapi`'s.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ctl {
-    /// Credentials.
     pub authentication: Option<BasicAuth>,
     /// Do not verify.
     pub insecure: bool,
@@ -219,11 +214,9 @@ pub struct Ctl {
 pub struct Credentials {
     /// User; `None` = libpq's default.
     pub username: Option<String>,
-    /// Password.
     pub password: Option<Secret>,
     /// Other connection options by libpq's name: `sslmode`, `sslcert`, …; versions are filtered by the writer.
     pub options: BTreeMap<String, String>,
-    /// `sslpassword`.
     pub sslpassword: Option<Secret>,
 }
 
@@ -238,7 +231,6 @@ pub struct Authentication {
     pub rewind: Option<Credentials>,
 }
 
-/// Callback commands.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Callbacks {
     pub on_start: Option<String>,
@@ -258,7 +250,6 @@ pub struct LocalPostgres {
     pub connect_address: HostPort,
     /// A proxy in front of it.
     pub proxy_address: Option<HostPort>,
-    /// The data directory.
     pub data_dir: PathBuf,
     /// Directory of the configuration files.
     pub config_dir: PathBuf,
@@ -272,7 +263,6 @@ pub struct LocalPostgres {
     pub bin_name: BTreeMap<String, String>,
     /// Database of administrative connections.
     pub database: String,
-    /// Password file.
     pub pgpass: PathBuf,
     /// Users.
     pub authentication: Authentication,
@@ -352,7 +342,6 @@ fn one_way(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
 pub struct Application {
     /// The role.
     pub username: String,
-    /// Its password.
     pub password: Option<Secret>,
     /// The database that it owns, with the schema `public` in it.
     pub database: String,
@@ -433,13 +422,10 @@ pub enum WatchdogMode {
 /// Section `watchdog` (§3.9).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watchdog {
-    /// Mode.
     pub mode: WatchdogMode,
-    /// Device.
     pub device: PathBuf,
     /// Seconds before the end of the ttl; -1: half of it.
     pub safety_margin: i64,
-    /// Driver.
     pub driver: String,
 }
 
@@ -448,7 +434,6 @@ pub struct Watchdog {
 pub struct Citus {
     /// 0 = coordinator.
     pub group: u32,
-    /// Database.
     pub database: String,
 }
 

@@ -19,7 +19,6 @@ pub struct Statement {
     pub name: String,
     /// Its value, without quotes.
     pub value: String,
-    /// The file.
     pub file: PathBuf,
     /// The line, from 1 on.
     pub line: usize,

@@ -95,11 +95,8 @@ pub struct Etcd {
     pub https: bool,
     /// Use `endpoints` only, discover nothing.
     pub use_proxies: bool,
-    /// User.
     pub username: Option<String>,
-    /// Password.
     pub password: Option<Secret>,
-    /// TLS.
     pub tls: TlsFiles,
 }
 
@@ -120,7 +117,6 @@ pub struct Consul {
     pub token: Option<Secret>,
     /// Verify the certificate.
     pub verify: bool,
-    /// TLS.
     pub tls: TlsFiles,
     /// Data centre.
     pub dc: Option<String>,
@@ -149,7 +145,6 @@ pub struct Zookeeper {
     pub verify: bool,
     /// Verify the name in it, too.
     pub check_hostname: bool,
-    /// TLS.
     pub tls: TlsFiles,
     /// Password of the key.
     pub key_password: Option<Secret>,
@@ -164,9 +159,8 @@ pub struct Zookeeper {
 pub struct Exhibitor {
     /// Exhibitor's hosts.
     pub hosts: Vec<String>,
-    /// Its port.
     pub port: u16,
-    /// Between polls.
+    /// The time between polls.
     pub poll_interval: Duration,
     /// ZooKeeper's keys; `hosts` is empty.
     pub zookeeper: Zookeeper,
@@ -214,7 +208,7 @@ pub struct Raft {
     pub max_timeout: Duration,
     /// A silent connection is lost after this.
     pub connection_timeout: Duration,
-    /// Between heartbeats.
+    /// The time between heartbeats.
     pub append_entries_period: Duration,
     /// Between attempts to connect.
     pub connection_retry_time: Duration,

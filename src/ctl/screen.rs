@@ -8,11 +8,8 @@ use super::{Failure, interrupt};
 
 /// Where a command prints and asks. Output errors end the command quietly: the reader has gone.
 pub struct Screen {
-    /// Standard output.
     pub out: Box<dyn Write + Send>,
-    /// Standard error.
     pub err: Box<dyn Write + Send>,
-    /// Standard input.
     pub input: Box<dyn BufRead + Send>,
     /// Standard output is a terminal.
     pub is_terminal: bool,

@@ -25,13 +25,11 @@ pub(super) enum GenerateError {
     /// No connection.
     #[error("Failed to establish PostgreSQL connection: {0}")]
     Connection(SqlError),
-    /// Not a superuser.
     #[error("The provided user does not have superuser privilege")]
     NotSuperuser,
     /// The environment has faults.
     #[error(transparent)]
     Environment(#[from] Faults),
-    /// Anything else.
     #[error("Unexpected exception: {0}")]
     Other(String),
 }

@@ -37,7 +37,6 @@ pub trait Probes {
     fn programs(&self, settings: &Settings) -> Result<PgVersion, String>;
 }
 
-/// The real ones.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemProbes;
 
@@ -91,7 +90,6 @@ pub struct Validation {
     pub document: Option<String>,
 }
 
-/// Validates a configuration.
 #[must_use]
 pub fn run(
     path: Option<&Path>,

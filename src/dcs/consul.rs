@@ -47,7 +47,6 @@ pub struct Settings {
     pub cacert: Option<PathBuf>,
     /// Client certificate; without `key` a PEM file that holds both.
     pub cert: Option<PathBuf>,
-    /// Its key.
     pub key: Option<PathBuf>,
     /// Data centre; without one the agent's.
     pub dc: Option<String>,

@@ -58,7 +58,6 @@ impl NoAnswer {
     }
 }
 
-/// One request.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
     pub(super) method: Method,

@@ -101,7 +101,6 @@ fn nameless<T>() -> Write<T> {
 }
 
 impl MemoryState {
-    /// An empty store.
     #[must_use]
     pub fn new() -> Self {
         MemoryState::default()
@@ -447,7 +446,6 @@ impl MemoryState {
 /// What goes wrong between one handle and the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fault {
-    /// Nothing.
     #[default]
     None,
     /// Nothing arrives: reads fail, writes do not happen, their outcome is unknown.

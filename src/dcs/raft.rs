@@ -75,7 +75,7 @@ pub struct Settings {
     pub password: Option<Secret>,
     /// An election begins when the leader has been silent for a time between this …
     pub min_timeout: Duration,
-    /// … and this.
+    /// The longest election timeout.
     pub max_timeout: Duration,
     /// Limit for connecting and for silence on a connection.
     pub connection_timeout: Duration,

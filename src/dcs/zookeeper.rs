@@ -54,7 +54,6 @@ pub struct Settings {
     pub cacert: Option<PathBuf>,
     /// Client certificate; without `key` a PEM file that holds both.
     pub cert: Option<PathBuf>,
-    /// Its key.
     pub key: Option<PathBuf>,
     /// Password of an encrypted key.
     pub key_password: Option<Secret>,

@@ -13,9 +13,7 @@ pub use super::work::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 /// What to do now, and why.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decision {
-    /// The one step.
     pub step: Step,
-    /// Its reason.
     pub why: Why,
     /// Hand this back with the next observation.
     pub memory: Memory,
@@ -71,7 +69,6 @@ pub enum Step {
     },
     /// Give the leader key to this member in one transaction after publishing the position; fall back to `Release`.
     HandOver {
-        /// To whom.
         to: MemberName,
         /// Position of the shutdown checkpoint.
         publish: Lsn,
@@ -108,7 +105,6 @@ pub enum Step {
 /// One member to ask. The address comes along because the member's key may be gone from the snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
-    /// Its name.
     pub name: MemberName,
     /// Its api_url as last published.
     pub api_url: String,

@@ -12,7 +12,6 @@ use super::observation::{Observation, PeerAnswer};
 /// One member, explained.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
-    /// Who.
     pub member: MemberName,
     /// It holds the leader key.
     pub leads: bool,

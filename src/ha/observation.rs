@@ -17,7 +17,6 @@ pub use super::work::{JobEnd, JobView, ShutdownEnd, Source, Upstream};
 /// Everything one decision may depend on.
 #[derive(Debug, Clone)]
 pub struct Observation {
-    /// My name.
     pub me: MemberName,
     /// The time of this observation.
     pub now: Moment,
@@ -33,13 +32,11 @@ pub struct Observation {
     pub lease: Option<LeaseView>,
     /// What was already tried in this turn, so that a step is not repeated in it.
     pub tried: Tried,
-    /// The local PostgreSQL.
     pub postgres: Local,
     /// The one long job.
     pub job: JobView,
     /// Answers of peers, once asked in this turn; `None` = not asked.
     pub peers: Option<Vec<Peer>>,
-    /// The watchdog device.
     pub watchdog: WatchdogView,
     /// Local requests (REST) that wait for a decision, oldest first.
     pub requests: Vec<Request>,
@@ -75,7 +72,6 @@ pub struct Death {
 /// A leader of which nothing is heard: neither its agent nor its PostgreSQL answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Silence {
-    /// Who.
     pub of: MemberName,
     /// When it was last heard.
     pub since: Moment,
@@ -108,9 +104,7 @@ pub struct FailsafeView {
 pub struct Promise {
     /// Given to whom.
     pub leader: MemberName,
-    /// Its conn_url.
     pub conn_url: String,
-    /// Its api_url.
     pub api_url: String,
     /// One ttl after it was given.
     pub until: Moment,
@@ -180,7 +174,6 @@ pub struct Settings {
     pub pause: bool,
     /// Synchronous replication mode.
     pub synchronous: Synchronous,
-    /// Failsafe mode.
     pub failsafe: bool,
     /// A leader that hears nobody lets its commits wait.
     pub isolation_hold: bool,
@@ -323,7 +316,6 @@ pub enum Outcome {
 /// The local PostgreSQL and its data directory.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Local {
-    /// The data directory.
     pub directory: Directory,
     /// The data there were made by an upgrade, of those with this identifier.
     pub succeeds: Option<SystemId>,
@@ -424,11 +416,8 @@ pub struct Connection {
     pub streaming: bool,
     /// What it is to commits.
     pub standing: SenderSyncState,
-    /// Written there.
     pub written: Option<Lsn>,
-    /// Flushed there.
     pub flushed: Option<Lsn>,
-    /// Replayed there.
     pub replayed: Option<Lsn>,
 }
 
@@ -441,14 +430,12 @@ pub enum SenderSyncState {
     Sync,
 }
 
-/// The data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Directory {
     /// Missing or empty by the rule of spec/postgres-management.md §1.3.
     Empty,
     /// Cannot be read; the text says why.
     Inaccessible(String),
-    /// There is one.
     Present {
         /// Its identifier; `None` = the control file is unreadable: broken.
         system_id: Option<SystemId>,
@@ -492,10 +479,7 @@ pub enum Process {
         crashed: bool,
     },
     /// Alive, does not accept connections yet.
-    Starting {
-        /// Since when.
-        since: Moment,
-    },
+    Starting { since: Moment },
     /// Accepts connections.
     Up,
 }
@@ -505,7 +489,6 @@ pub enum Process {
 pub enum Position {
     /// Out of recovery: it accepts writes.
     Primary {
-        /// Its timeline.
         timeline: Timeline,
         /// Its flush position.
         lsn: Lsn,
@@ -551,20 +534,15 @@ pub enum Divergence {
     /// Not checked since the last event that could have changed it.
     Unchecked,
     /// A prefix of this leader's history.
-    Prefix {
-        /// Of whom.
-        of: Source,
-    },
+    Prefix { of: Source },
     /// Diverged; the text says where, for people.
     Diverged {
-        /// From whom.
         from: Source,
         /// In words, with timelines and positions.
         detail: String,
     },
     /// A rewind was tried and failed.
     RewindFailed {
-        /// From whom.
         from: Source,
         /// So will every other: the directory lacks WAL of its own, and no archive has it.
         for_good: bool,
@@ -639,7 +617,6 @@ pub struct PeerAnswer {
     pub timeline: Option<Timeline>,
     /// The identifier of its data, if it says so.
     pub system_id: Option<SystemId>,
-    /// Its tags.
     pub tags: Tags,
     /// Its required watchdog is unusable.
     pub watchdog_failed: bool,
@@ -667,7 +644,6 @@ pub struct Received {
     pub timeline: Timeline,
 }
 
-/// The watchdog device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchdogView {
     /// It is armed, or need not be: the mode is off, or `automatic` and the device does not work.
@@ -703,7 +679,7 @@ pub enum Request {
 pub struct Memory {
     /// Members of the last snapshot that had a leader, for races in which member keys have expired.
     pub(super) last_led: BTreeMap<MemberName, crate::cluster::Member>,
-    /// Who led then.
+    /// The leader in the last snapshot that had one.
     pub(super) last_leader: Option<MemberName>,
     /// A promotion failed or the watchdog could not be armed: no race until then.
     pub(super) no_race_until: Option<Moment>,
@@ -940,14 +916,12 @@ pub(super) struct Ailing {
     pub(super) seen: Moment,
     /// It has lasted long enough to count.
     pub(super) lasting: bool,
-    /// In words.
     pub(super) because: String,
 }
 
 /// The value of `synchronous_standby_names` in force on this primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct InForce {
-    /// The value.
     pub(super) names: String,
     /// Since when it has been seen.
     pub(super) since: Moment,
@@ -965,7 +939,7 @@ pub(super) enum FailsafeOff {
     Unheard,
     /// The store has answered without a break since then, and it was off.
     Since(Moment),
-    /// A leader has.
+    /// A leader has heard that the mode is off.
     Heard,
 }
 

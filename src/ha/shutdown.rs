@@ -79,7 +79,7 @@ fn end_job(job: &Job, cancelled: bool) -> (Step, Why) {
     (step, Why::ShuttingDownJob { job: job.name() })
 }
 
-/// No job runs.
+/// Takes the next step of a shutdown while no job runs.
 pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !turn.obs.stopping {
         return PASS;

@@ -19,7 +19,10 @@ pub enum Why {
 
     // The lease and the store.
     /// The lease ends soon and was not renewed: PostgreSQL must be down before.
-    LeaseEnds { left: Duration, store_silent: bool },
+    LeaseEnds {
+        left: Duration,
+        store_silent: bool,
+    },
     /// The stop for that reason is on its way.
     LeaseEndsStopping,
     /// The lease ended; PostgreSQL accepts no writes here.
@@ -27,11 +30,15 @@ pub enum Why {
     /// A renewal is due.
     RenewalDue,
     /// The store did not say whether the renewal happened.
-    RenewalUnanswered { until: Moment },
+    RenewalUnanswered {
+        until: Moment,
+    },
     /// The store refused the renewal: the key is not ours.
     RenewalRefused,
     /// The snapshot shows somebody else.
-    KeyTaken { by: MemberName },
+    KeyTaken {
+        by: MemberName,
+    },
     /// The snapshot shows no leader although we had the key.
     KeyGone,
     /// The snapshot shows the key as ours, without a lease on record.
@@ -39,9 +46,13 @@ pub enum Why {
     /// The snapshot shows the key as ours, but the store does not confirm it.
     KeyNotConfirmed,
     /// The store is silent; the lease still covers this primary.
-    StoreSilentLeading { until: Moment },
+    StoreSilentLeading {
+        until: Moment,
+    },
     /// The store answers and lets this member read nothing; the lease still covers this primary.
-    StoreRefuses { until: Moment },
+    StoreRefuses {
+        until: Moment,
+    },
     /// The store is silent and this is no primary.
     StoreSilent,
     /// The store is silent and the cluster is paused.
@@ -57,9 +68,13 @@ pub enum Why {
     /// The store does not answer: may this leader go on?
     AskingFailsafe,
     /// All members agreed.
-    FailsafeLeading { until: Moment },
+    FailsafeLeading {
+        until: Moment,
+    },
     /// Not all of them did.
-    FailsafeRefused { until: Moment },
+    FailsafeRefused {
+        until: Moment,
+    },
     /// The store answered the renewal and rejects it: does it let this member read?
     RenewalRejected,
     /// Nothing writes here any more, and members are still bound to this one.
@@ -67,15 +82,24 @@ pub enum Why {
     /// The store is back, the key is not.
     FailsafeTakesKeyBack,
     /// Nobody holds the key, but this member gave its word to a leader.
-    BoundByFailsafe { leader: MemberName },
+    BoundByFailsafe {
+        leader: MemberName,
+    },
     /// The mode is off, and its topology goes.
     WithdrawingFailsafe,
     /// Not in the published topology, of which somebody does not answer and may lead.
-    NotInFailsafe { silent: MemberName },
+    NotInFailsafe {
+        silent: MemberName,
+    },
     /// What this agent's predecessor promised is not known, and somebody does not answer.
-    FailsafeUncertain { silent: MemberName },
+    FailsafeUncertain {
+        silent: MemberName,
+    },
     /// Not in the published topology, of which somebody else may lead.
-    KnownGoFirst { peer: MemberName, until: Moment },
+    KnownGoFirst {
+        peer: MemberName,
+        until: Moment,
+    },
     /// The members are bound to this leader.
     SwitchoverWaits,
 
@@ -91,19 +115,32 @@ pub enum Why {
 
     // Jobs.
     /// A job runs with the lease held.
-    BusyLeading { job: &'static str },
+    BusyLeading {
+        job: &'static str,
+    },
     /// A job runs without the lease.
-    Busy { job: &'static str },
+    Busy {
+        job: &'static str,
+    },
     /// The lease was lost before the promotion.
     LostBeforePromote,
     /// The lease was lost and a writable server has come up, or is about to.
-    LostDuring { job: &'static str },
+    LostDuring {
+        job: &'static str,
+    },
     /// Work with a leader that is gone holds up the race.
-    LeaderGoneDuring { job: &'static str },
+    LeaderGoneDuring {
+        job: &'static str,
+    },
     /// A forced reinitialise ends the running job.
-    CancelledForReinitialize { job: &'static str },
+    CancelledForReinitialize {
+        job: &'static str,
+    },
     /// A job that failed is tried again later.
-    JobFailed { job: &'static str, detail: String },
+    JobFailed {
+        job: &'static str,
+        detail: String,
+    },
 
     // Bootstrap and clone.
     /// Nobody has created the cluster: claim it.
@@ -129,9 +166,13 @@ pub enum Why {
     /// The key of the new cluster could not be taken yet.
     CannotTakeKey,
     /// Creating the cluster failed.
-    BootstrapFailed { detail: String },
+    BootstrapFailed {
+        detail: String,
+    },
     /// Copy a member.
-    Cloning { from: String },
+    Cloning {
+        from: String,
+    },
     /// A replica method needs no server.
     CloningWithoutLeader,
     /// It would be restored without a leader, but has confirmed commits that a backup may lack.
@@ -145,7 +186,9 @@ pub enum Why {
     /// Empty or unusable directory with the key held.
     NoDataWithLock,
     /// The directory cannot be read.
-    DirectoryInaccessible { detail: String },
+    DirectoryInaccessible {
+        detail: String,
+    },
     /// The control file is unreadable.
     DirectoryBroken,
     /// Another cluster's data.
@@ -165,7 +208,9 @@ pub enum Why {
 
     // PostgreSQL is down or starting.
     /// The lease holder's server died: start it where it stands.
-    RestartingInPlace { crashed: bool },
+    RestartingInPlace {
+        crashed: bool,
+    },
     /// The lease holder's server is down and another can lead at once.
     GivingUpLock,
     /// A standby was found running, and the store knows of no cluster.
@@ -173,12 +218,15 @@ pub enum Why {
     /// Ask whether somebody else could lead.
     AskingCandidates,
     /// The start takes too long and another can lead.
-    StartTooSlow { after: Duration },
+    StartTooSlow {
+        after: Duration,
+    },
     /// Crash recovery takes too long and another can lead.
-    RecoveryTooSlow { after: Duration },
+    RecoveryTooSlow {
+        after: Duration,
+    },
     /// The start takes long, but nobody else can lead.
     StartSlowNobodyElse,
-    /// The server starts.
     Starting,
     /// The start failed with the lease held.
     FailedToStartLeading,
@@ -189,38 +237,70 @@ pub enum Why {
     /// Start without an upstream because there is no leader.
     ReadOnlyWithoutLeader,
     /// Start as a secondary.
-    StartingAsSecondary { of: String },
+    StartingAsSecondary {
+        of: String,
+    },
     /// A former primary that was not shut down cleanly.
     CrashRecovering,
     /// Compare histories before following.
-    Comparing { with: String },
+    Comparing {
+        with: String,
+    },
     /// Does the next leader have what is here?
-    AskingNextLeader { leader: MemberName },
+    AskingNextLeader {
+        leader: MemberName,
+    },
     /// The leader has not finished its promotion.
-    WaitingForPromotion { leader: Source },
+    WaitingForPromotion {
+        leader: Source,
+    },
     /// The leader's post-promote checkpoint is not done.
-    WaitingForCheckpoint { leader: Source },
+    WaitingForCheckpoint {
+        leader: Source,
+    },
     /// Histories diverged: rewind.
-    Rewinding { from: Source, detail: String },
+    Rewinding {
+        from: Source,
+        detail: String,
+    },
     /// Histories diverged: stop first.
-    StoppingToRepair { detail: String },
+    StoppingToRepair {
+        detail: String,
+    },
     /// Histories diverged: copy again.
     Recloning {
         from: String,
         because: ReplaceReason,
     },
     /// Histories diverged and no way back is allowed.
-    CannotRejoin { leader: Source, detail: String },
+    CannotRejoin {
+        leader: Source,
+        detail: String,
+    },
     /// The WAL that this standby needs next is gone, and it is not replaced by itself.
-    WalGone { leader: Source, segment: String },
+    WalGone {
+        leader: Source,
+        segment: String,
+    },
     /// The WAL that this standby needs next is gone, so the standby is cloned again.
-    RecloningForWal { leader: Source, segment: String },
+    RecloningForWal {
+        leader: Source,
+        segment: String,
+    },
     /// pg_rewind did not finish in the data directory, and nothing else may replace it.
-    HalfRewound { mark: String },
+    HalfRewound {
+        mark: String,
+    },
     /// Histories diverged, and the directory is not replaced in pause.
-    RecloneAwaitsResume { leader: Source, detail: String },
+    RecloneAwaitsResume {
+        leader: Source,
+        detail: String,
+    },
     /// Histories diverged, and nothing is mended in pause.
-    DivergedPaused { leader: Source, detail: String },
+    DivergedPaused {
+        leader: Source,
+        detail: String,
+    },
     /// PostgreSQL is down in pause.
     DownPaused,
     /// The key goes because PostgreSQL is down in pause.
@@ -228,35 +308,61 @@ pub enum Why {
     /// The server does not answer queries.
     NoAnswer,
     /// The server answers, and does not let this agent in.
-    LockedOut { detail: String },
+    LockedOut {
+        detail: String,
+    },
     /// A primary has not answered queries for too long: it has failed.
-    SilentPrimary { after: Duration },
+    SilentPrimary {
+        after: Duration,
+    },
     /// The disk takes nothing, and another can lead.
-    KilledForDisk { after: Duration },
+    KilledForDisk {
+        after: Duration,
+    },
     /// The disk takes nothing: nothing is begun here.
-    DiskHangs { after: Duration },
+    DiskHangs {
+        after: Duration,
+    },
 
     // The race.
     /// No race because a promotion failed or the watchdog is unusable.
-    NoRaceUntil { until: Moment },
+    NoRaceUntil {
+        until: Moment,
+    },
     /// Delayed by `primary_race_backoff`.
-    RaceBackoff { until: Moment },
+    RaceBackoff {
+        until: Moment,
+    },
     /// The tag forbids it.
     NoFailover,
     /// This history has left the cluster's: leading with it would lose what the last leader acknowledged.
-    KnownDiverged { from: Source },
+    KnownDiverged {
+        from: Source,
+    },
     /// The watchdog is required and unusable.
     WatchdogUnusable,
     /// This node could not serve as leader, and another can.
-    CannotServe { because: String },
+    CannotServe {
+        because: String,
+    },
     /// A peer does not know yet how much it has.
-    PeerReplaying { peer: MemberName, until: Moment },
+    PeerReplaying {
+        peer: MemberName,
+        until: Moment,
+    },
     /// A peer whose PostgreSQL is about to run may have been on a timeline that this one has never seen.
-    PeerReturning { peer: MemberName, until: Moment },
+    PeerReturning {
+        peer: MemberName,
+        until: Moment,
+    },
     /// Too far behind the last published position.
-    LagsBehind { bytes: u64 },
+    LagsBehind {
+        bytes: u64,
+    },
     /// Behind it, and those who are not may not have appeared yet.
-    AwaitingMembers { bytes: u64 },
+    AwaitingMembers {
+        bytes: u64,
+    },
     /// Behind the cluster's timeline.
     BehindTimeline {
         mine: Option<Timeline>,
@@ -265,9 +371,14 @@ pub enum Why {
     /// Peers are to be asked.
     AskingPeers,
     /// A peer is a running primary.
-    PrimaryAlive { peer: MemberName },
+    PrimaryAlive {
+        peer: MemberName,
+    },
     /// A peer has more.
-    PeerAhead { peer: MemberName, lsn: Lsn },
+    PeerAhead {
+        peer: MemberName,
+        lsn: Lsn,
+    },
     /// A peer with the same position has a higher priority.
     PeerPreferred {
         peer: MemberName,
@@ -275,7 +386,9 @@ pub enum Why {
         mine: i64,
     },
     /// A named candidate is healthy.
-    LeavingToCandidate { candidate: MemberName },
+    LeavingToCandidate {
+        candidate: MemberName,
+    },
     /// The former leader of a switchover holds back.
     FormerLeaderHoldsBack,
     /// Try to get the key.
@@ -291,7 +404,10 @@ pub enum Why {
     /// Whether we got the key is unknown.
     RaceInDoubt,
     /// A primary on an old timeline without the key.
-    StalePrimary { mine: Timeline, cluster: Timeline },
+    StalePrimary {
+        mine: Timeline,
+        cluster: Timeline,
+    },
     /// A primary that could not get the free key.
     PrimaryLostRace,
 
@@ -299,11 +415,18 @@ pub enum Why {
     /// What commits would have to wait for here is in force before it counts.
     PreparingToLead,
     /// The leader answers nobody here: do the others hear it?
-    SuspectingLeader { leader: MemberName },
+    SuspectingLeader {
+        leader: MemberName,
+    },
     /// Another member hears it.
-    LeaderHeard { leader: MemberName, by: MemberName },
+    LeaderHeard {
+        leader: MemberName,
+        by: MemberName,
+    },
     /// Neither the leader nor the other members answer, so it may be this member that is cut off.
-    HearingNobody { leader: MemberName },
+    HearingNobody {
+        leader: MemberName,
+    },
     /// Nobody hears it, and it could still acknowledge commits with those that cannot be cut off.
     CannotCutOff {
         leader: MemberName,
@@ -311,23 +434,37 @@ pub enum Why {
         needed: usize,
     },
     /// This standby receives nothing from it any more.
-    CuttingOff { leader: MemberName },
+    CuttingOff {
+        leader: MemberName,
+    },
     /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although nobody leads.
-    LeavingLast { leader: MemberName },
+    LeavingLast {
+        leader: MemberName,
+    },
     /// Enough of them do so, and this one has everything.
-    TakingOver { leader: MemberName },
+    TakingOver {
+        leader: MemberName,
+    },
     /// The leader's container has ended, and with it every process that could write.
-    LeaderDied { leader: MemberName },
+    LeaderDied {
+        leader: MemberName,
+    },
     /// It has, and some standby still receives what it had sent before.
-    LastWalArrives { leader: MemberName },
+    LastWalArrives {
+        leader: MemberName,
+    },
     /// The leader is there after all.
-    TurnedAway { leader: MemberName },
+    TurnedAway {
+        leader: MemberName,
+    },
     /// The synchronous state is another one.
     CutEnds,
     /// Members that have turned away from this leader are to come back.
     TakingBack,
     /// The key must not be free before the lease of the one from whom it was taken is over.
-    KeyIsOwed { until: Moment },
+    KeyIsOwed {
+        until: Moment,
+    },
 
     // Leading.
     /// Promote after winning.
@@ -336,16 +473,20 @@ pub enum Why {
     PromotedWithLock,
     /// Promotion accepted, still in recovery.
     PromotionUnderWay,
-    /// The promotion failed.
-    PromotionFailed { detail: String },
-    /// Arm the watchdog.
+    PromotionFailed {
+        detail: String,
+    },
     ArmingWatchdog,
     /// The watchdog could not be armed.
     WatchdogFailed,
     /// Steady.
-    Leading { me: MemberName },
+    Leading {
+        me: MemberName,
+    },
     /// Steady, leader of a standby cluster.
-    LeadingStandbyCluster { me: MemberName },
+    LeadingStandbyCluster {
+        me: MemberName,
+    },
     /// The history document is behind.
     WritingHistory,
     /// Synchronous mode is off; its document goes.
@@ -353,7 +494,9 @@ pub enum Why {
     /// A primary in a standby cluster.
     BecameStandbyCluster,
     /// Its shutdown checkpoint is what the other side has to receive.
-    PublishingEnd { at: Lsn },
+    PublishingEnd {
+        at: Lsn,
+    },
 
     // Synchronous replication.
     /// The synchronous state begins, or this leader takes it over.
@@ -366,7 +509,9 @@ pub enum Why {
     /// The last write of the synchronous state was not answered: settle it first.
     SettlingSync,
     /// Whom commits wait for changes.
-    AssigningNames { names: Option<String> },
+    AssigningNames {
+        names: Option<String>,
+    },
     /// What is confirmed now may be changed under a lease confirmed now.
     ConfirmingLease,
     /// Strict mode and no standby: commits wait.
@@ -376,67 +521,105 @@ pub enum Why {
     /// The server has not taken up what its commits shall wait for.
     NamesNotInForce,
     /// The server uses this value instead of what its files say.
-    NamesOverridden { names: String },
+    NamesOverridden {
+        names: String,
+    },
     /// Not a synchronous standby.
     NotSynchronous,
     /// Too few of the voters are known not to be ahead.
-    TooFewVotes { votes: u32, needed: u32 },
+    TooFewVotes {
+        votes: u32,
+        needed: u32,
+    },
     /// A synchronous standby asks to be released before it stops.
     LeavingSynchronousDuty,
 
     // Switchover.
     /// This leader cannot serve as it should, and another can.
-    SteppingDown { because: String },
+    SteppingDown {
+        because: String,
+    },
     /// A request was carried out; it goes.
     RequestDone,
     /// A request that cannot be carried out.
-    RequestRefused { because: &'static str },
+    RequestRefused {
+        because: &'static str,
+    },
     /// Stop for a switchover.
-    SwitchingOver { candidate: Option<MemberName> },
+    SwitchingOver {
+        candidate: Option<MemberName>,
+    },
     /// PostgreSQL is stopping; the safe point is not reached.
     StoppingForSwitchover,
     /// Shut down; which candidate has everything?
-    VerifyingCandidates { at: Lsn },
+    VerifyingCandidates {
+        at: Lsn,
+    },
     /// The candidate does not receive from here yet.
-    AwaitingConnection { candidate: MemberName },
+    AwaitingConnection {
+        candidate: MemberName,
+    },
     /// Nobody has everything yet.
-    NobodyCaughtUp { at: Lsn },
+    NobodyCaughtUp {
+        at: Lsn,
+    },
     /// Somebody has, but not the one of the highest priority, which still receives.
-    AwaitingPreferred { peer: MemberName, at: Lsn },
+    AwaitingPreferred {
+        peer: MemberName,
+        at: Lsn,
+    },
     /// The key goes straight to the candidate.
-    HandingOver { to: MemberName, at: Lsn },
+    HandingOver {
+        to: MemberName,
+        at: Lsn,
+    },
     /// The key is deleted for the candidates to race.
-    ReleasingFor { to: MemberName, at: Lsn },
+    ReleasingFor {
+        to: MemberName,
+        at: Lsn,
+    },
     /// Nobody has caught up: the old leader starts again.
-    SwitchoverAbandoned { at: Lsn },
+    SwitchoverAbandoned {
+        at: Lsn,
+    },
 
     // Following.
     /// Steady.
-    Following { me: MemberName, leader: MemberName },
+    Following {
+        me: MemberName,
+        leader: MemberName,
+    },
     /// Point replication at the leader, or what the tags say.
     FollowingDifferent {
         leader: MemberName,
         upstream: String,
     },
     /// PostgreSQL is restarted to follow another upstream.
-    RestartingToFollow { upstream: String },
+    RestartingToFollow {
+        upstream: String,
+    },
     /// The leader's member document is missing.
-    LeaderUnknown { leader: Source },
+    LeaderUnknown {
+        leader: Source,
+    },
     /// Replay is paused by settings that are smaller than the primary's.
     RestartingForRoom,
     /// Another node leads and this is a primary.
-    SomebodyElseLeads { leader: MemberName },
+    SomebodyElseLeads {
+        leader: MemberName,
+    },
     /// A member of a standby cluster follows the remote server.
     FollowingRemote,
     /// Logical slots are copied, so that their consumers survive a failover to this node.
     CopyingSlots {
-        /// From whom.
         leader: MemberName,
     },
 
     // Pause.
     /// Primary with the lock.
-    LeadingPaused { me: MemberName },
+    LeadingPaused {
+        me: MemberName,
+    },
     /// Primary without the lock.
     PrimaryWithoutLockPaused,
     /// The key goes because this is no primary.
@@ -446,15 +629,18 @@ pub enum Why {
 
     // Requests and shutdown.
     /// A local request is accepted or refused.
-    Answering { accepted: bool },
-    /// Restart.
+    Answering {
+        accepted: bool,
+    },
     Restarting,
     /// Stop before a copy.
     StoppingToReinitialize,
     /// The agent stops: PostgreSQL first.
     ShuttingDown,
     /// The agent stops: a job is to end first.
-    ShuttingDownJob { job: &'static str },
+    ShuttingDownJob {
+        job: &'static str,
+    },
     /// The key is deleted at the end.
     ReleasingAtShutdown,
     /// The agent ends.
@@ -462,7 +648,9 @@ pub enum Why {
     /// The agent ends and leaves PostgreSQL alone.
     ShutDownPaused,
     /// PostgreSQL did not stop.
-    CannotStop { detail: String },
+    CannotStop {
+        detail: String,
+    },
 }
 
 /// A reason in words: what the log says, and what else `explain` tells.

@@ -11,7 +11,6 @@ use crate::types::MemberName;
 /// A leader that asks for this member's word.
 #[derive(Debug, Clone, Copy)]
 pub struct FailsafeRequest<'a> {
-    /// Its name.
     pub leader: &'a MemberName,
     /// Where it says that it answers.
     pub api_url: &'a str,
@@ -22,9 +21,7 @@ pub struct FailsafeRequest<'a> {
 /// This member, and what its own store has told it.
 #[derive(Debug, Clone, Copy)]
 pub struct Listener<'a> {
-    /// Its name.
     pub me: &'a MemberName,
-    /// Its tags.
     pub tags: &'a Tags,
     /// The cluster as the store has shown it within the last ttl.
     pub cluster: &'a Cluster,

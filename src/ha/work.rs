@@ -17,24 +17,17 @@ pub enum Job {
     },
     /// Start the server as a primary where it stands (crash recovery under the held lease).
     StartPrimary {
-        /// Give up after.
+        /// The time after which the start is given up.
         timeout: Duration,
     },
     /// Start the server as a standby.
-    StartStandby {
-        /// Of whom.
-        of: Upstream,
-    },
+    StartStandby { of: Upstream },
     /// Restart a running standby because its new settings need it.
-    RestartToFollow {
-        /// Whom.
-        of: Upstream,
-    },
+    RestartToFollow { of: Upstream },
     /// Leave recovery. The agent starts it only with the lease at hand.
     Promote,
     /// Stop the server and stay down.
     Stop {
-        /// How.
         mode: StopMode,
         /// Bound; `None` = until it is down (escalates to immediate at the bound).
         bound: Option<Duration>,
@@ -51,27 +44,15 @@ pub enum Job {
         data: Data,
     },
     /// Copy logical slots from the leader, which takes a restart.
-    CopySlots {
-        /// From whom.
-        from: Upstream,
-        /// Which.
-        slots: Vec<String>,
-    },
+    CopySlots { from: Upstream, slots: Vec<String> },
     /// Compare histories with this leader; the result is the observation's `divergence`.
-    CheckDivergence {
-        /// With whom.
-        with: Upstream,
-    },
+    CheckDivergence { with: Upstream },
     /// Single-user crash recovery, so that a rewind is possible.
     CrashRecovery,
     /// pg_rewind from this server (stopped before).
-    Rewind {
-        /// From whom.
-        from: Upstream,
-    },
+    Rewind { from: Upstream },
     /// Put the directory aside or remove it (as the settings allow), then clone.
     Replace {
-        /// From whom.
         from: Upstream,
         /// What it replaces for, for the log.
         because: ReplaceReason,
@@ -164,7 +145,6 @@ pub enum Data {
     Upgraded,
 }
 
-/// How to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopMode {
     /// Disconnect clients, checkpoint.
@@ -195,13 +175,10 @@ pub enum StopPurpose {
 /// Why a directory is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplaceReason {
-    /// The operator asked.
     Requested,
     /// The operator asked for a base backup of the leader, whatever methods are configured (spec/postgres-management.md §9.4).
     RequestedFromLeader,
-    /// Histories diverged.
     Diverged,
-    /// A rewind failed.
     RewindFailed,
     /// No rewind can mend it. It must be kept aside, or stay where it is.
     Unrewindable,
@@ -226,13 +203,9 @@ impl ReplaceReason {
 /// The one long job.
 #[derive(Debug, Clone, PartialEq)]
 pub enum JobView {
-    /// None.
     Idle,
-    /// At work.
     Running {
-        /// What.
         job: Job,
-        /// Since when.
         since: Moment,
         /// A stop has written its shutdown checkpoint at this position: no commit can be acknowledged any more (the safe
         /// point), although the postmaster may still run (archiving, slow walsenders).
@@ -242,9 +215,7 @@ pub enum JobView {
     },
     /// Ended; shown in exactly one turn.
     Finished {
-        /// What.
         job: Job,
-        /// How.
         end: JobEnd,
     },
 }
@@ -275,21 +246,15 @@ pub struct ShutdownEnd {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Upstream {
     /// A member of this cluster.
-    Member {
-        /// Its name.
-        name: MemberName,
-        /// Its conn_url.
-        conn_url: String,
-    },
+    Member { name: MemberName, conn_url: String },
     /// The remote primary of a standby cluster (or its archive only).
     Remote {
         /// Host or hosts; `None`: archive only.
         host: Option<String>,
         /// Port or ports.
         port: Option<String>,
-        /// Slot there.
+        /// The slot on the upstream server.
         slot: Option<String>,
-        /// Its restore_command.
         restore_command: Option<String>,
     },
     /// Configured as a standby of nobody (read-only, waits).

@@ -23,7 +23,7 @@ Usage: patroni_wale_restore --scope NAME --datadir DIR --connstring DSN --envdir
 /// How often the leader is asked for its position.
 const LOOKS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
-/// Of WAL-E's segments.
+/// The size of WAL-E's segments.
 const SEGMENT: u64 = 16 << 20;
 
 pub(super) fn run(arguments: &[String], variables: &Variables, say: &mut Say<'_>) -> u8 {

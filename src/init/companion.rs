@@ -13,7 +13,6 @@ use crate::types::Moment;
 /// Ends within this time make it wait longer.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// See the module.
 #[derive(Debug)]
 pub(super) struct Companion {
     /// The fingerprint of the settings that it is to have.

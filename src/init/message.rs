@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::process::ProcessId;
 use crate::types::Moment;
 
-/// One message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {
     /// PostgreSQL may be writable until this moment; by then it is stopped or the promise has been renewed.

@@ -25,7 +25,6 @@ pub(crate) enum End {
     Lost(String),
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Lifeline(TcpStream);
 

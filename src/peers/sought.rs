@@ -18,7 +18,7 @@ use super::Client;
 pub struct Sought {
     /// The cluster's name.
     pub scope: String,
-    /// The member's.
+    /// The member's name.
     pub name: MemberName,
     /// The identifiers that its data can have; none: any.
     pub system_ids: Vec<SystemId>,

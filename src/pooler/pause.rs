@@ -13,7 +13,6 @@ pub(crate) enum Primary {
     /// There is none.
     #[default]
     Absent,
-    /// It serves.
     Serves,
     /// It is about to stop, and waits for its sessions to end.
     Drains,
@@ -24,7 +23,6 @@ pub(crate) enum Primary {
 pub(super) enum AdminCommand {
     /// Let go of the server as soon as no transaction is open, and let clients wait.
     Pause,
-    /// Go on.
     Resume,
 }
 

@@ -9,7 +9,6 @@ use tokio::process::Command;
 use crate::config::env::search_path;
 use crate::postgres::process::binaries::{self, ChildKind};
 
-/// Its name.
 const NAME: &str = "pgbouncer";
 /// Debian puts it where only root looks.
 const PACKAGED: &str = "/usr/sbin";

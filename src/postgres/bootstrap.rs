@@ -35,10 +35,8 @@ pub enum BootstrapError {
     /// An option of `bootstrap.initdb` cannot be used.
     #[error("bootstrap.initdb: {0}")]
     Option(#[from] OptionProblem),
-    /// initdb failed.
     #[error("initdb of {} failed: {output}", data_dir.display())]
     Initdb {
-        /// The data directory.
         data_dir: PathBuf,
         /// What it wrote to standard error.
         output: String,
@@ -58,25 +56,15 @@ pub enum BootstrapError {
     /// A statement failed.
     #[error("creating the user {user} failed: {source}")]
     User {
-        /// Whom.
         user: String,
-        /// Why.
         source: tokio_postgres::Error,
     },
     /// A database, or the role that shall own it, could not be made.
     #[error("creating the database {name} failed: {source}")]
-    Database {
-        /// Its name.
-        name: String,
-        /// Why.
-        source: SqlError,
-    },
+    Database { name: String, source: SqlError },
     /// The directory has content that a bootstrap would destroy.
     #[error("{} is not empty; a new cluster needs an empty data directory", data_dir.display())]
-    NotEmpty {
-        /// The data directory.
-        data_dir: PathBuf,
-    },
+    NotEmpty { data_dir: PathBuf },
 }
 
 /// Runs initdb on an empty directory (§7.2). `section`: `bootstrap.initdb`; `words`: arguments after those, as they are. A directory left by a
@@ -659,7 +647,6 @@ pub async fn post_bootstrap(
 /// What became of the directory of a failed bootstrap.
 #[derive(Debug)]
 pub enum CleanUp {
-    /// There was nothing.
     Nothing,
     /// It is kept for inspection under another name.
     Moved(PathBuf),

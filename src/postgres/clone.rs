@@ -83,7 +83,6 @@ pub enum Method {
 /// Section `postgresql.<method>` (§9.3).
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct CustomMethod {
-    /// Its name.
     pub name: String,
     /// The command to split into words.
     pub command: String,
@@ -183,22 +182,12 @@ fn custom_method(name: &str, section: &Map<String, Value>) -> CustomMethod {
 pub enum CloneError {
     /// The directory has content that nobody gave up.
     #[error("{} is not empty, and nothing says that it may be replaced; reinitialize the member to clone it anew", data_dir.display())]
-    Occupied {
-        /// The data directory.
-        data_dir: PathBuf,
-    },
+    Occupied { data_dir: PathBuf },
     /// The directory may be replaced only if it is kept aside.
     #[error("{} is not replaced because it cannot be kept aside: {reason}; reinitialize the member to give it up", data_dir.display())]
-    NotKept {
-        /// The data directory.
-        data_dir: PathBuf,
-        /// In words.
-        reason: String,
-    },
-    /// All methods failed.
+    NotKept { data_dir: PathBuf, reason: String },
     #[error("no replica could be made in {}: {}", data_dir.display(), failures.join("; "))]
     AllFailed {
-        /// The data directory.
         data_dir: PathBuf,
         /// One text for each method.
         failures: Vec<String>,

@@ -36,7 +36,6 @@ const OF_NONE: &str = "SELECT 100::oid AS coll, NULL::text AS made, NULL::text A
 /// What depends on how text sorts in one database, and was made by other rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stale {
-    /// Its name.
     pub database: String,
     /// The version of the rules that it was made by, and of those that the server has.
     pub versions: [String; 2],
@@ -46,7 +45,6 @@ pub struct Stale {
     pub partitioned: Vec<String>,
 }
 
-/// An index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Index {
     /// With its schema, as SQL has it.
@@ -180,7 +178,6 @@ pub async fn rules(settings: &Settings) -> Result<Vec<Rules>, SqlError> {
 }
 
 impl Rules {
-    /// In which database.
     #[must_use]
     pub fn database(&self) -> &str {
         &self.database

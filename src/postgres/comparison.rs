@@ -20,7 +20,6 @@ const REPLICATION_TELLS_RECOVERY: u32 = 14;
 /// Where a node's history ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalPosition {
-    /// Its timeline.
     pub timeline: Timeline,
     /// Replayed (running standby), minimum recovery end (stopped standby), or latest checkpoint (stopped primary).
     pub lsn: Lsn,

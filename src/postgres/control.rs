@@ -36,7 +36,6 @@ pub struct ControlData {
     pub min_recovery_end: Lsn,
     /// The timeline of `min_recovery_end`; `None` when the position is zero.
     pub min_recovery_timeline: Option<Timeline>,
-    /// `wal_log_hints`.
     pub wal_log_hints: Option<bool>,
     /// Data pages carry checksums.
     pub data_checksums: bool,
@@ -99,9 +98,7 @@ pub enum ControlError {
     /// The file could not be read.
     #[error("cannot read {path}: {source}")]
     Unreadable {
-        /// The file.
         path: String,
-        /// Why.
         source: std::io::Error,
     },
     /// A layout this program does not know.

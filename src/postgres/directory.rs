@@ -36,20 +36,13 @@ const MARKER: &str = ".howdah-incomplete";
 pub enum DirectoryError {
     /// Something else has this name.
     #[error("{} is not a directory; set postgresql.data_dir to one", path.display())]
-    NotADirectory {
-        /// The data directory.
-        path: PathBuf,
-    },
+    NotADirectory { path: PathBuf },
     /// It was emptied, or removed, since somebody last looked.
     #[error("{} is empty; not starting PostgreSQL there", path.display())]
-    Emptied {
-        /// The data directory.
-        path: PathBuf,
-    },
+    Emptied { path: PathBuf },
     /// Some files are the source's already, some still its own. PostgreSQL would not notice.
     #[error("pg_rewind did not finish in {}, as {} says; not starting PostgreSQL there", path.display(), mark.display())]
     HalfRewound {
-        /// The data directory.
         path: PathBuf,
         /// What [`half_rewound`] found.
         mark: PathBuf,
@@ -57,26 +50,18 @@ pub enum DirectoryError {
     /// PostgreSQL would refuse it.
     #[error("{} belongs to user {owner}, but PostgreSQL runs as user {me}; change its owner (chown -R {me})", path.display())]
     WrongOwner {
-        /// The data directory.
         path: PathBuf,
-        /// Its owner.
         owner: u32,
         /// Who PostgreSQL is going to run as.
         me: u32,
     },
     /// PostgreSQL would refuse it.
     #[error("{} has permissions {mode:04o}; PostgreSQL demands 0700 or 0750 (chmod it)", path.display())]
-    TooOpen {
-        /// The data directory.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
+    TooOpen { path: PathBuf, mode: u32 },
     /// It was made by another major version.
     #[error("{} was made by PostgreSQL {found}, the programs are {programs}; take an image or packages that have PostgreSQL {found} as well, and then `patronictl upgrade {programs}`",
         path.display())]
     OtherMajor {
-        /// The data directory.
         path: PathBuf,
         /// `PG_VERSION`.
         found: String,
@@ -107,7 +92,6 @@ pub enum DirectoryError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{}' is defined in {setting}, {why}", path.display())]
 pub struct SupportError {
-    /// The directory.
     pub path: PathBuf,
     /// The setting that names it.
     pub setting: &'static str,

@@ -16,7 +16,6 @@ use crate::types::{Lsn, Moment, PgVersion, ReplicationState, Timeline};
 /// What a sample shall contain beyond the positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Wants {
-    /// The replication slots.
     pub slots: bool,
     /// What the checkpointer is doing.
     pub checkpointer: bool,
@@ -47,7 +46,6 @@ pub struct Sample {
     pub replayed: Lsn,
     /// Commit time of the last replayed transaction.
     pub replayed_timestamp: Option<PgTimestamp>,
-    /// Replay is paused.
     pub replay_paused: bool,
     /// What this standby has room for, while replay is paused; from 14 on, where a standby pauses when its primary needs more. Before, and
     /// otherwise, an operator has paused it.
@@ -61,7 +59,6 @@ pub struct Sample {
     pub restores: bool,
     /// `synchronous_commit`, as far as it tells which position of a standby counts: `remote_apply`, `remote_write`, or else `on`.
     pub synchronous_commit: String,
-    /// `synchronous_standby_names`.
     pub synchronous_standby_names: String,
     /// `pg_stat_replication`, in its order.
     pub walsenders: Vec<Sender>,
@@ -98,9 +95,7 @@ pub struct Sender {
     pub pid: i64,
     /// Positions the standby has confirmed.
     pub written: Option<Lsn>,
-    /// Flushed there.
     pub flushed: Option<Lsn>,
-    /// Replayed there.
     pub replayed: Option<Lsn>,
     /// When its last message was sent, by its own clock; from 12 on.
     pub replied: Option<String>,

@@ -16,7 +16,6 @@ use crate::types::PgVersion;
 /// How a wait for readiness ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
-    /// It accepts connections.
     Accepting,
     /// It is up, in recovery, and accepts no connections before it is promoted (`hot_standby` off).
     Standby,

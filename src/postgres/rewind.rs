@@ -53,7 +53,6 @@ pub async fn source_is_ready(
     }))
 }
 
-/// What pg_rewind needs.
 #[derive(Debug, Clone)]
 pub struct RewindRequest<'a> {
     /// This node.
@@ -76,7 +75,6 @@ pub enum RewindError {
     /// pg_rewind reported an error.
     #[error("pg_rewind of {} failed: {output}", data_dir.display())]
     Failed {
-        /// The data directory.
         data_dir: PathBuf,
         /// The last lines it wrote.
         output: String,
@@ -87,18 +85,13 @@ pub enum RewindError {
     },
     /// The source has another cluster's data; the directory is as it was.
     #[error("no rewind of {}: another cluster's server has the address of the source", data_dir.display())]
-    OtherSystem {
-        /// The data directory.
-        data_dir: PathBuf,
-    },
+    OtherSystem { data_dir: PathBuf },
     /// There is no room for what it would copy; the directory is as it was.
     #[error("no room for pg_rewind: it needs {needed_mb} MB and {free_mb} MB are free in {}", data_dir.display())]
     NoRoom {
-        /// The data directory.
         data_dir: PathBuf,
         /// What it would copy, and a little for the start afterwards.
         needed_mb: u64,
-        /// What is free.
         free_mb: u64,
     },
     /// It could not be started, or was cancelled.

@@ -72,15 +72,12 @@ pub enum ScriptError {
     /// The directory cannot be read.
     #[error("cannot read the scripts in {}: {source}", directory.display())]
     Unreadable {
-        /// The directory.
         directory: PathBuf,
-        /// Why.
         source: io::Error,
     },
     /// There is no bash, as a rule.
     #[error("cannot run the scripts for a new cluster with bash: {0}")]
     Unstartable(io::Error),
-    /// One failed.
     #[error(
         "a script for the new cluster failed ({0}); the log above names it, and has what it said"
     )]

@@ -463,7 +463,6 @@ impl SqlError {
     }
 }
 
-/// An open connection.
 pub struct Session {
     /// Why it does not go the configured way.
     refused: Option<SqlError>,

@@ -105,7 +105,6 @@ impl Stopped {
 pub struct StopError {
     /// The postmaster.
     pub pid: i32,
-    /// Why.
     pub source: std::io::Error,
 }
 

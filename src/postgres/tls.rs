@@ -65,9 +65,7 @@ pub enum TlsError {
     File {
         /// Which setting names it.
         setting: &'static str,
-        /// Its path.
         path: String,
-        /// What is wrong.
         reason: String,
     },
     /// Something this program cannot do.

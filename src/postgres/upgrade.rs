@@ -75,7 +75,6 @@ pub enum UpgradeError {
     Configuration {
         /// The other major.
         major: String,
-        /// The file.
         path: PathBuf,
         /// In the program's words.
         reason: String,
@@ -105,7 +104,6 @@ pub enum UpgradeError {
 pub struct Preparation {
     /// The present server.
     pub settings: Settings,
-    /// Its programs.
     pub old_programs: PathBuf,
     /// The programs of the new major version.
     pub new_programs: PathBuf,

@@ -39,7 +39,6 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Address {
-    /// Opens a connection.
     pub(super) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         Ok(match self {
             Address::Tcp(host, port) => {

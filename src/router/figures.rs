@@ -36,7 +36,7 @@ impl Ending {
     ];
 }
 
-/// Of one port.
+/// The counters of one port.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     pub(super) accepted: AtomicU64,

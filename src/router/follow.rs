@@ -36,7 +36,6 @@ const LOOK_UP: Duration = Duration::from_secs(5);
 enum News {
     /// Somebody speaks there, who may have been started anew, under another address.
     Voice,
-    /// A member's picture.
     Report(String, Report),
     /// The store's; `None`: it does not answer.
     Store(Option<Seen>),

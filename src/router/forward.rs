@@ -125,7 +125,6 @@ impl Source {
     }
 }
 
-/// See the module.
 pub(super) struct Forwarder {
     poll: OwnedFd,
     listeners: Vec<(Port, TcpListener)>,

@@ -99,7 +99,7 @@ pub(super) enum Dialogue {
     Opening,
     /// The server will answer with one byte whether it encrypts.
     Asked,
-    /// In the clear.
+    /// The connection is not encrypted.
     Clear(Clear),
     /// Encrypted, or not understood.
     Opaque,

@@ -14,7 +14,6 @@ use crate::types::{MemberName, PgState, Revision, Role, SystemId};
 pub struct Report {
     /// The cluster's name.
     pub scope: String,
-    /// Who says this.
     pub member: MemberName,
     /// The identifier of its data, if it has any.
     pub system_id: Option<SystemId>,
@@ -46,14 +45,12 @@ pub struct Seen {
     pub leader: Option<(MemberName, Revision)>,
     /// Identifiers that the data of its members can have, none before there are any; `None`: it is not said.
     pub system_ids: Option<Vec<SystemId>>,
-    /// Everybody.
     pub members: Vec<Listed>,
 }
 
 /// One member, by its document in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
     pub name: MemberName,
     /// Host and port of its PostgreSQL.
     pub address: Option<(String, u16)>,

@@ -391,7 +391,6 @@ impl RoutingState {
         }
     }
 
-    /// Where connections go.
     pub(super) fn routes(&self, rules: Rules) -> Routes {
         let Some(seen) = self.latest() else {
             return Routes::default();

@@ -45,7 +45,6 @@ pub(super) struct Known {
     pub(super) speakers: Vec<String>,
 }
 
-/// See the module.
 pub(super) struct Status {
     pub(super) scope: String,
     pub(super) client: Client,

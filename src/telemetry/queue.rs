@@ -47,7 +47,6 @@ pub struct Backlog {
     pub lost: u64,
 }
 
-/// See the module.
 pub(super) struct Queue {
     sender: mpsc::Sender<Entry>,
     queued: Arc<AtomicUsize>,

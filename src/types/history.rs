@@ -7,7 +7,6 @@ use super::{Lsn, Malformed, Timeline};
 pub struct HistoryEntry {
     /// The timeline that was left.
     pub timeline: Timeline,
-    /// Where.
     pub switch_point: Lsn,
     /// What PostgreSQL wrote as the reason.
     pub reason: String,

@@ -360,7 +360,6 @@ pub(in crate::agent) async fn annotate(
 /// The leader's server, as a replica reaches it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Primary<'a> {
-    /// Where it is.
     pub(super) server: &'a Server,
     /// How both know each other.
     pub(super) tls_identity: &'a Files,

@@ -28,19 +28,14 @@ pub(in crate::agent) enum TrialError {
         "there is no room for a second copy beside the data: {free} MB are free, and it takes {needed} MB"
     )]
     NoRoom {
-        /// Megabytes.
+        /// The free space, in megabytes.
         free: u64,
-        /// Megabytes.
+        /// The space that the restore needs, in megabytes.
         needed: u64,
     },
     /// Its place cannot be made or removed.
     #[error("{}: {source}", path.display())]
-    File {
-        /// The place.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// It could not be brought back.
     #[error(transparent)]
     Program(#[from] ProgramError),
@@ -65,7 +60,7 @@ impl TrialError {
     }
 }
 
-/// Where it happens.
+/// The directory in which a trial restore is made.
 fn place(settings: &Settings) -> PathBuf {
     Home::of(&settings.data_dir).dir().join("trial")
 }

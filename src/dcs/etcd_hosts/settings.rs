@@ -21,7 +21,6 @@ pub struct Settings {
     pub protocol: String,
     /// User, if etcd has authentication on.
     pub username: Option<String>,
-    /// The user's password.
     pub password: Option<Secret>,
     /// Turns on the verification of the server.
     pub cacert: Option<PathBuf>,

@@ -89,7 +89,6 @@ impl Cache {
         told.is_some_and(|at| clock::now().since(at) <= settled) && state.pods.alive.is_some()
     }
 
-    /// The snapshot.
     pub(super) fn snapshot(&self) -> Cluster {
         self.assemble(&self.state())
     }

@@ -157,7 +157,6 @@ fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 /// One record of the log file.
 #[derive(Debug, Serialize, Deserialize)]
 enum Line {
-    /// A vote.
     Vote(Vote<NodeId>),
     /// Entries, consecutive.
     Append(Vec<Entry>),
@@ -618,7 +617,6 @@ pub(crate) struct Position {
 }
 
 impl Shared {
-    /// An empty state.
     pub(crate) fn new(clock: fn() -> Moment) -> Arc<Shared> {
         Arc::new(Shared {
             applied: Mutex::default(),

@@ -32,7 +32,6 @@ pub(crate) enum Request {
     },
     /// Carry out a command.
     Propose {
-        /// The command.
         command: Command,
         /// How long the caller waits, milliseconds.
         budget: u64,
@@ -40,10 +39,7 @@ pub(crate) enum Request {
         forwarded: bool,
     },
     /// I lead in this term and stop: stand for election.
-    Stand {
-        /// The term.
-        term: u64,
-    },
+    Stand { term: u64 },
     /// Up to which index must I have applied the log to read the latest state?
     ReadIndex,
     /// Tell when something visible has changed since `after`; `None` = at once.
@@ -53,7 +49,6 @@ pub(crate) enum Request {
     },
     /// The records below a prefix.
     Read {
-        /// The prefix.
         prefix: String,
         /// How long the caller waits, milliseconds.
         budget: u64,
@@ -159,6 +154,5 @@ pub(crate) enum Reply {
 pub(crate) struct Numbered<T> {
     /// Number of the request.
     pub(crate) number: u64,
-    /// The content.
     pub(crate) body: T,
 }

@@ -110,7 +110,6 @@ pub(crate) struct Node {
 
 /// A started node; dropping it stops everything the node does.
 pub(crate) struct Running {
-    /// The node.
     pub(crate) node: Arc<Node>,
     tasks: JoinSet<()>,
 }

@@ -63,7 +63,6 @@ pub(crate) struct PeerSettings {
     pub(crate) credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
     /// Limit for connecting, and for silence while requests wait.
     pub(crate) timeout: Duration,
-    /// The clock.
     pub(crate) clock: fn() -> Moment,
     /// Trouble that has been logged, by address.
     pub(crate) troubles: Arc<Troubles>,

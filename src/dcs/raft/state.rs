@@ -35,7 +35,6 @@ pub(crate) struct RequestId {
 pub(crate) struct Command {
     /// For recognising repetitions.
     pub(crate) request: RequestId,
-    /// What to do.
     pub(crate) action: Action,
 }
 
@@ -109,7 +108,6 @@ pub(crate) enum Action {
     },
     /// Removes a key whose time is over, unless it has been renewed in between.
     Expire {
-        /// The key.
         key: String,
         /// The renewal that the proposer saw.
         renewed: u64,
@@ -123,25 +121,18 @@ pub(crate) enum Guard {
     Absent(String),
     /// The key exists and has what is named here.
     Holds {
-        /// The key.
         key: String,
-        /// Its value.
         value: Option<String>,
-        /// Its revision.
         revision: Option<u64>,
-        /// Its owner.
         owner: Option<String>,
     },
 }
 
-/// One change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// Creates or replaces.
     Put {
-        /// The key.
         key: String,
-        /// Its new value.
         value: String,
         /// Lives that long without renewal, in milliseconds; `None` = for ever.
         ttl: Option<u64>,
@@ -152,7 +143,6 @@ pub(crate) enum Change {
     },
     /// Another full time to live.
     Renew {
-        /// The key.
         key: String,
         /// The new time to live, milliseconds.
         ttl: u64,
@@ -175,7 +165,6 @@ pub(crate) enum Outcome {
 /// One key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// Its value.
     pub(crate) value: String,
     /// Log index of the last change of value or owner.
     pub(crate) revision: u64,

@@ -100,9 +100,7 @@ fn invalid(text: impl std::fmt::Display) -> io::Error {
 
 /// One connection after the handshake.
 pub(crate) struct Connection {
-    /// Receives.
     pub(crate) reader: FrameReader,
-    /// Sends.
     pub(crate) writer: FrameWriter,
     /// Who is at the other end.
     pub(crate) peer: Introduction,

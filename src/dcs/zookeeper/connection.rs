@@ -204,7 +204,6 @@ impl Servers {
 #[derive(Debug)]
 pub(super) struct Lost(pub(super) String);
 
-/// An open connection.
 pub(super) struct Connection {
     wire: Pin<Box<dyn Wire>>,
     address: String,

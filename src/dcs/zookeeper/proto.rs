@@ -63,7 +63,6 @@ impl Acl {
     }
 }
 
-/// One request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
     Create {
@@ -158,7 +157,6 @@ impl Request {
         }
     }
 
-    /// The whole frame.
     pub(super) fn frame(&self, number: i32) -> Vec<u8> {
         let mut out = Out::default();
         out.int(number);

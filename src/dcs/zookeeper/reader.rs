@@ -18,9 +18,7 @@ use crate::types::Moment;
 /// Somebody wants to read until then; answered or told why there is no answer.
 pub(super) type Asked = (Moment, Answer);
 
-/// What is wanted.
 pub(super) enum Answer {
-    /// The cluster.
     Cluster(oneshot::Sender<Result<Cluster, String>>),
     /// Every Citus group.
     Groups(oneshot::Sender<Result<BTreeMap<u32, Cluster>, String>>),

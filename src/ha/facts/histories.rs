@@ -18,7 +18,6 @@ pub(in crate::ha) struct Reference {
     pub(in crate::ha) is_ready: bool,
     /// Its control file shows its timeline, as far as is known.
     pub(in crate::ha) has_checkpoint: bool,
-    /// Where it is.
     pub(in crate::ha) server: Option<Upstream>,
 }
 
@@ -103,7 +102,6 @@ pub(in crate::ha) fn restores_the_same(
 
 /// A known divergence from the leader.
 pub(in crate::ha) struct Diverged {
-    /// In words.
     pub(in crate::ha) detail: String,
     /// pg_rewind would find nothing to do: it compares timelines by their numbers.
     pub(in crate::ha) same_number: bool,

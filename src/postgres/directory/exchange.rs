@@ -59,7 +59,6 @@ pub enum ExchangeError {
     /// From the last time.
     #[error("{} is still there from an earlier {word}: remove it, or move it away", path.display())]
     StillKept {
-        /// Where.
         path: PathBuf,
         /// What was done then.
         word: &'static str,
@@ -70,7 +69,6 @@ pub enum ExchangeError {
         path.display()
     )]
     NoDirectory {
-        /// The data directory.
         path: PathBuf,
         /// What there is to do.
         instead: &'static str,
@@ -78,7 +76,6 @@ pub enum ExchangeError {
     /// WAL or tablespaces.
     #[error("{} belongs to the data and lies elsewhere: {instead}", path.display())]
     Outside {
-        /// The part.
         path: PathBuf,
         /// What there is to do.
         instead: &'static str,
@@ -88,9 +85,7 @@ pub enum ExchangeError {
     Unable {
         /// What there is to do.
         instead: &'static str,
-        /// The data directory.
         path: PathBuf,
-        /// What it says.
         source: io::Error,
     },
     /// An operation of the file system failed.

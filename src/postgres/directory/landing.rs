@@ -35,7 +35,6 @@ pub(in crate::postgres) enum LandingError {
     /// Nobody can tell whose its files are.
     #[error("{} is not empty, and the source does not say whether these are its own files: {why}; move them away", place.display())]
     Unknown {
-        /// The place.
         place: PathBuf,
         /// What the source said.
         why: String,

@@ -13,7 +13,6 @@ use crate::postgres::files::write::FileError;
 /// In the place of a tablespace or of the WAL: what a copy that is being made puts there. Whoever finds it may remove it.
 pub(in crate::postgres) const STAGE: &str = ".howdah-copy";
 
-/// One part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
     /// In the data directory.

@@ -41,7 +41,6 @@ pub enum OptionProblem {
     /// It belongs to us.
     #[error("{option} option for {tool} is not allowed")]
     NotAllowed {
-        /// The tool.
         tool: &'static str,
         /// Option without dashes.
         option: String,
@@ -51,17 +50,13 @@ pub enum OptionProblem {
         "Error when parsing {tool} key {item}: value should be string value or a single key-value pair"
     )]
     Malformed {
-        /// The tool.
         tool: &'static str,
         /// What was found.
         item: String,
     },
     /// The section is neither.
     #[error("{tool} options must be list or dict")]
-    NotOptions {
-        /// The tool.
-        tool: &'static str,
-    },
+    NotOptions { tool: &'static str },
 }
 
 /// `--opt[=value]` arguments, and the items that were left out. `Null` is no options.

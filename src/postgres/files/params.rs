@@ -20,13 +20,11 @@ pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder_
 pub struct Parameters(BTreeMap<String, (String, String)>);
 
 impl Parameters {
-    /// No settings.
     #[must_use]
     pub fn new() -> Self {
         Parameters::default()
     }
 
-    /// Sets one value.
     pub fn set(&mut self, name: impl Into<String>, value: impl Into<String>) {
         let name = name.into();
         self.0

@@ -14,9 +14,7 @@ use crate::postgres::files::params::Parameters;
 pub struct FileError {
     /// What was tried ("write", "rename", …).
     pub action: &'static str,
-    /// Which file.
     pub path: PathBuf,
-    /// Why it failed.
     pub source: io::Error,
 }
 

@@ -29,9 +29,7 @@ pub enum Kind {
 /// Inclusive limits and the unit of a bare number.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Range {
-    /// Smallest allowed value.
     pub min: f64,
-    /// Largest allowed value.
     pub max: f64,
     /// `kB`, `8kB`, `ms` …; `None`: no unit is accepted.
     pub unit: Option<&'static str>,
@@ -71,16 +69,13 @@ pub enum Problem {
     Invalid {
         /// Setting.
         name: String,
-        /// Its value.
         value: String,
         /// Kind, in Patroni's words.
         kind: &'static str,
     },
-    /// Out of range.
     OutOfRange {
         /// Setting.
         name: String,
-        /// Its value.
         value: String,
         /// Whether it was below the minimum.
         too_low: bool,
@@ -91,14 +86,12 @@ pub enum Problem {
     Unexpected {
         /// Setting.
         name: String,
-        /// Its value.
         value: String,
     },
     /// A setting that the cluster controls has a value it must not have.
     Controlled {
         /// Setting.
         name: String,
-        /// Its value.
         value: String,
         /// What is used instead.
         default: String,

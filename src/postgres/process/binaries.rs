@@ -72,17 +72,14 @@ pub enum ToolError {
     Unstartable {
         /// Its path or name.
         program: String,
-        /// Why.
         source: std::io::Error,
     },
-    /// It failed.
     #[error("{program} ended with {status}: {stderr}")]
     Failed {
         /// Its path or name.
         program: String,
         /// Exit code or signal.
         status: ExitStatus,
-        /// What it said.
         stderr: String,
     },
     /// What it was asked for does not fit into memory.
@@ -93,7 +90,6 @@ pub enum ToolError {
         /// How many bytes were not kept.
         left_out: usize,
     },
-    /// It was cancelled.
     #[error("{program} was cancelled")]
     Cancelled {
         /// Its path or name.
@@ -104,7 +100,6 @@ pub enum ToolError {
 /// What a program left behind.
 #[derive(Debug, Clone)]
 pub struct ToolOutput {
-    /// How it ended.
     pub status: ExitStatus,
     /// Its standard output; of a very long one the first and the last part. Invalid UTF-8 is replaced.
     pub stdout: String,

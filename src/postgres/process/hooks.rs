@@ -16,7 +16,6 @@ use crate::postgres::process::output::in_message;
 use crate::postgres::process::{Process, kill_tree};
 use crate::types::Malformed;
 
-/// What happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     OnStart,
@@ -163,37 +162,24 @@ pub enum HookError {
     /// The configured text is no command.
     #[error("{setting}: {source}")]
     NoCommand {
-        /// Which setting.
         setting: String,
         /// What is wrong with it.
         source: Malformed,
     },
     /// It could not be started, or was cancelled.
     #[error("{setting}: {source}")]
-    NotRun {
-        /// Which setting.
-        setting: String,
-        /// Why.
-        source: ToolError,
-    },
+    NotRun { setting: String, source: ToolError },
     /// It ended with an error.
     #[error("{setting}: the command ended with {status}: {stderr}")]
     Failed {
-        /// Which setting.
         setting: String,
         /// Exit code or signal.
         status: std::process::ExitStatus,
-        /// What it said.
         stderr: String,
     },
     /// It took too long and was ended.
     #[error("{setting}: the command took longer than {} s and was ended", limit.as_secs_f32())]
-    TooSlow {
-        /// Which setting.
-        setting: String,
-        /// The limit.
-        limit: Duration,
-    },
+    TooSlow { setting: String, limit: Duration },
 }
 
 /// Runs a configured command and waits for its success. `extra`: arguments after the configured ones; `environment`: added variables.

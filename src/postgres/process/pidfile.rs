@@ -27,7 +27,6 @@ pub struct PidFile {
     pub data_dir: Option<PathBuf>,
     /// Start time in seconds since 1970.
     pub start_time: Option<i64>,
-    /// Its port.
     pub port: Option<u16>,
     /// The first Unix socket directory, if any.
     pub socket_dir: Option<PathBuf>,

@@ -24,7 +24,6 @@ pub enum SingleUserError {
     /// The server failed.
     #[error("PostgreSQL in single-user mode ended with {status}: {output}")]
     Failed {
-        /// How it ended.
         status: std::process::ExitStatus,
         /// Everything it wrote.
         output: String,

@@ -28,7 +28,6 @@ pub enum StartError {
     Unstartable {
         /// Its path.
         program: PathBuf,
-        /// Why.
         source: io::Error,
     },
 }

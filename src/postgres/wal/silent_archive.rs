@@ -16,7 +16,7 @@ use crate::postgres::promote::titled;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// For each one after that was in vain.
 const LESS_PATIENCE: Duration = Duration::from_millis(500);
-/// Between two looks.
+/// The time between two checks.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// Ends the commands that wait for the archive, until it is dropped. `is_ours`: tells by its command line the process that may be ended with

@@ -34,7 +34,6 @@ const REPLAY_PERIOD: Duration = Duration::from_millis(20);
 /// A slot as the leader has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Copy {
-    /// Its name.
     pub name: String,
     /// The content of its state file.
     pub state: Vec<u8>,

@@ -140,7 +140,6 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Sends one frame.
     pub(crate) async fn send(&mut self, payload: &[u8]) -> io::Result<()> {
         let mut frame = vec![0; 4];
         match &self.key {

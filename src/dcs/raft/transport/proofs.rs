@@ -14,7 +14,7 @@ pub(super) struct Matter<'a> {
     pub(super) secret: &'a Secret,
     /// The caller's introduction.
     pub(super) first: &'a [u8],
-    /// The callee's.
+    /// The callee's introduction.
     pub(super) second: &'a [u8],
 }
 

@@ -1,7 +1,8 @@
 //! The agent: wires the store, the local PostgreSQL, the peers and the API together and runs the loop.
 //!
-//! Reading order: `run` (one turn), `observe` (the picture), `act` (the only place that changes the world), `work` (the long jobs),
-//! `publish` (what others see). Nothing here decides who leads: that is `ha`.
+//! Reading order: `run` (one turn), `observe` (the core's input), `act` (carries out its steps), `work` (the long jobs),
+//! `publish` (what others see). Nothing here decides who leads: that is `ha`. Backups, major upgrades and Citus have tasks of their
+//! own beside the loop.
 
 mod act;
 mod backups;

@@ -50,7 +50,7 @@ const NEVER: Duration = Duration::from_secs(86_400);
 pub(crate) struct Pooler {
     /// The configuration, which a SIGHUP has read again.
     pub(crate) loaded: Loaded,
-    /// The router's door for it.
+    /// The router's listener for it.
     pub(crate) server: SocketAddr,
     /// What the router knows of the primary.
     pub(crate) primary: watch::Receiver<Primary>,

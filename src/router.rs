@@ -180,7 +180,7 @@ fn run(
             listeners.push((port, listener));
         }
     }
-    // Its own door: whatever else there is, it reaches the primary, and nobody but this machine comes in there.
+    // The pooler has its own listener: whatever else there is, it reaches the primary, and nobody but this machine comes in there.
     let mut server = None;
     if config.pooler.listen.is_some() {
         let listener = open(&HostPort {

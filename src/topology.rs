@@ -13,7 +13,7 @@ use crate::node::SynchronousMode;
 use crate::types::{Lsn, MemberName, Role, Timeline};
 use crate::{peers, timestamps};
 
-/// A member's place in the cluster.
+/// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterRole {
     /// Holds the lock.

@@ -1,4 +1,4 @@
-//! Carries a decision out; the only place that changes the world. What it learns goes back into the observation.
+//! Carries out one step that the core has decided. What it learns goes back into the observation.
 
 use std::time::Duration;
 

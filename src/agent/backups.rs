@@ -672,7 +672,7 @@ impl BackupWorker {
         }
     }
 
-    /// Goes on answering while something is done. `busy`: what becomes of other wishes meanwhile.
+    /// Goes on answering while something is done. `busy`: what becomes of other requests meanwhile.
     async fn attend<T>(&mut self, work: impl Future<Output = T>, busy: &Taken) -> T {
         let mut work = std::pin::pin!(work);
         loop {

@@ -1,6 +1,6 @@
 //! Work on files beside the loop, with a limit: a disk that hangs lets nobody go who has asked it for something, not even to be killed.
 //!
-//! What is asked in one lane is done in that order, also what nobody waits for any more: an older write never follows a newer one.
+//! One worker handles its requests in order, even those that nobody waits for any more: an older write never follows a newer one.
 
 use std::io;
 use std::sync::{Arc, Mutex};

@@ -180,7 +180,7 @@ impl Agent {
                 send(reply, lifelines.filter(|_| mine == Some(&session)));
                 false
             }
-            // The clerk has answered it already (`failsafe`).
+            // The responder task has answered it already (`failsafe`).
             Command::FailsafePing { reply, .. } => {
                 send(reply, FailsafeOutcome::NotEnabled);
                 false

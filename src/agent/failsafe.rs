@@ -1,6 +1,6 @@
 //! Failsafe mode in the agent (spec/ha.md §14): a leader asks, a member gives its word.
 //!
-//! A member answers although its loop may be waiting for the same store: a task ahead of the loop (the clerk) does it. [`Pledge`] is
+//! A member answers although its loop may be waiting for the same store: a task ahead of the loop ([`spawn_responder`]) does it. [`Pledge`] is
 //! the interlock between the two: whoever has given its word does not try to get the leader key, whoever tries gives no word.
 
 use std::collections::BTreeMap;

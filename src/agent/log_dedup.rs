@@ -1,14 +1,14 @@
-//! Complaints that would repeat themselves: the same one again is no news, also where only a length of time in it differs.
+//! Keeps the log from repeating itself. Lines that differ only in a duration count as one.
 
-/// So many different complaints about one thing are remembered.
+/// How many different lines about one subject are remembered.
 const REMEMBERED: usize = 16;
 
-/// What was complained of one thing since it was last in order: of two troubles that take turns, each is said once.
+/// The lines logged about one subject since it last worked. Two problems that alternate are each logged once.
 #[derive(Debug, Default)]
 pub(super) struct LogDedup(Vec<String>);
 
 impl LogDedup {
-    /// Whether this was not said yet.
+    /// Whether this line has not been logged yet.
     pub(super) fn is_news(&mut self, line: &str) -> bool {
         let line = without_times(line);
         if self.0.contains(&line) {
@@ -21,13 +21,13 @@ impl LogDedup {
         true
     }
 
-    /// There is nothing to complain of any more.
+    /// The problem is over, so its next occurrence is logged again.
     pub(super) fn forget(&mut self) {
         self.0.clear();
     }
 }
 
-/// What the loop complains of.
+/// The problems that the loop has logged, by subject.
 #[derive(Debug, Default)]
 pub(super) struct LoggedProblems {
     /// The store cannot be read.

@@ -376,7 +376,7 @@ impl Agent {
         end
     }
 
-    /// Builds the picture of this moment.
+    /// Builds the observation of this moment.
     async fn observation(&mut self, store: StoreView) -> Observation {
         let postgres = self.observe_postgres().await;
         let mut settings = self.settings.clone();

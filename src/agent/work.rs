@@ -41,7 +41,7 @@ use super::job::{Ended, Gate, Reporter};
 use super::plan::{Plan, StartAs};
 use super::server::Server;
 
-/// A start that takes longer than this without a timeout of its own is given up (spec/postgres-management.md §3.3: pg_ctl_timeout).
+/// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
 const STANDBY_START_LIMIT: Duration = Duration::from_secs(300);
 
 /// For the archive command to take what a primary left behind.

@@ -204,7 +204,7 @@ impl Rules {
         now: Moment,
         allowed_members: &AllowedMembers,
     ) -> Result<(), Refused> {
-        // Without an allowlist a leader in need must not be turned away from a door that is open to everybody else.
+        // Without an allowlist a leader in need must not be turned away from an API that is open to everybody else.
         let members_count = self.include_members
             && match allowed_members {
                 AllowedMembers::Members(_) => true,

@@ -225,7 +225,7 @@ fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
     })
 }
 
-/// What becomes of a wish; `None`: nobody has said so in time.
+/// The outcome of a request; `None`: nobody has said so in time.
 async fn submit(
     backups: &Backups,
     patience: Duration,

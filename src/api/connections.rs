@@ -1,5 +1,5 @@
 //! Connections on which something has been said: what each is waiting for, how long it may, and which gives way when there are too many
-//! (spec/rest-api.md D3). The silent ones wait in the `pending`.
+//! (spec/rest-api.md D3). The silent ones wait in `pending`.
 //!
 //! A connection begins until its first request is complete; then it is by turns answering and idle. Of those that begin and those that
 //! are idle, whichever are more give way, the longest-waiting of them first: a crowd of handshakes that do not end keeps nobody out, and

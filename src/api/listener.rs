@@ -1,6 +1,6 @@
 //! The accept loop: no caller, however slow or silent, keeps a health check waiting (spec/rest-api.md §1, D3).
 //!
-//! A connection waits in the `pending` until something arrives on it. Only then it gets what it takes to be answered, and carries requests
+//! A connection waits in `pending` until something arrives on it. Only then it gets what it takes to be answered, and carries requests
 //! one after another for as long as its client wants, within the deadlines and the cap of `connections`.
 
 use std::convert::Infallible;

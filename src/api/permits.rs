@@ -1,7 +1,6 @@
-//! Requests that wait for something slow: the store, the agent, PostgreSQL, or news for as long as their client likes. There is a place
-//! for so many of each kind. One more takes that of whoever has waited longest, and of nobody whose credentials or certificate are known
-//! while somebody else waits. So a crowd that asks what cannot be answered leaves connections to the health checks, and no kind stands
-//! in the way of another.
+//! Limits the requests that wait for something slow: the store, the agent, PostgreSQL, or a stream of events. Each kind has a fixed number
+//! of permits. When none is free, a new request evicts the one that has waited longest, and anonymous clients are evicted before
+//! authenticated ones. So a flood of requests leaves connections for the health checks, and no kind blocks another.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,13 +9,13 @@ use tokio::sync::Semaphore;
 
 use crate::mutex::lock;
 
-/// What happens to who loses a place.
+/// Called when a request loses its permit.
 type OnEviction = Box<dyn FnOnce() + Send>;
 
 /// Whether the client is known, and a number that grows: the first has to go first.
 type Key = (bool, u64);
 
-/// The places of one kind.
+/// The permits of one kind.
 #[derive(Clone)]
 pub(super) struct Permits(Arc<Shared>);
 
@@ -39,7 +38,7 @@ impl Permits {
         }))
     }
 
-    /// A place, free or another one's; `None`: all belong to clients that are known, and this one is not. `on_eviction` is called if it is
+    /// A permit, free or another one's; `None`: all belong to clients that are known, and this one is not. `on_eviction` is called if it is
     /// lost before it is dropped.
     pub(super) fn take(
         &self,
@@ -63,7 +62,7 @@ impl Permits {
         Some(self.permit(key))
     }
 
-    /// A place that nobody has to leave.
+    /// A permit that nobody has to leave.
     pub(super) fn take_free(&self) -> Option<Permit> {
         let mut taken = self.0.taken();
         if taken.permits.len() >= self.0.limit {
@@ -75,7 +74,7 @@ impl Permits {
         Some(self.permit(key))
     }
 
-    /// A place for a request that is told when it has lost it.
+    /// A permit for a request that is told when it has lost it.
     pub(super) fn wait(&self, is_known: bool) -> Option<Waiting> {
         let lost = Arc::new(Semaphore::new(0));
         let told = lost.clone();
@@ -121,7 +120,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Resolves when somebody else has the place.
+    /// Resolves when somebody else has the permit.
     pub(super) async fn lost(&self) {
         // There are no permits: this ends when the semaphore is closed.
         let _closed = self.lost.acquire().await;

@@ -27,7 +27,7 @@ pub struct TlsIdentity {
 /// The common name in every certificate: who a member is follows from its certificate as a whole.
 pub const NAME: &str = "howdah";
 
-/// Where pgBackRest finds the papers of one backup.
+/// Where pgBackRest finds the keys and certificates of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Files {
     /// This member's certificate.

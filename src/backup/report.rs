@@ -33,7 +33,7 @@ pub struct Report {
     pub failures: u64,
     /// How the archive does; the leader knows.
     pub archive: Option<Archive>,
-    /// The last time that this member was to take the cluster back to an earlier moment.
+    /// The last time that this member was asked to restore the cluster to an earlier moment.
     pub restore: Option<Restoration>,
 }
 
@@ -230,7 +230,7 @@ mod tests {
     }
 }
 
-/// What somebody wants of whoever makes the backups.
+/// A request to the backup worker.
 #[derive(Debug)]
 pub enum BackupRequest {
     /// To know what there is now; answered when the report says it.
@@ -241,7 +241,7 @@ pub enum BackupRequest {
     Restore(RestoreSpec, oneshot::Sender<Taken>),
 }
 
-/// What becomes of a wish.
+/// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
     /// A backup is being made.

@@ -61,7 +61,7 @@ pub enum Unreachable {
     },
 }
 
-/// How far a running cluster is to go back.
+/// The point to which a running cluster is to be restored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreSpec {
     /// The moment.

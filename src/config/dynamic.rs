@@ -156,7 +156,7 @@ pub struct Dynamic {
     pub isolation_hold: bool,
     /// In the synchronous modes a leader that is gone or silent is replaced before its lease ends. Howdah's own.
     pub fast_failover: bool,
-    /// How long a silent one is borne with.
+    /// How long the leader may be silent.
     pub fast_failover_timeout: Duration,
     /// Maintenance mode.
     pub pause: bool,
@@ -224,7 +224,7 @@ const FREE_SPACE: u64 = 32 << 20;
 /// How long a disk may take nothing. Volumes in a cloud stall for some seconds now and then.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a silent leader is borne with, and the least that is more than a beat that was missed.
+/// How long a silent leader is tolerated, and the least that is more than a beat that was missed.
 const SILENCE: Duration = Duration::from_millis(1200);
 const SHORTEST_SILENCE: Duration = Duration::from_millis(700);
 

@@ -71,7 +71,7 @@ struct State {
     answered: Option<(u64, Moment)>,
 }
 
-/// What a read has found that asked for no values: enough to tell whether a copy has everything.
+/// What a read has found that asked for no values: enough to tell whether a copy is up to date.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
     /// How many keys there are.

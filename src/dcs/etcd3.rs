@@ -218,7 +218,7 @@ impl Etcd3 {
         self.get(deadline, key).await.ok()
     }
 
-    /// Reads the leader key and renews the lease, if there is one. The copy is confirmed if it has everything; if not, whoever wants it next
+    /// Reads the leader key and renews the lease, if there is one. The copy is confirmed if it is up to date; if not, whoever wants it next
     /// reads it.
     ///
     /// A node that has lost its place as etcd's leader without knowing renews leases that have ended elsewhere (before 3.4.31 and 3.5.13). So

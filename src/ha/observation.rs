@@ -113,7 +113,7 @@ pub struct Promise {
 /// When somebody was last heard: the time at which what was answered had been asked, never later than the answer. `None`: not yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Heard {
-    /// The store itself, not its cached picture.
+    /// The store itself, not its cached snapshot.
     pub store: Option<Moment>,
     /// Any other member's REST API.
     pub members: Option<Moment>,
@@ -203,7 +203,7 @@ pub struct Settings {
     pub stop_margin: Duration,
     /// A leader whose container has provably ended is replaced before its lease ends, in the asynchronous mode.
     pub fast_failover: bool,
-    /// How long a silent leader is borne with in the synchronous modes; `None`: to the end of its lease.
+    /// How long a silent leader is tolerated in the synchronous modes; `None`: to the end of its lease.
     pub silence_limit: Option<Duration>,
 }
 

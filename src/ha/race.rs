@@ -270,7 +270,7 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
     (mine < theirs).then_some(Why::PeerPreferred { peer, theirs, mine })
 }
 
-/// The named candidate of a paused cluster. A planned change takes a synchronous standby that has everything, as everywhere.
+/// The named candidate of a paused cluster. A planned change takes a synchronous standby that is up to date, as everywhere.
 pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let planned =
         switchover::in_force(turn, cluster).is_some_and(|request| request.leader.is_some());

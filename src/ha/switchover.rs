@@ -1,4 +1,4 @@
-//! Planned changes of the leader: a request in the `failover` document, the stop, and giving the key to one who has everything
+//! Planned changes of the leader: a request in the `failover` document, the stop, and giving the key to a member that is up to date
 //! (spec/ha.md §9, §6.6, §7.3, §23.4).
 
 use std::collections::BTreeSet;
@@ -351,7 +351,7 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Gives the key to somebody who has everything up to `at`; `None`: nobody has.
+/// Gives the key to a member that has all WAL up to `at`; `None`: nobody has.
 pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
     let named = cluster
         .failover
@@ -397,7 +397,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
     }
 }
 
-/// The stopping server still sends to a member of a higher priority than the one that has everything: that is a matter of milliseconds.
+/// The stopping server still sends to a member of a higher priority than the one that is up to date: that is a matter of milliseconds.
 fn await_preferred(
     turn: &mut Turn<'_>,
     behind: Vec<(MemberName, PeerAnswer)>,

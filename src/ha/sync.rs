@@ -459,7 +459,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         return rely_on_nobody(turn, cluster);
     }
     let me = Node::from(&turn.obs.me);
-    // A state that quorum mode has left behind keeps its quorum: not every voter of it has everything.
+    // A state that quorum mode has left behind keeps its quorum: not every voter of it is up to date.
     let (quorum, others) = match mode.style {
         Style::Priority if !mode.strict => (0, Nodes::new()),
         Style::Priority | Style::Quorum => (cluster.sync.quorum, others(turn, cluster, &me)),

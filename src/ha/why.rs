@@ -441,7 +441,7 @@ pub enum Why {
     LeavingLast {
         leader: MemberName,
     },
-    /// Enough of them do so, and this one has everything.
+    /// Enough of them do so, and this one is up to date.
     TakingOver {
         leader: MemberName,
     },
@@ -551,7 +551,7 @@ pub enum Why {
     },
     /// PostgreSQL is stopping; the safe point is not reached.
     StoppingForSwitchover,
-    /// Shut down; which candidate has everything?
+    /// Shut down; which candidate is up to date?
     VerifyingCandidates {
         at: Lsn,
     },
@@ -559,7 +559,7 @@ pub enum Why {
     AwaitingConnection {
         candidate: MemberName,
     },
-    /// Nobody has everything yet.
+    /// No candidate is up to date yet.
     NobodyCaughtUp {
         at: Lsn,
     },

@@ -117,7 +117,7 @@ impl Settings {
         session
     }
 
-    /// The configuration file. `home`: the directory of its files and its socket. `server`: the router's door for it.
+    /// The configuration file. `home`: the directory of its files and its socket. `server`: the router's listener for it.
     pub(super) fn configuration(&self, home: &Path, server: SocketAddr) -> String {
         let (home, host, port) = (home.display(), server.ip(), server.port());
         let database = self.database.replace('\'', "''");

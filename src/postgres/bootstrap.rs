@@ -215,7 +215,7 @@ fn local_names(user: &str, roles: &[&str], version: PgVersion) -> String {
 /// What decides about our own arguments for initdb.
 struct InitdbInputs<'a> {
     superuser: &'a Credentials,
-    /// `data-checksums: false` is no argument, and a wish all the same.
+    /// `data-checksums: false` yields no argument, but still has to be honoured.
     checksums: Option<bool>,
     version: PgVersion,
 }

@@ -1,5 +1,5 @@
-//! What a new cluster has for those who use it: a database of the superuser's, and an ordinary role with a database of its own. And the closed
-//! door behind which it gets them.
+//! What a new cluster has for those who use it: a database of the superuser's, and an ordinary role with a database of its own. They are
+//! created while no client can reach the server.
 
 use std::fs::{self, DirBuilder};
 use std::io;

@@ -1,6 +1,6 @@
 //! Hears what members say, from all of them at once, and tells the forwarding thread where connections go.
 //!
-//! Nobody is asked in intervals: each member that speaks our REST API sends its picture when it changes. One that cannot be heard is tried
+//! Nobody is asked in intervals: each member that speaks our REST API sends its report when it changes. One that cannot be heard is tried
 //! again, and what it said last still counts.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +66,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Follows for ever, and does what the forwarding thread wishes.
+    /// Follows for ever, and does what the forwarding thread requests.
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
         let (sender, mut news) = mpsc::unbounded_channel();
         let judge = (self.store.is_some().then(|| STORE.to_owned())).or_else(|| self.agent.clone());

@@ -76,7 +76,7 @@ pub(super) enum ForwarderRequest {
     EndIdle(MemberName, Vec<SocketAddr>),
 }
 
-/// In the place of a session's number: the door at that place could not let somebody in.
+/// In the place of a session's number: the listener with that index could not accept a connection.
 const LISTENER: u32 = 0;
 
 /// Whose socket an event is about.

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, Initialize, Member, lag};
 use crate::topology;
 use crate::types::{MemberName, PgState, Revision, Role, SystemId};
 
-/// One event: the member's whole picture.
+/// One event: the member's whole report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// The cluster's name.

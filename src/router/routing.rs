@@ -1,6 +1,6 @@
 //! From what members say to where connections go, and which of them end. Pure: no sockets, no clock.
 //!
-//! The whole picture is looked at each time. What a member says of itself counts for as long as it is heard; of one that is not, because
+//! The whole state is looked at each time. What a member says of itself counts for as long as it is heard; of one that is not, because
 //! its agent is being restarted or its host is gone, the others say what its document in the store says. Who holds the leader key is said
 //! by whoever knows the key's latest revision. What members of another cluster say counts for nothing, whatever its name is.
 

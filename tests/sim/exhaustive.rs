@@ -36,7 +36,7 @@ const NODES: usize = 3;
 const DEPTH: usize = 5;
 /// Longer than a server's processes need to take up a setting.
 const MOMENT: Duration = Duration::from_millis(150);
-/// Longer than a silent leader is borne with.
+/// Longer than a silent leader is tolerated.
 const SILENT_FOR: Duration = Duration::from_secs(3);
 
 /// What may still happen from outside.

@@ -54,7 +54,7 @@ pub(crate) const LOOP_WAIT: Duration = Duration::from_secs(3);
 pub(crate) const RETRY: Duration = Duration::from_secs(3);
 /// How long a disk may take nothing.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a silent leader is borne with, where it is not to the end of its lease.
+/// How long a silent leader is tolerated, where it is not to the end of its lease.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1200);
 const TICK: u64 = 25;
 const STEPS_MAX: u32 = 24;

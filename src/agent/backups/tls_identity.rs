@@ -26,7 +26,7 @@ use super::program::{self, place};
 const VALID: Days = Days::new(60);
 const RENEWED: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// Has papers ready for as long as replicas are to make backups.
+/// Keeps a key and a certificate ready for as long as replicas are to make backups.
 pub(super) async fn keep(
     mut backup_config: watch::Receiver<Option<Arc<Backup>>>,
     mut view: ViewReceiver,

@@ -27,7 +27,7 @@ use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
 
 use super::Work;
 
-/// Who has brought the data of a new cluster.
+/// Where the data of a new cluster came from.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DataOrigin<'a> {
     /// A method of the configuration.

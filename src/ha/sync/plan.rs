@@ -249,7 +249,7 @@ fn tighten(state: &State, wanted: usize, active: &Nodes) -> Change {
     }
 }
 
-/// Priority mode with the list as wanted: whoever has everything is published.
+/// Priority mode with the list as wanted: every standby that is up to date is published.
 fn publish_ready(situation: &Situation) -> Change {
     let state = &situation.state;
     let voters: Nodes = situation

@@ -1,4 +1,4 @@
-//! A turn: decide, act, take the outcome into the picture, decide again.
+//! A turn: decide, act, take the outcome into the observation, decide again.
 
 use std::sync::Arc;
 
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// Takes the outcome of a store operation into the picture.
+    /// Takes the outcome of a store operation into the observation.
     pub(super) fn acted(
         &mut self,
         node: usize,

@@ -45,6 +45,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     // write may have happened, whatever the last reading said.
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     turn.memory
+        .tenure
         .failsafe_doubt
         .retain(|_, (_, since)| now.since(*since) <= ttl * 2);
     turn.memory.failsafe_patient = false;
@@ -58,14 +59,14 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .values()
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)))
         .collect();
-    if cluster.failsafe.as_ref() == Some(&wanted) && turn.memory.failsafe_published {
+    if cluster.failsafe.as_ref() == Some(&wanted) && turn.memory.tenure.failsafe_published {
         return PASS;
     }
     if turn.obs.tried.write.is_some() {
         turn.wake_in(200);
         return PASS;
     }
-    turn.memory.failsafe_sent = Some(wanted.clone());
+    turn.memory.tenure.failsafe_sent = Some(wanted.clone());
     Some((Step::Write(Write::Failsafe(wanted)), Why::WritingFailsafe))
 }
 
@@ -90,13 +91,16 @@ fn topology(cluster: &Cluster) -> Option<&Topology> {
 /// A topology whose write was not answered may be the one that counts: those it names are asked as well.
 fn note_doubt(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
-    if let Some(sent) = turn.memory.failsafe_sent.take() {
+    if let Some(sent) = turn.memory.tenure.failsafe_sent.take() {
         match turn.obs.tried.write {
-            Some(Outcome::Done) => turn.memory.failsafe_published = true,
+            Some(Outcome::Done) => turn.memory.tenure.failsafe_published = true,
             Some(Outcome::Refused) => {}
             Some(Outcome::Unknown) | None => {
                 for (name, api_url) in sent {
-                    turn.memory.failsafe_doubt.insert(name, (api_url, now));
+                    turn.memory
+                        .tenure
+                        .failsafe_doubt
+                        .insert(name, (api_url, now));
                 }
             }
         }
@@ -137,7 +141,7 @@ pub(super) fn free(turn: &Turn<'_>) -> Choice {
 fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     let obs = turn.obs;
     let applies = obs.settings.failsafe
-        && turn.memory.failsafe_published
+        && turn.memory.tenure.failsafe_published
         && obs.settings.standby_cluster.is_none()
         && obs.lease.is_some()
         && !turn.paused()
@@ -161,6 +165,7 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     topology.get(&obs.me)?;
     let mut whom: Topology = turn
         .memory
+        .tenure
         .failsafe_doubt
         .iter()
         .map(|(name, (api_url, _))| (name.clone(), api_url.clone()))
@@ -408,7 +413,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     };
     let peer = turn.obs.peers.iter().flatten().find(may_lead)?.name.clone();
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
-    let until = *turn.memory.known_awaited.get_or_insert(now) + ttl;
+    let until = *turn.memory.election.known_awaited.get_or_insert(now) + ttl;
     if now >= until {
         return PASS;
     }

@@ -144,7 +144,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         ) if is_down => {
             history_is_the_sources(turn);
             let from = Upstream::Nobody;
-            turn.memory.restored = *job == Job::Clone { from };
+            turn.memory.history.restored = *job == Job::Clone { from };
         }
         // A start that succeeded ends what a switchover was about: if PostgreSQL is down after it, it has crashed since.
         (Job::StartStandby { .. } | Job::StartPrimary { .. }, JobEnd::Done) => {
@@ -181,23 +181,23 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Job::Rewind { .. } => {
             if !done {
                 // It may have refused what a recovery that has failed left behind.
-                turn.memory.crash_recovery_done = false;
+                turn.memory.history.crash_recovery_done = false;
             }
             PASS
         }
         Job::CheckDivergence { .. } => {
             if done && let Some(compared) = turn.memory.comparing.take() {
-                turn.memory.compared_with = Some(compared);
+                turn.memory.history.compared_with = Some(compared);
             }
             if !done {
                 // A recovery that has failed leaves nothing to compare. What it lacked, room on the disk, may be there by now.
-                turn.memory.crash_recovery_done = false;
+                turn.memory.history.crash_recovery_done = false;
             }
             PASS
         }
         Job::CrashRecovery => {
             // One that was ended is due again: the data is as crashed as before.
-            turn.memory.crash_recovery_done = *end != JobEnd::Cancelled;
+            turn.memory.history.crash_recovery_done = *end != JobEnd::Cancelled;
             PASS
         }
         Job::Stop { purpose, .. } => {

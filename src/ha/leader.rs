@@ -224,16 +224,16 @@ fn history(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
 fn arm(turn: &mut Turn<'_>) -> Choice {
     let view = turn.obs.watchdog;
     if view.armed {
-        turn.memory.watchdog_tried = false;
+        turn.memory.tenure.watchdog_tried = false;
         return PASS;
     }
-    if turn.memory.watchdog_tried || !view.usable {
+    if turn.memory.tenure.watchdog_tried || !view.usable {
         return PASS;
     }
     if turn.obs.tried.renew.is_none() {
         return Some((Step::Renew, Why::RenewalDue));
     }
-    turn.memory.watchdog_tried = true;
+    turn.memory.tenure.watchdog_tried = true;
     Some((Step::ArmWatchdog, Why::ArmingWatchdog))
 }
 
@@ -315,7 +315,7 @@ pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
     debug_assert!(turn.leads && matches!(turn.obs.postgres.process, Process::Up));
     // A comparison with an earlier leader says nothing of what is written here from now on.
-    turn.memory.compared_with = None;
+    turn.memory.history.compared_with = None;
     let why = if turn.memory.acquired {
         Why::PromotedByAcquiring
     } else {

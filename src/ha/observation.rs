@@ -689,36 +689,22 @@ pub struct Memory {
     pub(super) copy_again: Option<Moment>,
     /// When a standby whose WAL is gone is copied anew again, should the last copy have failed.
     pub(super) replace_again: Option<Moment>,
-    /// Since when the race is backed off (`primary_race_backoff`).
-    pub(super) race_backoff: Option<Moment>,
+    pub(super) election: ElectionMemory,
     /// Position in the previous turn; tells whether WAL still arrives.
     pub(super) previous_lsn: Option<(Moment, Lsn)>,
-    /// Others hold back for a named candidate until then.
-    pub(super) yield_until: Option<Moment>,
     /// How far this node's creation of the cluster has come.
     pub(super) bootstrap: Bootstrap,
     /// Why it has failed.
     pub(super) bootstrap_error: String,
     /// The revision of the claim under which it creates the cluster: another one is somebody else's.
     pub(super) claim: Option<crate::types::Revision>,
-    /// The directory was brought back by a method that needs no leader: it may lack what this member wrote later.
-    pub(super) restored: bool,
+    pub(super) history: HistoryMemory,
     /// The timeline to which an archive has brought this member, and whether it is past the place where the cluster has left that.
     pub(super) restores_on: Option<(Timeline, bool)>,
     /// The directory was just cloned or rewound and not started since: its history is the source's.
     pub(super) fresh: bool,
-    /// Single-user crash recovery was tried since the last successful start.
-    pub(super) crash_recovery_done: bool,
-    /// That was a standby's, whose control file has looked like a primary's since.
-    pub(super) recovered_standby: bool,
-    /// The timeline on which this directory was a primary since it was last proven a prefix of a leader's history.
-    pub(super) was_primary_on: Option<Timeline>,
-    /// Who opened the timeline this directory is on, as the history said while it was received or written here.
-    pub(super) opened_by: Option<(Timeline, MemberName)>,
     /// The leader and its timeline with which a comparison was begun.
     pub(super) comparing: Option<(Source, Option<Timeline>)>,
-    /// The leader and its timeline with which histories were last compared to a verdict.
-    pub(super) compared_with: Option<(Source, Option<Timeline>)>,
     /// PostgreSQL was stopped (or stays down) to give the leader key away.
     pub(super) abdicating: bool,
     /// The store has shown a cluster, or this server was not found running: it may stand for election.
@@ -729,8 +715,6 @@ pub struct Memory {
     pub(super) switching: bool,
     /// This server comes back even when paused: it is what a request was about, a copy or a switchover.
     pub(super) returns: bool,
-    /// The leader from whose history this one is known to have diverged, until it was repaired or proven a prefix.
-    pub(super) diverged: Option<Source>,
     /// This standby has received from its leader since histories were last compared, so they agree, whatever was found.
     pub(super) refuted: bool,
     /// Since when the leader of a standby cluster receives nothing because of a switchover.
@@ -751,8 +735,6 @@ pub struct Memory {
     pub(super) accepted: Option<Request>,
     /// How long the start of the restart that was asked for may take, by the request's own word, until the server runs.
     pub(super) start_limit: Option<Duration>,
-    /// The watchdog was to be armed since it was last seen armed or not needed.
-    pub(super) watchdog_tried: bool,
     /// Replication was pointed there at that time; not repeated at once when the observation still differs.
     pub(super) followed: Option<(Upstream, Moment)>,
     /// How often histories were compared again since then, because the server does not stream.
@@ -765,22 +747,15 @@ pub struct Memory {
     pub(super) commits_wait: bool,
     /// The value that this running standby uses, and since when it has been seen.
     pub(super) names_on_standby: Option<(String, Moment)>,
-    /// A write of `sync` based on this revision was sent in this turn.
-    pub(super) sync_sent: Option<Option<crate::types::Revision>>,
     /// The synchronous state under which this member was elected, until it makes use of that.
     pub(super) elected_under: Option<Option<crate::types::Revision>>,
     /// A write of `sync` based on this revision was not answered then: it may still happen.
     pub(super) sync_doubt: Option<(Option<crate::types::Revision>, Moment)>,
     /// Whether a leader can have missed that failsafe mode is off.
     pub(super) failsafe_off: FailsafeOff,
-    /// A failsafe topology was sent in this turn.
-    pub(super) failsafe_sent: Option<BTreeMap<MemberName, String>>,
-    /// This leader has published the topology under its present lease.
-    pub(super) failsafe_published: bool,
+    pub(super) tenure: TenureMemory,
     /// While the store is silent some members answered and not all in time: they get all of it.
     pub(super) failsafe_patient: bool,
-    /// Members (with their addresses) of topologies whose writes were not answered then.
-    pub(super) failsafe_doubt: BTreeMap<MemberName, (String, Moment)>,
     /// Since when this standby asks to be released from synchronous duty before it stops.
     pub(super) leaving: Option<Moment>,
     /// What keeps this node from serving.
@@ -793,14 +768,6 @@ pub struct Memory {
     pub(super) finish_until: Option<Moment>,
     /// Since when the primary here runs and does not answer.
     pub(super) silent_since: Option<Moment>,
-    /// Since when this agent, which has seen no leader yet, waits for members to appear.
-    pub(super) members_awaited: Option<Moment>,
-    /// Since when the election waits for a peer that cannot say yet how much it has.
-    pub(super) positions_awaited: Option<Moment>,
-    /// Since when this member leaves the key to those that failsafe mode knows.
-    pub(super) known_awaited: Option<Moment>,
-    /// Since when the election leaves the key to a member of a higher priority.
-    pub(super) preferred_awaited: Option<Moment>,
     /// An empty `initialize` of this revision with nobody at work, and since when.
     pub(super) claim_idle: Option<(Option<crate::types::Revision>, Moment)>,
     /// This member's tie to its leader.
@@ -860,7 +827,7 @@ impl Memory {
     /// The timeline on which this server was a primary, if that is not known to be part of the cluster's history.
     #[must_use]
     pub fn was_primary_on(&self) -> Option<Timeline> {
-        self.was_primary_on
+        self.history.was_primary_on
     }
 
     /// This standby is about to stop and asks not to be synchronous: its member document says `nosync` (spec/ha.md §12.8).
@@ -892,7 +859,7 @@ impl Memory {
         }
         let ailing = self.ailing.as_ref().filter(|ailing| ailing.lasting);
         ailing.map(|ailing| ailing.because.clone()).or_else(|| {
-            let from: &dyn fmt::Display = match self.diverged.as_ref()? {
+            let from: &dyn fmt::Display = match self.history.diverged.as_ref()? {
                 Source::Member(name) => name,
                 Source::Remote { .. } => &"the remote primary",
             };
@@ -903,8 +870,62 @@ impl Memory {
     /// Leading a standby cluster with such a history is better than nobody at all: nothing is written there, and an operator may make
     /// this site the primary one.
     pub(super) fn has_left_the_remote(&self) -> bool {
-        self.diverged.as_ref().is_some_and(Source::is_remote)
+        self.history
+            .diverged
+            .as_ref()
+            .is_some_and(Source::is_remote)
     }
+}
+
+/// What an election is waiting for. It is reset as a whole as soon as the cluster has a leader.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct ElectionMemory {
+    /// Since when the race is backed off (`primary_race_backoff`).
+    pub(super) race_backoff: Option<Moment>,
+    /// Others hold back for a named candidate until then.
+    pub(super) yield_until: Option<Moment>,
+    /// Since when the election waits for a peer that cannot say yet how much it has.
+    pub(super) positions_awaited: Option<Moment>,
+    /// Since when this agent, which has seen no leader yet, waits for members to appear.
+    pub(super) members_awaited: Option<Moment>,
+    /// Since when the election leaves the key to a member of a higher priority.
+    pub(super) preferred_awaited: Option<Moment>,
+    /// Since when this member leaves the key to those that failsafe mode knows.
+    pub(super) known_awaited: Option<Moment>,
+}
+
+/// What this member has done under its present lease. It is reset as a whole while there is no lease.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct TenureMemory {
+    /// A failsafe topology was sent in this turn.
+    pub(super) failsafe_sent: Option<BTreeMap<MemberName, String>>,
+    /// This leader has published the topology under its present lease.
+    pub(super) failsafe_published: bool,
+    /// Members (with their addresses) of topologies whose writes were not answered then.
+    pub(super) failsafe_doubt: BTreeMap<MemberName, (String, Moment)>,
+    /// The watchdog was to be armed since it was last seen armed or not needed.
+    pub(super) watchdog_tried: bool,
+    /// A write of `sync` based on this revision was sent in this turn.
+    pub(super) sync_sent: Option<Option<crate::types::Revision>>,
+}
+
+/// What is known about the history of the data directory. It is reset as a whole when other data take its place.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct HistoryMemory {
+    /// The directory was brought back by a method that needs no leader: it may lack what this member wrote later.
+    pub(super) restored: bool,
+    /// The timeline on which this directory was a primary since it was last proven a prefix of a leader's history.
+    pub(super) was_primary_on: Option<Timeline>,
+    /// Who opened the timeline this directory is on, as the history said while it was received or written here.
+    pub(super) opened_by: Option<(Timeline, MemberName)>,
+    /// The leader from whose history this one is known to have diverged, until it was repaired or proven a prefix.
+    pub(super) diverged: Option<Source>,
+    /// Single-user crash recovery was tried since the last successful start.
+    pub(super) crash_recovery_done: bool,
+    /// The crash recovery was a standby's, whose control file has looked like a primary's since.
+    pub(super) recovered_standby: bool,
+    /// The leader and its timeline with which histories were last compared to a verdict.
+    pub(super) compared_with: Option<(Source, Option<Timeline>)>,
 }
 
 /// A condition that keeps this node from serving, with the memory that keeps it from flapping.

@@ -97,7 +97,7 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let now = turn.obs.now;
-    let since = *turn.memory.race_backoff.get_or_insert(now);
+    let since = *turn.memory.election.race_backoff.get_or_insert(now);
     let until = since + backoff;
     let (_, before) = turn.memory.previous_lsn?;
     let arriving = match &turn.obs.postgres.position {
@@ -198,7 +198,8 @@ fn await_members(turn: &mut Turn<'_>, lag: u64) -> Choice {
         return PASS;
     }
     let now = turn.obs.now;
-    let until = *turn.memory.members_awaited.get_or_insert(now) + turn.obs.settings.loop_wait;
+    let until =
+        *turn.memory.election.members_awaited.get_or_insert(now) + turn.obs.settings.loop_wait;
     if now >= until {
         return PASS;
     }
@@ -365,7 +366,7 @@ struct Objection {
 
 fn awaits_others(turn: &mut Turn<'_>) -> bool {
     let now = turn.obs.now;
-    let until = *turn.memory.preferred_awaited.get_or_insert(now) + turn.obs.settings.ttl;
+    let until = *turn.memory.election.preferred_awaited.get_or_insert(now) + turn.obs.settings.ttl;
     if now < until {
         turn.wake_by(until);
     }
@@ -383,9 +384,9 @@ fn await_positions(
         return PASS;
     }
     let now = turn.obs.now;
-    let until = turn.memory.positions_awaited.unwrap_or(now) + turn.obs.settings.ttl;
+    let until = turn.memory.election.positions_awaited.unwrap_or(now) + turn.obs.settings.ttl;
     let why = replaying(answers, until).or_else(|| returning(turn, cluster, until))?;
-    turn.memory.positions_awaited.get_or_insert(now);
+    turn.memory.election.positions_awaited.get_or_insert(now);
     if now >= until {
         return PASS;
     }
@@ -486,6 +487,7 @@ fn manual(
         // A candidate that everyone sees but that does not see the store must not keep the cluster without a leader for ever.
         let until = *turn
             .memory
+            .election
             .yield_until
             .get_or_insert(now + turn.obs.settings.ttl);
         if healthy && now < until {
@@ -505,6 +507,7 @@ fn manual(
             .any(|(name, answer)| Some(name) != broken && able(answer));
         let until = *turn
             .memory
+            .election
             .yield_until
             .get_or_insert(now + turn.obs.settings.ttl);
         if others && now < until {
@@ -589,7 +592,7 @@ fn objection(
 /// history (a standby never receives what its primary has not flushed). Without this a diverged member could block everybody. Not in a
 /// standby cluster: there the newest is the remote primary's. Nor with data from a backup, which lacks what was written here since.
 fn wrote_the_newest(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let has_all = !turn.memory.restored && turn.my_lsn() >= cluster.status.optime;
+    let has_all = !turn.memory.history.restored && turn.my_lsn() >= cluster.status.optime;
     if turn.obs.settings.standby_cluster.is_some() || !has_all {
         return false;
     }

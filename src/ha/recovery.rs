@@ -228,7 +228,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
         if let Some(choice) = sync::before_start(turn, cluster) {
             return choice;
         }
-        turn.memory.compared_with = None;
+        turn.memory.history.compared_with = None;
         let timeout = turn.obs.settings.start_patience();
         return (
             Step::Start(Job::StartPrimary { timeout }),
@@ -249,7 +249,7 @@ impl Turn<'_> {
     /// it stands, because nobody can have led in between.
     pub(super) fn is_primary_in_place(&self) -> bool {
         self.was_primary_by_control()
-            && !self.memory.recovered_standby
+            && !self.memory.history.recovered_standby
             && !self.obs.postgres.standby_configured
     }
 }

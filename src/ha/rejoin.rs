@@ -150,7 +150,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
         );
     }
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
-    if down && is_unclean(turn) && !turn.memory.crash_recovery_done {
+    if down && is_unclean(turn) && !turn.memory.history.crash_recovery_done {
         return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
     }
     let Some(with) = leader.server.clone() else {
@@ -161,7 +161,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
             },
         );
     };
-    turn.memory.compared_with = None;
+    turn.memory.history.compared_with = None;
     turn.memory.refuted = false;
     turn.memory.comparing = Some((leader.name.clone(), leader.timeline));
     let why = Why::Comparing { with: named(&with) };
@@ -182,8 +182,8 @@ impl Turn<'_> {
 /// promotion, or both opened a timeline of the same number and the history does not tell yet: no verdict in either case.
 fn still_on_mine(turn: &Turn<'_>, leader: &Reference) -> bool {
     !turn.memory.fresh
-        && turn.memory.was_primary_on.is_some()
-        && turn.memory.was_primary_on == leader.timeline
+        && turn.memory.history.was_primary_on.is_some()
+        && turn.memory.history.was_primary_on == leader.timeline
 }
 
 /// The primary was not shut down: where its history ends is not in the control file.
@@ -290,8 +290,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
                 },
             );
         }
-        if died_in_recovery(turn) && !turn.memory.crash_recovery_done {
-            turn.memory.recovered_standby = true;
+        if died_in_recovery(turn) && !turn.memory.history.crash_recovery_done {
+            turn.memory.history.recovered_standby = true;
             return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
         }
         let from_name = leader.name.clone();

@@ -19,7 +19,7 @@ const REPLACE_AGAIN: Duration = Duration::from_secs(600);
 /// Follows `name`.
 pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
     turn.memory.abdicating = false;
-    turn.memory.race_backoff = None;
+    turn.memory.election.race_backoff = None;
     if takeover::is_cut_off(turn, cluster) {
         let leader = name.clone();
         return (Step::Rest, Why::TurnedAway { leader });
@@ -45,10 +45,10 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
     let continues = histories::restores_the_same(turn, cluster, &reference);
     if pointed && (upstream::is_streaming(turn) || continues) {
         // PostgreSQL itself refuses to stream from a server whose history is not a continuation of this one.
-        turn.memory.was_primary_on = None;
-        turn.memory.diverged = None;
+        turn.memory.history.was_primary_on = None;
+        turn.memory.history.diverged = None;
         turn.memory.refuted |= upstream::is_streaming(turn);
-        turn.memory.restored = false;
+        turn.memory.history.restored = false;
         turn.memory.followed = None;
         turn.memory.compared_again = 0;
         let from_leader = matches!(&upstream, Upstream::Member { name: from, .. } if from == name);
@@ -57,7 +57,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
             .and_then(|mine| Some((mine, histories::opener_of(cluster, mine)?.clone())));
         // A standby above this one may have a timeline of its own of that number.
         if from_leader && turn.my_timeline() == leader.timeline && opener.is_some() {
-            turn.memory.opened_by = opener;
+            turn.memory.history.opened_by = opener;
         }
         succession::note(turn, leader, from_leader);
         return copy_slots(turn, leader)

@@ -43,7 +43,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let because = turn.memory.cannot_serve()?;
     // What a diverged history has beyond another's does not count.
-    let diverged = turn.memory.diverged.is_some();
+    let diverged = turn.memory.history.diverged.is_some();
     let at = diverged.then_some(Lsn::ZERO);
     let mut able = turn
         .able_to_lead(cluster, turn.candidates(cluster, None), at)
@@ -56,6 +56,7 @@ pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let now = turn.obs.now;
     let until = *turn
         .memory
+        .election
         .yield_until
         .get_or_insert(now + turn.obs.settings.ttl);
     if now >= until {

@@ -67,8 +67,8 @@ fn receive(
         && Reference::of_the_remote(turn)
             .is_none_or(|it| histories::restores_the_same(turn, cluster, &it));
     if pointed && (upstream::is_streaming(turn) || continues) {
-        turn.memory.was_primary_on = None;
-        turn.memory.diverged = None;
+        turn.memory.history.was_primary_on = None;
+        turn.memory.history.diverged = None;
         turn.memory.refuted |= upstream::is_streaming(turn);
         turn.memory.followed = None;
         turn.memory.compared_again = 0;
@@ -80,7 +80,7 @@ fn receive(
     // One that was a primary, or may have been, follows another member only after a comparison.
     if !pointed
         && !turn.leads
-        && (turn.memory.was_primary_on.is_some() || stands_still_below_the_remote(turn))
+        && (turn.memory.history.was_primary_on.is_some() || stands_still_below_the_remote(turn))
         && let Some(reference) = Reference::of_the_remote(turn)
         && !histories::proven(turn, &reference)
         && !turn.paused()
@@ -207,7 +207,7 @@ fn stands_still_below_the_remote(turn: &Turn<'_>) -> bool {
 /// A standby that nothing shows to have been a primary, as far as a former primary could be told from it.
 fn never_wrote(turn: &Turn<'_>) -> bool {
     let alone = turn.obs.postgres.follows == Some(Upstream::Nobody) && !turn.obs.tags.nostream;
-    !turn.was_primary_by_control() && turn.memory.was_primary_on.is_none() && !alone
+    !turn.was_primary_by_control() && turn.memory.history.was_primary_on.is_none() && !alone
 }
 
 /// What the remote primary's history asks for before a start. `unproven`: a comparison that comes to no verdict does not prevent it.

@@ -308,7 +308,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return Some(choice);
     }
     turn.memory.switching = false;
-    turn.memory.compared_with = None;
+    turn.memory.history.compared_with = None;
     let timeout = turn.obs.settings.start_patience();
     Some((
         Step::Start(Job::StartPrimary { timeout }),
@@ -364,7 +364,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
     };
     let all = turn.able_to_lead(cluster, whom, Some(Lsn::ZERO));
     // The timeline is best known while it streams; what was known when the switchover began counts.
-    let mine = turn.memory.was_primary_on;
+    let mine = turn.memory.history.was_primary_on;
     let successors = &turn.memory.successors;
     let fit = |(name, answer): &(MemberName, PeerAnswer)| {
         successors.contains(name) || (answer.timeline.is_some() && answer.timeline == mine)

@@ -164,7 +164,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 edition: cluster.sync.edition + 1,
                 ..cluster.sync.clone()
             };
-            turn.memory.sync_sent = Some(again.revision);
+            turn.memory.tenure.sync_sent = Some(again.revision);
             Some((Step::Write(Write::Sync(again)), Why::SettlingSync))
         }
         Change::Require { needed, listed } => {
@@ -360,7 +360,7 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes
     } else {
         Why::EnablingSync
     };
-    turn.memory.sync_sent = Some(cluster.sync.revision);
+    turn.memory.tenure.sync_sent = Some(cluster.sync.revision);
     (Step::Write(Write::Sync(sync)), why)
 }
 
@@ -395,10 +395,10 @@ fn assign(names: StandbyNames) -> (Step, Why) {
 /// then nothing is taken off the list that it might publish. `fresh`: nothing is known of earlier writes, this agent may have been
 /// restarted in the middle of one.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
-    if fresh && turn.memory.sync_sent.is_none() {
+    if fresh && turn.memory.tenure.sync_sent.is_none() {
         turn.memory.sync_doubt = Some((cluster.sync.revision, turn.obs.now));
     }
-    if let Some(based_on) = turn.memory.sync_sent.take() {
+    if let Some(based_on) = turn.memory.tenure.sync_sent.take() {
         match turn.obs.tried.write {
             Some(Outcome::Unknown) | None => {
                 turn.memory.sync_doubt = Some((based_on, turn.obs.now));
@@ -469,7 +469,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     let wanted = document(turn, cluster, quorum, &others);
     // Upstream leaves a quorum's document alone until after the promotion; then the old leader, which needs no votes, could take over
     // again without what this one has acknowledged. Written even if it says so already: an earlier write may still be on its way.
-    if begun && (wanted != cluster.sync || turn.memory.sync_sent.is_none()) {
+    if begun && (wanted != cluster.sync || turn.memory.tenure.sync_sent.is_none()) {
         return Some(match turn.obs.tried.write {
             None | Some(Outcome::Done) => publish(turn, cluster, quorum, &others),
             Some(Outcome::Refused | Outcome::Unknown) => {

@@ -380,7 +380,7 @@ pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.tie == away) {
         return PASS;
     }
-    turn.memory.sync_sent = Some(cluster.sync.revision);
+    turn.memory.tenure.sync_sent = Some(cluster.sync.revision);
     let again = SyncState {
         edition: cluster.sync.edition + 1,
         ..cluster.sync.clone()

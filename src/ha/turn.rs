@@ -7,8 +7,8 @@ use crate::types::{Lsn, MemberName, Moment, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
 use super::observation::{
-    Control, ControlState, Directory, JobEnd, JobView, Memory, Observation, Outcome, Position,
-    Process, Source, Upstream,
+    Control, ControlState, Directory, ElectionMemory, HistoryMemory, JobEnd, JobView, Memory,
+    Observation, Outcome, Position, Process, Source, TenureMemory, Upstream,
 };
 
 /// What a concern says: the step and its reason, or nothing.
@@ -70,12 +70,7 @@ impl<'a> Turn<'a> {
             if cluster.failover.is_none() {
                 self.memory.connection_awaited = None;
             }
-            self.memory.race_backoff = None;
-            self.memory.yield_until = None;
-            self.memory.positions_awaited = None;
-            self.memory.members_awaited = None;
-            self.memory.preferred_awaited = None;
-            self.memory.known_awaited = None;
+            self.memory.election = ElectionMemory::default();
         }
         self.memory.belongs |= cluster.leader.is_some()
             || cluster.initialize != Initialize::Absent
@@ -85,18 +80,14 @@ impl<'a> Turn<'a> {
             self.memory.acquired = false;
         }
         if self.obs.lease.is_none() {
-            self.memory.failsafe_sent = None;
-            self.memory.failsafe_published = false;
-            self.memory.failsafe_doubt.clear();
-            self.memory.watchdog_tried = false;
-            self.memory.sync_sent = None;
+            self.memory.tenure = TenureMemory::default();
         }
         // Once this is no standby cluster any more, or has another source, its former source says nothing about who may lead.
         let remote = self.obs.settings.standby_cluster.as_ref();
         let other = |from: &mut Source| {
             from.is_remote() && remote.and_then(Upstream::source).as_ref() != Some(from)
         };
-        self.memory.diverged.take_if(other);
+        self.memory.history.diverged.take_if(other);
         if !self.leads || self.obs.postgres.follows != Some(Upstream::Nobody) {
             self.memory.handing_on = None;
         }
@@ -120,25 +111,19 @@ impl<'a> Turn<'a> {
     /// What this agent has not seen itself: the server was a primary, and has only been read since.
     fn recall(&mut self) {
         let memory = &mut self.memory;
-        if memory.was_primary_on.is_none()
+        if memory.history.was_primary_on.is_none()
             && !memory.fresh
             && let Some(timeline) = self.obs.postgres.was_primary_on
         {
-            memory.was_primary_on = Some(timeline);
-            memory.opened_by = Some(opened(self.obs, timeline));
+            memory.history.was_primary_on = Some(timeline);
+            memory.history.opened_by = Some(opened(self.obs, timeline));
         }
     }
 
     /// The data here are others now: what was known of those before does not hold.
     pub(super) fn forget_history(&mut self) {
-        self.memory.restored = false;
-        self.memory.was_primary_on = None;
-        self.memory.opened_by = None;
         self.memory.received = None;
-        self.memory.diverged = None;
-        self.memory.crash_recovery_done = false;
-        self.memory.recovered_standby = false;
-        self.memory.compared_with = None;
+        self.memory.history = HistoryMemory::default();
     }
 
     /// What the control file tells of a server that is down, before a start as a standby changes it.
@@ -147,11 +132,11 @@ impl<'a> Turn<'a> {
         self.memory.received = None;
         if let Some(control) = self.control()
             && !self.memory.fresh
-            && !self.memory.recovered_standby
+            && !self.memory.history.recovered_standby
             && self.was_primary_by_control()
         {
-            self.memory.was_primary_on = Some(control.timeline);
-            self.memory.opened_by = Some(opened(self.obs, control.timeline));
+            self.memory.history.was_primary_on = Some(control.timeline);
+            self.memory.history.opened_by = Some(opened(self.obs, control.timeline));
         }
         self.recall();
     }
@@ -173,12 +158,12 @@ impl<'a> Turn<'a> {
         match &self.obs.postgres.position {
             None => return,
             Some(Position::Primary { timeline, .. }) => {
-                memory.was_primary_on = Some(*timeline);
-                memory.opened_by = Some(opened(self.obs, *timeline));
+                memory.history.was_primary_on = Some(*timeline);
+                memory.history.opened_by = Some(opened(self.obs, *timeline));
                 memory.received = None;
-                memory.compared_with = None;
-                memory.diverged = None;
-                memory.restored = false;
+                memory.history.compared_with = None;
+                memory.history.diverged = None;
+                memory.history.restored = false;
                 memory.names_on_standby = None;
                 let running = self.obs.postgres.replication.as_ref();
                 memory.commits_wait &= running.is_some_and(|running| !running.names.is_empty());
@@ -208,8 +193,8 @@ impl<'a> Turn<'a> {
         }
         memory.returns = false;
         memory.fresh = false;
-        memory.crash_recovery_done = false;
-        memory.recovered_standby = false;
+        memory.history.crash_recovery_done = false;
+        memory.history.recovered_standby = false;
         memory.stopped_at = None;
         memory.ended_at = None;
         self.recall();
@@ -269,7 +254,7 @@ impl<'a> Turn<'a> {
     pub(super) fn is_former_primary(&self) -> bool {
         !self.memory.fresh
             && (self.was_primary_by_control()
-                || self.memory.was_primary_on.is_some()
+                || self.memory.history.was_primary_on.is_some()
                 || self.obs.postgres.follows == Some(Upstream::Nobody))
     }
 

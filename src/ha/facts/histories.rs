@@ -65,7 +65,7 @@ pub(in crate::ha) fn is_ready(leader: &Member) -> bool {
 
 /// Whether this history is known to be a prefix of the leader's present one.
 pub(in crate::ha) fn proven(turn: &Turn<'_>, leader: &Reference) -> bool {
-    let compared = turn.memory.compared_with.as_ref();
+    let compared = turn.memory.history.compared_with.as_ref();
     match &turn.obs.postgres.divergence {
         Divergence::Prefix { of } => {
             *of == leader.name
@@ -94,7 +94,7 @@ pub(in crate::ha) fn restores_the_same(
         let is_past = left_at(turn, cluster).is_some_and(|left| turn.my_lsn() > left);
         let now = Some((mine, is_past));
         if std::mem::replace(&mut turn.memory.restores_on, now) != now {
-            turn.memory.compared_with = None;
+            turn.memory.history.compared_with = None;
         }
     }
     proven(turn, leader)
@@ -115,9 +115,9 @@ pub(in crate::ha) fn verdict(
 ) -> Option<Diverged> {
     let verdict = judge(turn, cluster, leader);
     if verdict.is_some() {
-        turn.memory.diverged = Some(leader.name.clone());
+        turn.memory.history.diverged = Some(leader.name.clone());
     } else if proven(turn, leader) {
-        turn.memory.diverged = None;
+        turn.memory.history.diverged = None;
     }
     verdict
 }
@@ -153,7 +153,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
 /// Two members may each have opened a timeline of the same number, even at the same position; then neither numbers nor history files
 /// nor pg_rewind can tell the two apart. The history document names who opened it.
 fn same_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Option<Diverged> {
-    let (timeline, opener) = turn.memory.opened_by.as_ref()?;
+    let (timeline, opener) = turn.memory.history.opened_by.as_ref()?;
     let now = opener_of(cluster, *timeline).filter(|name| *name != opener)?;
     let detail = format!("{now} and {opener} both opened timeline {timeline}");
     Some(Diverged {
@@ -174,14 +174,15 @@ pub(in crate::ha) fn are_shared(obs: &Observation, memory: &Memory, cluster: &Cl
     let leader = cluster.leader.as_ref().map(|leader| &leader.name);
     let is_leaders =
         |source: &Source| matches!(source, Source::Member(name) if Some(name) == leader);
-    let compared = memory.compared_with.as_ref();
+    let compared = memory.history.compared_with.as_ref();
     let proven = compared.is_some_and(|(source, _)| is_leaders(source))
         && matches!(&obs.postgres.divergence, Divergence::Prefix { of } if is_leaders(of));
-    let opened = memory.opened_by.as_ref();
+    let opened = memory.history.opened_by.as_ref();
     let is_twin = opened.is_some_and(|(timeline, opener)| {
         opener_of(cluster, *timeline).is_some_and(|now| now != opener)
     });
-    let left = memory.was_primary_on.is_some() || memory.diverged.is_some() || is_twin;
+    let left =
+        memory.history.was_primary_on.is_some() || memory.history.diverged.is_some() || is_twin;
     (streams || proven) && !left
 }
 
@@ -244,7 +245,7 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
     if turn.memory.has_left_the_remote() {
         return None;
     }
-    let from = turn.memory.diverged.clone()?;
+    let from = turn.memory.history.diverged.clone()?;
     let bearable = election::electorate(turn, cluster).is_none()
         && left_at(turn, cluster).is_some()
         && lag(turn, cluster) <= turn.obs.settings.maximum_lag_on_failover;

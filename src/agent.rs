@@ -86,12 +86,8 @@ pub struct Agent {
     tags: Tags,
 
     loaded: config::Loaded,
-    api_settings: watch::Sender<Arc<crate::api::Settings>>,
     dynamic: config::dynamic::Dynamic,
-    config_revision: Option<crate::types::Revision>,
-    compared_initial_settings: bool,
-    /// The role for which the settings in force were put together.
-    configured_for: Option<Role>,
+    applied: AppliedConfig,
     settings: ha::observation::Settings,
     /// Where the loop tells systemd how it is.
     systemd: crate::systemd::Notifier,
@@ -101,11 +97,7 @@ pub struct Agent {
     last_cluster: Option<Arc<Cluster>>,
     remote: lineage::Remote,
     unreadable: unreadable::Named,
-    store_heard: Option<Moment>,
-    store_heard_wall: WallTime,
-    store_error: Option<String>,
-    /// It answers, and lets this member read nothing: what a watch has told before says nothing of that.
-    store_refuses: bool,
+    store_health: StoreHealth,
     logged: log_dedup::LoggedProblems,
 
     instance: instance::Instance,
@@ -124,8 +116,6 @@ pub struct Agent {
     leader_monitor: leader_monitor::LeaderMonitor,
     lifeline: lifeline::Lifeline,
     reconnection: reconnect::Reconnection,
-    /// When the store last answered a question that no cache can answer: when it was asked.
-    store_answered: Option<Moment>,
     /// When a standby's WAL receiver was last seen to have said something.
     standbys_heard: Option<Moment>,
     /// When this standby was last seen to have received WAL.
@@ -139,11 +129,7 @@ pub struct Agent {
     lead: lead::Lead,
     memory: ha::Memory,
 
-    live_settings: watch::Sender<crate::postgres::Settings>,
-    /// What whoever makes the backups goes by.
-    backup: watch::Sender<Option<Arc<config::Backup>>>,
-    /// The password with which poolers look users up.
-    pooler: watch::Sender<Option<config::Secret>>,
+    task_settings: TaskSettings,
     view: ViewSender,
     commands: CommandReceiver,
     requests: VecDeque<commands::Pending>,
@@ -155,22 +141,56 @@ pub struct Agent {
 
     /// Since when the leader's PostgreSQL goes down.
     leader_stops_since: Option<Moment>,
-    next_turn: Moment,
-    /// Nothing but the timer woke the loop since the code was last given back.
-    rests: bool,
-    wake_at: Option<Moment>,
+    timer: LoopTimer,
     /// The last reason logged, and when.
     last_line: Option<(String, Moment)>,
     /// Since when this node saw that nobody leads, or had the key without taking writes.
     leaderless_since: Option<Moment>,
     sample_error: Option<String>,
-    cached_document: Option<serde_json::Map<String, serde_json::Value>>,
     /// `None`: no Citus here.
     citus: Option<citus::Citus>,
     slots: slots::Slots,
     retention: crate::slots::Retention,
     server_files: server_files::ServerFiles,
     counters: Counters,
+}
+
+/// When the store last answered, and what is wrong with it now.
+struct StoreHealth {
+    heard: Option<Moment>,
+    heard_wall: WallTime,
+    /// When the store last answered a question that no cache can answer: when it was asked.
+    answered: Option<Moment>,
+    error: Option<String>,
+    /// It answers, and lets this member read nothing: what a watch has told before says nothing of that.
+    refuses: bool,
+}
+
+/// How far the dynamic configuration has been applied, so that no step is repeated in every turn.
+struct AppliedConfig {
+    revision: Option<crate::types::Revision>,
+    compared_initial_settings: bool,
+    /// The role for which the settings in force were put together.
+    role: Option<Role>,
+    cached_document: Option<serde_json::Map<String, serde_json::Value>>,
+}
+
+/// The channels through which tasks beside the loop get the settings in force.
+struct TaskSettings {
+    postgres: watch::Sender<crate::postgres::Settings>,
+    api: watch::Sender<Arc<crate::api::Settings>>,
+    /// What whoever makes the backups goes by.
+    backup: watch::Sender<Option<Arc<config::Backup>>>,
+    /// The password with which poolers look users up.
+    pooler: watch::Sender<Option<config::Secret>>,
+}
+
+/// When the loop runs next if no event wakes it.
+struct LoopTimer {
+    next_turn: Moment,
+    wake_at: Option<Moment>,
+    /// Nothing but the timer woke the loop since the code was last given back.
+    rests: bool,
 }
 
 /// Where others find this node.
@@ -193,7 +213,7 @@ impl Addresses {
 impl Agent {
     /// A turn no later than this.
     fn wake_by(&mut self, at: Moment) {
-        self.wake_at = Some(self.wake_at.map_or(at, |sooner| sooner.min(at)));
+        self.timer.wake_at = Some(self.timer.wake_at.map_or(at, |sooner| sooner.min(at)));
     }
 }
 

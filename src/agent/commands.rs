@@ -152,7 +152,7 @@ impl Agent {
                 false
             }
             Command::EndIdle { clients, reply } => {
-                let settings = self.live_settings.borrow().clone();
+                let settings = self.task_settings.postgres.borrow().clone();
                 tokio::task::spawn_local(async move {
                     match idle::end(&settings, &clients).await {
                         Ok(count) => send(reply, count),
@@ -162,7 +162,7 @@ impl Agent {
                 false
             }
             Command::EndSender { standby, reply } => {
-                let settings = self.live_settings.borrow().clone();
+                let settings = self.task_settings.postgres.borrow().clone();
                 tokio::task::spawn_local(async move {
                     match senders::end(&settings, &standby).await {
                         Ok(count) => send(reply, count),

@@ -46,7 +46,8 @@ impl Agent {
         }
         // A moment that has passed already must not make the loop spin.
         let soonest = now + Duration::from_millis(20);
-        self.next_turn = self
+        self.timer.next_turn = self
+            .timer
             .wake_at
             .take()
             .map_or(now + period, |at| at.max(soonest).min(now + period));
@@ -65,7 +66,7 @@ impl Agent {
         // early failover.
         let takes_part = self.settings.silence_limit.is_some() && self.store.keeps_leases();
         if takes_part && obs.settings.silence_limit.is_none() {
-            self.next_turn = soonest;
+            self.timer.next_turn = soonest;
         }
     }
 
@@ -290,7 +291,7 @@ impl Agent {
     /// The view after a change of the snapshot alone.
     pub(super) fn publish_snapshot(&mut self) {
         let snapshot = self.snapshot();
-        let seen = self.store_heard_wall;
+        let seen = self.store_health.heard_wall;
         self.view.send_modify(|view| {
             let mut next = (**view).clone();
             next.snapshot = snapshot;
@@ -300,12 +301,12 @@ impl Agent {
     }
 
     fn snapshot(&self) -> Option<Snapshot> {
-        if self.store_error.is_some() {
+        if self.store_health.error.is_some() {
             return None;
         }
         Some(Snapshot {
             cluster: Arc::clone(self.last_cluster.as_ref()?),
-            read_at: self.store_heard?,
+            read_at: self.store_health.heard?,
         })
     }
 
@@ -346,8 +347,8 @@ impl Agent {
             .and_then(|cluster| cluster.failsafe.clone())
             .map(Arc::new);
         next.snapshot = snapshot;
-        next.dcs_last_seen = self.store_heard_wall;
-        next.dcs_error = self.store_error.clone();
+        next.dcs_last_seen = self.store_health.heard_wall;
+        next.dcs_error = self.store_health.error.clone();
         next.settings = settings;
         next.configuration = self.configuration_in_force(next.configuration.take());
         next.tags = self.tags.clone();
@@ -359,7 +360,7 @@ impl Agent {
         next.cannot_serve = self.memory.cannot_serve();
         next.explanation = crate::ha::explain::own(obs, why);
         next.last_turn = clock::now();
-        next.next_turn = self.next_turn;
+        next.next_turn = self.timer.next_turn;
         next.reason = self
             .job
             .text()

@@ -68,7 +68,7 @@ impl Agent {
     fn rest(&mut self, wake: &Wake) {
         match wake {
             Wake::Timer if self.job.running().is_none() => {
-                if !std::mem::replace(&mut self.rests, true) {
+                if !std::mem::replace(&mut self.timer.rests, true) {
                     resident::forget_code();
                 }
             }
@@ -79,14 +79,14 @@ impl Agent {
             | Wake::Reload
             | Wake::Stop
             | Wake::Silence
-            | Wake::Alarm => self.rests = false,
+            | Wake::Alarm => self.timer.rests = false,
         }
     }
 
     /// Sleeps until something happens.
     async fn wait(&mut self) -> Wake {
         let now = clock::now();
-        let mut until = self.next_turn;
+        let mut until = self.timer.next_turn;
         if let Some(held) = self.lead.held() {
             let act_by = held.expires_less(self.settings.stop_margin);
             if act_by > now {
@@ -232,16 +232,16 @@ impl Agent {
         };
         self.counters.dcs_failures += 1;
         if self.logged.store.is_news(&error) {
-            if self.store_error.is_none() {
+            if self.store_health.error.is_none() {
                 tracing::error!("Error communicating with DCS: {error}");
             } else {
                 tracing::warn!("the store still does not answer: {error}");
             }
         }
-        self.store_error = Some(error);
-        self.store_refuses = refuses;
+        self.store_health.error = Some(error);
+        self.store_health.refuses = refuses;
         StoreView::Silent {
-            since: self.store_heard,
+            since: self.store_health.heard,
             last: self.last_cluster.clone(),
             refuses,
         }
@@ -249,12 +249,12 @@ impl Agent {
 
     /// The store itself answered what it was asked then.
     pub(super) fn heard_store(&mut self, asked: Moment) {
-        self.store_answered = self.store_answered.max(Some(asked));
+        self.store_health.answered = self.store_health.answered.max(Some(asked));
     }
 
     pub(super) fn answers_again(&mut self) {
-        self.store_refuses = false;
-        if self.store_error.take().is_some() {
+        self.store_health.refuses = false;
+        if self.store_health.error.take().is_some() {
             tracing::info!(store = self.store.store(), "the store answers again");
             self.logged.store.forget();
         }
@@ -272,8 +272,8 @@ impl Agent {
         }
         self.choose_slot(&cluster);
         let cluster = Arc::new(cluster);
-        self.store_heard = Some(clock::now());
-        self.store_heard_wall = clock::wall();
+        self.store_health.heard = Some(clock::now());
+        self.store_health.heard_wall = clock::wall();
         self.last_cluster = Some(Arc::clone(&cluster));
         StoreView::Fresh(cluster)
     }
@@ -294,7 +294,7 @@ impl Agent {
         let alarmed = self.leader_monitor.silence().is_some()
             || self.instance.cut().is_some()
             || self.knows_of_death();
-        let is_watched = !self.peer_heartbeat.is_silent() && !self.store_refuses;
+        let is_watched = !self.peer_heartbeat.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
         } else {
@@ -369,8 +369,8 @@ impl Agent {
         self.finish(began, &obs, &why, gives_up).await;
         if end.is_none() {
             self.upkeep(&mut obs).await;
-            if let Some(at) = self.wake_at.take() {
-                self.next_turn = self.next_turn.min(at);
+            if let Some(at) = self.timer.wake_at.take() {
+                self.timer.next_turn = self.timer.next_turn.min(at);
             }
         }
         end
@@ -423,7 +423,7 @@ impl Agent {
 
     fn heard(&self) -> Heard {
         Heard {
-            store: self.store_answered,
+            store: self.store_health.answered,
             members: self.peer_heartbeat.heard(),
             standbys: self.standbys_heard,
         }

@@ -91,12 +91,12 @@ impl Agent {
         let Some(document) = &cluster.config else {
             return;
         };
-        if self.config_revision == Some(document.revision) {
+        if self.applied.revision == Some(document.revision) {
             return;
         }
-        self.config_revision = Some(document.revision);
-        if !self.compared_initial_settings {
-            self.compared_initial_settings = true;
+        self.applied.revision = Some(document.revision);
+        if !self.applied.compared_initial_settings {
+            self.applied.compared_initial_settings = true;
             let wanted = self.loaded.config.bootstrap.left_to_cluster();
             if let Some(warning) =
                 crate::config::ignored_bootstrap_settings(&wanted, &document.data)
@@ -146,7 +146,7 @@ impl Agent {
             }
         }
         let settings = crate::api::Settings::from_config(&self.loaded.config);
-        self.api_settings.send_replace(Arc::new(settings));
+        self.task_settings.api.send_replace(Arc::new(settings));
         self.apply_configuration();
         self.instance.reload_anyway();
     }
@@ -164,10 +164,12 @@ impl Agent {
         let config = &self.loaded.config;
         super::backups::configure(config);
         let backup = config.backup.clone().map(Arc::new);
-        self.backup
+        self.task_settings
+            .backup
             .send_if_modified(|old| std::mem::replace(old, backup.clone()) != backup);
         let pooler = super::pooler::lookup_password(config);
-        self.pooler
+        self.task_settings
+            .pooler
             .send_if_modified(|old| std::mem::replace(old, pooler.clone()) != pooler);
         self.store.reconfigure(&config.dcs);
         self.tags = config.tags.clone();
@@ -234,15 +236,15 @@ impl Agent {
 
     /// Applies the configuration for a server that is about to be started in this role; that it is down says nothing of what it will be.
     pub(super) fn prepare_role(&mut self, role: Role) {
-        if self.configured_for != Some(role) {
+        if self.applied.role != Some(role) {
             self.configure_for(Some(role));
         }
     }
 
     fn configure_for(&mut self, role: Option<Role>) {
-        self.configured_for = role;
+        self.applied.role = role;
         let (mut effective, warnings) =
-            Effective::build(&self.loaded.config, &self.dynamic, self.configured_for);
+            Effective::build(&self.loaded.config, &self.dynamic, self.applied.role);
         let bootstrap = &self.loaded.config.bootstrap;
         self.server_files.lay_over(&mut effective, bootstrap);
         for warning in warnings {
@@ -257,7 +259,7 @@ impl Agent {
         ));
         self.store
             .set_timings(self.settings.ttl, self.settings.retry_timeout);
-        self.live_settings.send_if_modified(|settings| {
+        self.task_settings.postgres.send_if_modified(|settings| {
             let changed = *settings != effective.settings;
             settings.clone_from(&effective.settings);
             changed
@@ -286,7 +288,7 @@ impl Agent {
 
     /// Settings may depend on the role (`parameters_primary` and the like): another role, another configuration.
     pub(super) fn follow_role(&mut self) {
-        if self.known_role() != self.configured_for {
+        if self.known_role() != self.applied.role {
             self.apply_configuration();
         }
     }
@@ -305,7 +307,7 @@ impl Agent {
         &self,
         published: Option<Arc<Map<String, Value>>>,
     ) -> Option<Arc<Map<String, Value>>> {
-        if self.config_revision.is_none() && self.cached_document.is_none() {
+        if self.applied.revision.is_none() && self.applied.cached_document.is_none() {
             return None;
         }
         let document = &self.dynamic.document;
@@ -318,7 +320,7 @@ impl Agent {
     /// Keeps the accepted dynamic configuration beside the data, for a start without the store's copy (spec/configuration.md §2.3).
     pub(super) async fn cache_configuration(&mut self) {
         if self.role == Role::Uninitialized
-            || self.cached_document.as_ref() == Some(&self.dynamic.document)
+            || self.applied.cached_document.as_ref() == Some(&self.dynamic.document)
             || self.job.running().is_some()
         {
             return;
@@ -341,7 +343,7 @@ impl Agent {
         let limit = self.budget(FILES_LIMIT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
-            Ok(true) => self.cached_document = Some(self.dynamic.document.clone()),
+            Ok(true) => self.applied.cached_document = Some(self.dynamic.document.clone()),
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot write {shown}: {error}"),
         }

@@ -129,7 +129,7 @@ const CONNECTION_OPTIONS: [(&str, &str); 10] = [
     ("SSLCERT", "client certificate file"),
     ("SSLKEY", "client key file"),
     ("SSLPASSWORD", "password of the client key"),
-    ("SSLROOTCERT", "file of trusted authorities"),
+    ("SSLROOTCERT", "file of trusted CA certificates"),
     ("SSLCRL", "certificate revocation list file"),
     ("SSLCRLDIR", "directory of revocation lists"),
     ("GSSENCMODE", "libpq `gssencmode`"),
@@ -212,7 +212,7 @@ impl Rows {
         };
         let mut row = row.clone();
         row.name = format!("PATRONI_{old}");
-        row.about = format!("Another name of `{of}`, used when that one is not set.");
+        row.about = format!("Alias of `{of}`, used when that one is not set.");
         row.alias = Some(of);
         self.0.push(row);
     }
@@ -239,14 +239,14 @@ fn build() -> Vec<Variable> {
         "namespace",
         Text,
         Is("service"),
-        "Path in the store below which the cluster lives: `/<namespace>/<scope>`.",
+        "Prefix of the cluster's keys in the store: `/<namespace>/<scope>`.",
     );
     rows.add(
         "CONFIGURATION",
         "",
         Document,
         NONE,
-        "A whole configuration; stands for the configuration file, other variables win over it.",
+        "A complete configuration, used in place of the file. Other variables override it.",
     )
     .secret = true;
     rows.add(
@@ -254,7 +254,7 @@ fn build() -> Vec<Variable> {
         "thread_pool_size",
         Integer,
         Is("5"),
-        "Accepted for compatibility; this program sizes its threads itself.",
+        "Accepted for compatibility; Howdah sizes its own thread pools.",
     );
     rows.add(
         "THREAD_STACK_SIZE",
@@ -263,7 +263,7 @@ fn build() -> Vec<Variable> {
         Is("524288"),
         "Accepted for compatibility.",
     );
-    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Whether an init process stops PostgreSQL when the agent misses its deadline; `auto`, `off`: only as PID 1 and in Howdah's image.");
+    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. As PID 1 and in Howdah's image it always runs; elsewhere `on` enables it.");
 
     rows.section(
         "log",
@@ -272,7 +272,7 @@ fn build() -> Vec<Variable> {
                 "type",
                 Choice(&["plain", "json"]),
                 Is("plain"),
-                "Form of the log lines.",
+                "Plain text or JSON log lines.",
             ),
             (
                 "level",
@@ -305,7 +305,7 @@ fn build() -> Vec<Variable> {
                 "max_queue_size",
                 Integer,
                 Is("1000"),
-                "Records held when the log cannot be written; more are dropped and counted.",
+                "Records queued while the log cannot be written. Further ones are dropped and counted.",
             ),
             (
                 "dir",
@@ -331,7 +331,7 @@ fn build() -> Vec<Variable> {
                 "deduplicate_heartbeat_logs",
                 Boolean,
                 Is("true"),
-                "Log a reason when it changes; `false`: again every `loop_wait`, as Patroni does.",
+                "Log the member's status only when it changes. `false` logs it every `loop_wait`, as Patroni does.",
             ),
         ],
     );
@@ -367,7 +367,7 @@ fn build() -> Vec<Variable> {
                 NONE,
                 "Password of the server key.",
             ),
-            ("cafile", Text, NONE, "Authorities of client certificates."),
+            ("cafile", Text, NONE, "CA file for verifying client certificates."),
             (
                 "ciphers",
                 Text,
@@ -384,7 +384,7 @@ fn build() -> Vec<Variable> {
                 "allowlist",
                 List,
                 NONE,
-                "Hosts and networks that may send unsafe requests; without it: all.",
+                "Hosts and networks that may send unsafe (state-changing) requests. If unset, all may.",
             ),
             (
                 "allowlist_include_members",
@@ -396,19 +396,19 @@ fn build() -> Vec<Variable> {
                 "http_extra_headers",
                 Dict,
                 NONE,
-                "Headers added to every answer.",
+                "Headers added to every response.",
             ),
             (
                 "https_extra_headers",
                 Dict,
                 NONE,
-                "Headers added to every answer over TLS.",
+                "Headers added to every HTTPS response.",
             ),
             (
                 "request_queue_size",
                 Integer,
                 Is("5"),
-                "Connections waiting to be accepted; at least 1024, so that a burst of health checks is not dropped.",
+                "Listen backlog. Values below 1024 are raised to it, so that a burst of health checks is not dropped.",
             ),
             (
                 "thread_pool_size",
@@ -420,13 +420,13 @@ fn build() -> Vec<Variable> {
                 "server_tokens",
                 Choice(&["original", "minimal", "productonly"]),
                 Is("original"),
-                "How much the `Server` header tells.",
+                "Level of detail in the `Server` header.",
             ),
             (
                 "primary_when",
                 Choice(&["lock", "writable"]),
                 Is("lock"),
-                "When `/primary` answers 200: once this node has the leader lock, as in Patroni, or once PostgreSQL takes writes as well.",
+                "When `/primary` returns 200: once the member holds the leader key, as in Patroni, or once PostgreSQL also accepts writes.",
             ),
         ],
     );
@@ -437,49 +437,49 @@ fn build() -> Vec<Variable> {
                 "listen",
                 Text,
                 NONE,
-                "Address and port whose connections reach the primary, on every member that has it.",
+                "Address and port on which the router accepts connections for the primary.",
             ),
             (
                 "replica_listen",
                 Text,
                 NONE,
-                "Address and port whose connections reach a replica.",
+                "Address and port on which the router accepts connections for replicas.",
             ),
             (
                 "wait",
                 Real,
                 Is("10"),
-                "Seconds that a new connection waits while there is no server for it.",
+                "Seconds that a new connection waits for a server to become available.",
             ),
             (
                 "maximum_lag",
                 Amount("B"),
                 NONE,
-                "Bytes that a replica may be behind and still get connections; without it any number.",
+                "Maximum lag of a replica that receives connections. If unset, there is no limit.",
             ),
             (
                 "read_from_primary",
                 Boolean,
                 Is("true"),
-                "Whether the primary gets the connections of replicas while there is none.",
+                "Send replica connections to the primary when no replica is available.",
             ),
             (
                 "max_connections",
                 Integer,
                 Is("1000"),
-                "Clients at once.",
+                "Maximum number of clients.",
             ),
             (
                 "members",
                 List,
                 NONE,
-                "For `howdah router`: `host:port` of some members' REST APIs, or URLs; without it the store knows them.",
+                "For `howdah router`: REST API addresses of some members, as `host:port` or URLs. If unset, they are read from the store.",
             ),
             (
                 "status_listen",
                 Text,
                 NONE,
-                "For `howdah router`: address and port of its page, metrics and health checks; without it `127.0.0.1:7000`.",
+                "For `howdah router`: address and port of its dashboard, metrics and health checks. If unset, `127.0.0.1:7000`.",
             ),
         ],
     );
@@ -490,7 +490,7 @@ fn build() -> Vec<Variable> {
                 "listen",
                 Text,
                 NONE,
-                "Address and port of PgBouncer, which keeps clients connected through planned switchovers; without it there is none.",
+                "Run PgBouncer on this address and port, to keep clients connected during switchovers.",
             ),
             (
                 "size",
@@ -502,7 +502,7 @@ fn build() -> Vec<Variable> {
                 "max_connections",
                 Integer,
                 Is("1000"),
-                "Clients at once.",
+                "Maximum number of clients.",
             ),
             (
                 "parameters",
@@ -513,8 +513,8 @@ fn build() -> Vec<Variable> {
             (
                 "password",
                 Text,
-                Computed("made of the replication user's password"),
-                "That of the role `howdah_pooler`, which looks users up; a `howdah router` with a pooler needs it.",
+                Computed("derived from the replication password"),
+                "Password of the `howdah_pooler` role, which looks up users. Required for a pooler under `howdah router`.",
             ),
         ],
     );
@@ -548,7 +548,7 @@ fn build() -> Vec<Variable> {
                 "cacert",
                 Text,
                 Computed("`restapi.cafile`"),
-                "Authorities of the REST API's certificate.",
+                "CA file for verifying the REST API's certificate.",
             ),
             ("certfile", Text, NONE, "Client certificate file."),
             ("keyfile", Text, NONE, "Client key file."),
@@ -604,7 +604,7 @@ fn build() -> Vec<Variable> {
                 "bin_dir",
                 Text,
                 Computed("where `PATH` has `postgres`, else the newest /usr/lib/postgresql/*/bin"),
-                "Directory of PostgreSQL's programs.",
+                "Directory of the PostgreSQL binaries.",
             ),
             (
                 "database",
@@ -615,20 +615,20 @@ fn build() -> Vec<Variable> {
             (
                 "pgpass",
                 Text,
-                Computed("`$HOME/pgpass-…`, another one for each data directory"),
+                Computed("`$HOME/pgpass-…`, one per data directory"),
                 "Password file written for child processes.",
             ),
             (
                 "pg_hba",
                 Lines,
                 NONE,
-                "Lines of pg_hba.conf; replace the file.",
+                "Lines that replace the contents of pg_hba.conf.",
             ),
             (
                 "pg_ident",
                 Lines,
                 NONE,
-                "Lines of pg_ident.conf; replace the file.",
+                "Lines that replace the contents of pg_ident.conf.",
             ),
             (
                 "custom_conf",
@@ -672,25 +672,25 @@ fn build() -> Vec<Variable> {
                 "remove_data_directory_on_rewind_failure",
                 Boolean,
                 Is("false"),
-                "Clone anew when pg_rewind fails.",
+                "Clone the member again if pg_rewind fails.",
             ),
             (
                 "remove_data_directory_on_diverged_timelines",
                 Boolean,
                 Is("false"),
-                "Clone anew when the history has diverged.",
+                "Clone the member again if its timeline has diverged.",
             ),
             (
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Before it is cloned anew, rename the data directory to `<data_dir>.diverged` if a second one fits beside it; the last one is kept. One that pg_rewind can never mend is replaced whatever the settings above say, but only after it was renamed to `<data_dir>.unrewindable`, which Howdah never removes.",
+                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. Data that pg_rewind can never repair is replaced regardless of the settings above, but is first renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",
                 Amount("B"),
                 Is("0"),
-                "Size above which it is not kept; 0: any.",
+                "Largest diverged data directory to keep; 0: no limit.",
             ),
             (
                 "create_replica_methods",
@@ -703,13 +703,13 @@ fn build() -> Vec<Variable> {
                 "pre_promote",
                 Text,
                 NONE,
-                "Command before a promotion; its failure, or more than `primary_start_timeout`, prevents it.",
+                "Command run before a promotion. The promotion is cancelled if it fails or exceeds `primary_start_timeout`.",
             ),
             (
                 "before_stop",
                 Text,
                 NONE,
-                "Command before a stop, unless the server must stop at once.",
+                "Command run before PostgreSQL stops, unless it must stop immediately.",
             ),
         ],
     );
@@ -744,7 +744,7 @@ fn build() -> Vec<Variable> {
         "POSTGRESQL_BIN_IS_READY",
         "PATRONI_POSTGRESQL_BIN_PG_ISREADY",
     );
-    rows.add("POSTGRESQL_LOCAL_PARAMETERS", "postgresql.parameters", Dict, NONE, "PostgreSQL parameters of this node only; those that must agree in the cluster are ignored here.");
+    rows.add("POSTGRESQL_LOCAL_PARAMETERS", "postgresql.parameters", Dict, NONE, "PostgreSQL parameters for this member only. Those that must match across the cluster are ignored.");
 
     for (user, preset, what) in [
         ("superuser", Is("postgres"), "the superuser"),
@@ -798,13 +798,13 @@ fn build() -> Vec<Variable> {
             "ttl",
             Integer,
             Is("30"),
-            "Seconds after which a silent leader loses the lead.",
+            "Length of the leader's lease, in seconds.",
         ),
         (
             "loop_wait",
             Integer,
             Is("10"),
-            "Seconds between turns of the loop when nothing happens.",
+            "Seconds between iterations of the agent's loop when idle.",
         ),
         (
             "retry_timeout",
@@ -852,31 +852,31 @@ fn build() -> Vec<Variable> {
             "drain_timeout",
             Integer,
             Is("2"),
-            "Seconds that clients get to end their transactions before a planned stop; 0: they are cut off at once.",
+            "Seconds that open transactions get to finish before a planned stop; 0: disconnect immediately.",
         ),
         (
             "primary_answer_timeout",
             Integer,
             Is("120"),
-            "Seconds a running primary may answer no query before it counts as failed; 0: for ever.",
+            "Seconds that a running primary may be unresponsive before it counts as failed; 0: no limit.",
         ),
         (
             "disk_timeout",
             IntegerOrOff,
             Is("15"),
-            "Seconds for which nothing can be written where data or WAL lies before a leader gives way to another member; 0 or off: never.",
+            "Seconds that the leader's data or WAL volume may hang before a failover; 0 or off: no limit.",
         ),
         (
             "candidate_checks",
             Boolean,
             Is("true"),
-            "A member without free space, with an unusable data directory or an unreachable API does not lead while another can.",
+            "Keep a member from leading, while another can, if it has a full disk, an unusable data directory or an unreachable API.",
         ),
         (
             "candidate_free_space",
             Integer,
             Is("33554432"),
-            "Bytes that must be free for data and for WAL by that check; 0: any.",
+            "Free bytes that `candidate_checks` requires for data and for WAL; 0: no minimum.",
         ),
         (
             "primary_race_backoff",
@@ -894,13 +894,13 @@ fn build() -> Vec<Variable> {
             "isolation_hold",
             Boolean,
             Is("true"),
-            "A primary that hears neither the store nor any other member lets commits wait.",
+            "Block commits on a primary that can reach neither the store nor any other member.",
         ),
         (
             "fast_failover",
             Boolean,
             Is("true"),
-            "A leader whose container has ended is replaced before its lease ends, in the synchronous modes also one that is silent.",
+            "Replace a leader before its lease expires if its container has exited or, in the synchronous modes, if it is unresponsive.",
         ),
         (
             "fast_failover_timeout",
@@ -919,7 +919,7 @@ fn build() -> Vec<Variable> {
             "synchronous_mode_strict",
             Boolean,
             Is("false"),
-            "Refuse commits while there is no synchronous standby.",
+            "Block commits while there is no synchronous standby.",
         ),
         (
             "synchronous_node_count",
@@ -934,12 +934,12 @@ fn build() -> Vec<Variable> {
             "How long the slot of a lost member is kept.",
         ),
         ("slots", Dict, NONE, "Permanent replication slots."),
-        ("ignore_slots", List, NONE, "Slots that are left alone."),
+        ("ignore_slots", List, NONE, "Replication slots that Howdah does not manage."),
         (
             "keep_user_slots",
             Boolean,
             NONE,
-            "Replication slots that users make on the primary stay, and logical ones survive a failover; on in a cluster that is made with `POSTGRES_*`.",
+            "Keep replication slots that users create on the primary, and preserve logical ones across failovers. On in clusters created with `POSTGRES_*`.",
         ),
         (
             "standby_cluster.host",
@@ -1003,7 +1003,7 @@ fn build() -> Vec<Variable> {
                 "method",
                 Text,
                 Is("initdb"),
-                "How a new cluster is made: `initdb`, or a section of `bootstrap`.",
+                "How a new cluster is created: `initdb`, or the name of a section under `bootstrap`.",
             ),
             (
                 "initdb",
@@ -1027,7 +1027,7 @@ fn build() -> Vec<Variable> {
                 "scripts",
                 Text,
                 Computed("/docker-entrypoint-initdb.d, in Howdah's image"),
-                "Directory of `*.sh`, `*.sql` and packed `*.sql` that are run once on a new cluster.",
+                "Directory of `*.sh`, `*.sql` and compressed `*.sql` files to run once on a new cluster.",
             ),
         ],
     );
@@ -1036,30 +1036,30 @@ fn build() -> Vec<Variable> {
         "throwaway",
         Boolean,
         Is("false"),
-        "A database for tests, which need not survive a crash of the machine: nothing is flushed, no WAL is kept. Only for a member without others, and for data that was made like that.",
+        "Run a test database that need not survive a machine crash: nothing is flushed and no WAL is kept. Only for a single member whose data was created in this mode.",
     );
     rows.add(
         "TUNE_BY_MEMORY",
         "tune_by_memory",
         Boolean,
         Is("false"),
-        "`shared_buffers`, `effective_cache_size` and, in a new cluster, `max_connections` by the memory that the container may use, where nothing else sets them.",
+        "Derive `shared_buffers`, `effective_cache_size` and, in a new cluster, `max_connections` from the container's memory limit, unless they are set elsewhere.",
     );
     for (part, preset, about) in [
         (
             "username",
             NONE,
-            "An ordinary role for those who use the cluster, made with a new one.",
+            "Ordinary role to create for applications in a new cluster.",
         ),
         (
             "password",
             Computed("generated, when this node is the only member"),
-            "Its password.",
+            "Password of the application role.",
         ),
         (
             "database",
             Computed("the name of the role"),
-            "The database that it owns.",
+            "Database owned by the application role.",
         ),
     ] {
         let name = format!("application_{part}").to_uppercase();
@@ -1074,7 +1074,7 @@ fn build() -> Vec<Variable> {
                 "repository",
                 Text,
                 NONE,
-                "Where backups and WAL go, which switches both on: a directory that all members see, `s3://bucket/path`, `azure://container/path` or `gs://bucket/path`.",
+                "Turns on backups and WAL archiving to this location: a directory shared by all members, `s3://bucket/path`, `azure://container/path` or `gs://bucket/path`.",
             ),
             (
                 "stanza",
@@ -1086,55 +1086,55 @@ fn build() -> Vec<Variable> {
                 "schedule",
                 Text,
                 Is("0 1 * * *"),
-                "When backups are made, in the five fields of cron and the container's time zone; `off`: only when asked for.",
+                "Backup schedule, as a five-field cron expression in the container's time zone; `off`: on request only.",
             ),
             (
                 "full_schedule",
                 Text,
                 Is("0 0 * * 0"),
-                "From when on the next backup is a full one; the others have what has changed since the last one. `off`: only the first.",
+                "Cron schedule for full backups. The first backup after each match is full and the others are incremental; `off`: only the very first is full.",
             ),
             (
                 "keep",
                 Integer,
                 Is("2"),
-                "Full backups that are kept at least, with those that build on them.",
+                "Minimum number of full backups to keep, with the backups that depend on them.",
             ),
             (
                 "keep_days",
                 Integer,
                 Is("7"),
-                "Days back of which every moment can be restored.",
+                "Point-in-time recovery window, in days.",
             ),
             (
                 "replica_wal",
                 Amount("MB"),
                 Is("10240"),
-                "A new replica begins with the last backup, which costs the leader nothing, if no more WAL than this, and no more than the database has bytes, was written since; 0: never. Not in the synchronous modes.",
+                "Create a new replica from the latest backup if the WAL written since then exceeds neither this size nor the database's; 0: never. Not used in the synchronous modes.",
             ),
             (
                 "trial_schedule",
                 Text,
                 Is("off"),
-                "When the last backup is restored beside the data of one member, read as a whole and removed again, in the fields of `schedule`; it needs room for a second copy.",
+                "Cron schedule for verifying the latest backup with a trial restore on one member. Needs free space of twice the database's size.",
             ),
             (
                 "from",
                 Choice(&["leader", "replica"]),
                 Is("leader"),
-                "Who reads the database for a backup, packs it and sends it to the repository. `replica`: one that streams, or the leader where none can.",
+                "Which member reads, compresses and uploads a backup. `replica` uses a streaming replica and falls back to the leader.",
             ),
             (
                 "port",
                 Integer,
                 Is("8432"),
-                "The leader's port for the replica that makes a backup, open for as long as that takes.",
+                "Port that the leader opens for a replica while that replica takes a backup.",
             ),
             (
                 "passphrase",
                 Text,
                 NONE,
-                "Encrypts the repository. Without it nobody can restore anything.",
+                "Passphrase that encrypts the repository. Nothing can be restored without it.",
             ),
             (
                 "s3_region",
@@ -1146,7 +1146,7 @@ fn build() -> Vec<Variable> {
                 "s3_endpoint",
                 Text,
                 Computed("Amazon's"),
-                "`host[:port]` of a server that speaks S3 over TLS.",
+                "`host[:port]` of an S3-compatible server with TLS.",
             ),
             (
                 "s3_access_key",
@@ -1154,13 +1154,13 @@ fn build() -> Vec<Variable> {
                 Computed("the machine's role"),
                 "Access key.",
             ),
-            ("s3_secret_key", Text, NONE, "Its secret key."),
+            ("s3_secret_key", Text, NONE, "Secret access key."),
             ("azure_account", Text, NONE, "Storage account."),
             (
                 "azure_key",
                 Text,
                 Computed("the machine's identity"),
-                "Its key.",
+                "Storage account key.",
             ),
             (
                 "gcs_key_path",
@@ -1172,7 +1172,7 @@ fn build() -> Vec<Variable> {
                 "cafile",
                 Text,
                 Computed("the system's"),
-                "Authorities of the certificate of the repository's server.",
+                "CA file for verifying the repository server's certificate.",
             ),
         ],
     );
@@ -1184,73 +1184,73 @@ fn build() -> Vec<Variable> {
                 "from",
                 Text,
                 NONE,
-                "Makes a new cluster of the backups in this repository, which is written as `PATRONI_BACKUP_REPOSITORY` is; the keys of its server are those of `PATRONI_BACKUP_*`.",
+                "Create the cluster from the backups in this repository. Has the same form as `PATRONI_BACKUP_REPOSITORY` and uses the credentials in `PATRONI_BACKUP_*`.",
             ),
             (
                 "stanza",
                 Text,
                 Computed("`scope`"),
-                "The name that the other cluster has there.",
+                "The source cluster's name in the repository.",
             ),
             (
                 "target_time",
                 Text,
                 Computed("the end of the archive"),
-                "Until when it is followed; with a zone, as 2026-03-01 12:00:00+01:00.",
+                "Time to recover to, with a zone: 2026-03-01 12:00:00+01:00.",
             ),
             (
                 "target_name",
                 Text,
                 NONE,
-                "The same by a name that was given with `pg_create_restore_point`.",
+                "Restore point to recover to, created with `pg_create_restore_point`.",
             ),
             (
                 "target_lsn",
                 Text,
                 NONE,
-                "The same by a position in the WAL.",
+                "WAL position to recover to.",
             ),
             (
                 "target_xid",
                 Text,
                 NONE,
-                "The same by the number of a transaction.",
+                "Transaction ID to recover to.",
             ),
             (
                 "target_inclusive",
                 Boolean,
                 Is("true"),
-                "Whether what happened exactly there is part of it.",
+                "Stop just after the target; `false`: just before it.",
             ),
             (
                 "target_timeline",
                 Text,
                 Is("latest"),
-                "Along which timeline: a number, `latest` or `current`, which is the backup's own.",
+                "Timeline to follow: a number, `latest`, or `current` for the backup's own.",
             ),
             (
                 "follow",
                 Boolean,
                 Is("false"),
-                "Makes the new cluster a standby cluster, which goes on following the archive until it is promoted.",
+                "Create a standby cluster that replays the archive until it is promoted.",
             ),
             (
                 "replaces",
                 Boolean,
                 Is("false"),
-                "The new cluster takes the place of the other one: subscriptions and jobs of `pg_cron` go on, which else are disabled.",
+                "The new cluster replaces its source, so subscriptions and `pg_cron` jobs stay enabled.",
             ),
             (
                 "backup",
                 Text,
-                Computed("the last one before the target; for a name or a transaction the first"),
-                "The backup to begin with, by its name in `patronictl backup list`.",
+                Computed("the last before the target; the oldest for a name or transaction ID"),
+                "Backup to start from, as named in `patronictl backup list`.",
             ),
             (
                 "passphrase",
                 Text,
-                Computed("that of `PATRONI_BACKUP_PASSPHRASE`"),
-                "Opens that repository.",
+                Computed("`PATRONI_BACKUP_PASSPHRASE`"),
+                "Passphrase of the source repository.",
             ),
         ],
     );
@@ -1266,17 +1266,12 @@ fn build() -> Vec<Variable> {
     rows.section(
         "import",
         &[
-            (
-                "databases",
-                List,
-                Computed("all"),
-                "The databases that are copied.",
-            ),
+            ("databases", List, Computed("all"), "Databases to import."),
             (
                 "jobs",
                 Integer,
                 Computed("the number of processors"),
-                "Tables that are copied at once, with a connection each.",
+                "Number of tables copied in parallel, each over its own connection.",
             ),
         ],
     );
@@ -1300,13 +1295,13 @@ fn build() -> Vec<Variable> {
                 "safety_margin",
                 Integer,
                 Is("5"),
-                "Seconds the watchdog fires before the leader key expires; -1: half the ttl.",
+                "How many seconds before the lease expires the watchdog fires; -1: half of `ttl`.",
             ),
             (
                 "driver",
                 Text,
                 Is("default"),
-                "`testing`: the device is a pipe or a file for tests to read; any other name: there is no device.",
+                "`default` uses the device and `testing` writes to a pipe or file. Any other name disables the watchdog.",
             ),
         ],
     );
@@ -1315,7 +1310,7 @@ fn build() -> Vec<Variable> {
         "tags",
         Dict,
         NONE,
-        "Tags of this member, your own ones too.",
+        "This member's tags, including custom ones.",
     );
     rows.section(
         "tags",
@@ -1330,7 +1325,7 @@ fn build() -> Vec<Variable> {
                 "failover_priority",
                 Integer,
                 Is("1"),
-                "Higher wins a race between equal members; 0: never leader.",
+                "Among equally up-to-date members, the highest is elected; 0: never leader.",
             ),
             (
                 "nosync",
@@ -1386,7 +1381,7 @@ fn store_rows(rows: &mut Rows) {
                 "self_addr",
                 Text,
                 Computed("this host's, if it is among the partners or there are none"),
-                "Address of this node of the embedded store. Without one this member is only a client of the partners.",
+                "This node's address in the embedded store. A member that has none is only a client of the partners.",
             ),
             (
                 "bind_addr",
@@ -1435,13 +1430,13 @@ fn store_rows(rows: &mut Rows) {
                 "connection_retry_time",
                 Real,
                 Is("5.0"),
-                "Accepted, without effect: a lost connection is made again within a second.",
+                "Accepted for compatibility; a lost connection is retried within a second.",
             ),
             (
                 "leader_fallback_timeout",
                 Real,
                 Is("30.0"),
-                "Accepted, without effect: a leader without a majority neither writes nor reads.",
+                "Accepted for compatibility; a Raft leader without a majority serves neither reads nor writes.",
             ),
         ],
     );
@@ -1451,12 +1446,17 @@ fn store_rows(rows: &mut Rows) {
             &[
                 ("hosts", List, NONE, "Servers, `host:port` each."),
                 ("host", Text, NONE, "One server."),
-                ("port", Integer, Is("2379"), "Port where none is given."),
+                (
+                    "port",
+                    Integer,
+                    Is("2379"),
+                    "Port for servers listed without one.",
+                ),
                 (
                     "url",
                     Text,
                     NONE,
-                    "URL of a server, with user and password if need be.",
+                    "URL of a server, optionally with user and password.",
                 ),
                 (
                     "proxy",
@@ -1485,7 +1485,7 @@ fn store_rows(rows: &mut Rows) {
                 ),
                 ("username", Text, NONE, "User."),
                 ("password", Text, NONE, "Password."),
-                ("cacert", Text, NONE, "File of trusted authorities."),
+                ("cacert", Text, NONE, "File of trusted CA certificates."),
                 ("cert", Text, NONE, "Client certificate file."),
                 ("key", Text, NONE, "Client key file."),
             ],
@@ -1495,8 +1495,8 @@ fn store_rows(rows: &mut Rows) {
         "consul",
         &[
             ("host", Text, Is("127.0.0.1:8500"), "Agent, `host:port`."),
-            ("url", Text, NONE, "URL of the agent; wins over `host`."),
-            ("port", Integer, NONE, "Port; wins over the one in `host`."),
+            ("url", Text, NONE, "URL of the agent; overrides `host`."),
+            ("port", Integer, NONE, "Port; overrides the one in `host`."),
             (
                 "scheme",
                 Choice(&["http", "https"]),
@@ -1510,7 +1510,7 @@ fn store_rows(rows: &mut Rows) {
                 Is("true"),
                 "Verify the server's certificate.",
             ),
-            ("cacert", Text, NONE, "File of trusted authorities."),
+            ("cacert", Text, NONE, "File of trusted CA certificates."),
             ("cert", Text, NONE, "Client certificate file."),
             ("key", Text, NONE, "Client key file."),
             ("dc", Text, NONE, "Data centre."),
@@ -1524,7 +1524,7 @@ fn store_rows(rows: &mut Rows) {
                 "checks",
                 List,
                 NONE,
-                "Health checks the session hangs on. The lease may end early then: see [stores.md](stores.md).",
+                "Health checks tied to the session. They can [end the lease early](stores.md#how-long-a-lease-holds).",
             ),
             (
                 "register_service",
@@ -1580,9 +1580,9 @@ fn store_rows(rows: &mut Rows) {
                     "check_hostname",
                     Boolean,
                     Is("false"),
-                    "Verify the server's name in it, too.",
+                    "Also verify the host name in the server's certificate.",
                 ),
-                ("cacert", Text, NONE, "File of trusted authorities."),
+                ("cacert", Text, NONE, "File of trusted CA certificates."),
                 ("cert", Text, NONE, "Client certificate file."),
                 ("key", Text, NONE, "Client key file."),
                 ("key_password", Text, NONE, "Password of the client key."),
@@ -1634,7 +1634,7 @@ fn store_rows(rows: &mut Rows) {
                 "tmp_role_label",
                 Text,
                 NONE,
-                "Second role label, for a change of values.",
+                "Second role label, for migrating to new label values.",
             ),
             (
                 "bootstrap_labels",
@@ -1667,7 +1667,7 @@ fn store_rows(rows: &mut Rows) {
                 "cacert",
                 Text,
                 Computed("the service account's"),
-                "File of trusted authorities.",
+                "File of trusted CA certificates.",
             ),
             (
                 "retriable_http_codes",
@@ -1716,7 +1716,7 @@ pub fn reference() -> String {
     text.push_str(&format!(
         "| `{PARAMETER_PREFIX}<NAME>` | `bootstrap.dcs.postgresql.parameters.<name>` | text | | One PostgreSQL parameter; the name in any case, `__` for a dot. ¹ |\n"
     ));
-    text.push_str("\n¹ Dynamic configuration: used when this node bootstraps a new cluster. Later it is changed in the cluster (`howdah ctl edit-config`, `PATCH /config`); a difference is a warning in the log.\n");
+    text.push_str("\n¹ Dynamic configuration: applies only when this member creates the cluster. Afterwards, use `howdah ctl edit-config` or `PATCH /config`. The member logs a warning if the variable differs from the cluster's value.\n");
     text
 }
 

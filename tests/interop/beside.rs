@@ -13,17 +13,17 @@ use crate::etcd::{Etcd, Wire};
 use crate::members::{self, Kind};
 use crate::picture;
 
-/// What differs on purpose: a part of the line, and the manual's sentence about it (docs/from-patroni.md).
+/// What differs on purpose: a part of the line, and the manual's sentence about it (docs/spec/differences.md).
 const ON_PURPOSE: &[(&str, &str)] = &[
     ("sync_state: \"sync\"", "the only voter shows as `quorum`"),
     ("sync_state: \"quorum\"", "the only voter shows as `quorum`"),
     (
         "Patroni's store sync .sync_standby: null",
-        "The last synchronous standby stays in the document",
+        "the last synchronous standby stays in the `sync` document",
     ),
     (
         "ours store sync .sync_standby: \"n2\"",
-        "The last synchronous standby stays in the document",
+        "the last synchronous standby stays in the `sync` document",
     ),
     (
         "ours n1 log: WARNING No active replication",
@@ -31,28 +31,28 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ),
     (
         "ours n1 log: ERROR failed to update leader lock",
-        "A leader that cannot renew its key says so, whatever the reason is",
+        "A leader logs a failed renewal whatever the cause",
     ),
     (
         "Patroni's n1 log: WARNING No standbys available!",
-        "names the setting that makes them wait, and is given once",
+        "names the setting that makes them wait, and is logged once",
     ),
     (
         "ours n1 log: INFO Demoting self (graceful)",
-        "A leader that is told to end says that it steps down",
+        "A leader that is shut down logs its demotion and the release of its key",
     ),
     (
         "ours n1 log: INFO Leader key released",
-        "A leader that is told to end says that it steps down",
+        "A leader that is shut down logs its demotion and the release of its key",
     ),
-    (".cut: ", "whether they receive WAL (`cut`)"),
+    (".cut: ", "whether the standby has stopped receiving WAL"),
     (
         ".received_from",
-        "from which leader they have their WAL (`received_from`)",
+        "which leader a member's WAL came from (`received_from`)",
     ),
     (
         "Patroni's n2 log: WARNING Postgresql is not running.",
-        "A server that is down is told once",
+        "A stopped server is logged once",
     ),
     (
         ".instance: ",
@@ -68,11 +68,11 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ),
     (
         "answer: 400 <!DOCTYPE",
-        "A request that is no request is refused with the reason",
+        "A malformed request is rejected with the reason",
     ),
     (
         "ours n2 log: INFO trying to bootstrap from leader",
-        "A copy that somebody asked for is told like any other",
+        "A requested clone is logged like any other",
     ),
 ];
 
@@ -213,7 +213,7 @@ fn one_story_with_members_of_each() {
     synchronous(&mut story);
     troubles(&mut story);
 
-    let manual = fs::read_to_string("docs/from-patroni.md").unwrap();
+    let manual = fs::read_to_string("docs/spec/differences.md").unwrap();
     let manual = manual.split_whitespace().collect::<Vec<_>>().join(" ");
     for (at, (part, reason)) in ON_PURPOSE.iter().enumerate() {
         assert!(manual.contains(reason), "the manual does not say: {reason}");

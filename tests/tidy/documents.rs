@@ -32,7 +32,7 @@ fn documents() -> Vec<(String, String)> {
 /// Those that speak of Howdah: the contract names Patroni's files and variables, too.
 fn our_documents() -> Vec<(String, String)> {
     let mut all = documents();
-    all.retain(|(path, _)| !path.starts_with("docs/spec/"));
+    all.retain(|(path, _)| !path.starts_with("docs/spec/") || path.ends_with("/differences.md"));
     all
 }
 
@@ -157,6 +157,24 @@ fn tests_that_are_named_exist() {
     }
     assert!(seen > 10, "only {seen} were found");
     assert!(missing.is_empty(), "{}", missing.join("\n"));
+}
+
+/// Each guarantee has a section of the same title, with at least one test, on the page that lists the tests.
+#[test]
+fn every_guarantee_names_its_tests() {
+    let guarantees = texts("docs/guarantees.md").remove(0).1;
+    let (path, tests) = texts("docs/development/guarantee-tests.md").remove(0);
+    let titles: Vec<&str> = guarantees
+        .lines()
+        .filter_map(|line| line.strip_prefix("### "))
+        .collect();
+    assert!(titles.len() > 10, "only {titles:?} were found");
+    for title in titles {
+        let is_tested = tests
+            .split("\n## ")
+            .any(|section| section.lines().next() == Some(title) && section.contains(".rs::"));
+        assert!(is_tested, "{path} names no test for {title:?}");
+    }
 }
 
 /// `[text](target)`: each target that is no address on the network, with its line.

@@ -1249,7 +1249,7 @@ fn build() -> Vec<Variable> {
             (
                 "passphrase",
                 Text,
-                Computed("`PATRONI_BACKUP_PASSPHRASE`"),
+                Computed("that of `PATRONI_BACKUP_PASSPHRASE`"),
                 "Passphrase of the source repository.",
             ),
         ],

@@ -1,5 +1,5 @@
 //! A required watchdog that is armed, in place of which stands a pipe that is read here; and what a device that cannot be used means in each
-//! mode. A real one is for a test by hand: `docs/ci.md`.
+//! mode. A real one is for a test by hand: `docs/development/ci.md`.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;

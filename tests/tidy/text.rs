@@ -80,17 +80,21 @@ fn no_path_of_one_machine() {
 fn only_hosts_of_examples() {
     const EXAMPLES: [&str; 4] = ["example.org", "example.com", "example", "localhost"];
     check("a host on the network", |_, line| {
-        line.split("://").skip(1).any(|rest| {
-            let rest = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
-            let host: String = rest
-                .chars()
-                .take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'))
-                .collect();
-            let top = host.rsplit('.').next().unwrap_or_default();
-            let is_domain =
-                host.contains('.') && top.len() > 1 && top.chars().all(|c| c.is_ascii_alphabetic());
-            is_domain && !EXAMPLES.iter().any(|known| host.ends_with(known))
-        })
+        // An SVG file names its format by a URL, which nobody fetches.
+        let is_picture = line.starts_with("<svg ");
+        !is_picture
+            && line.split("://").skip(1).any(|rest| {
+                let rest = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
+                let host: String = rest
+                    .chars()
+                    .take_while(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'))
+                    .collect();
+                let top = host.rsplit('.').next().unwrap_or_default();
+                let is_domain = host.contains('.')
+                    && top.len() > 1
+                    && top.chars().all(|c| c.is_ascii_alphabetic());
+                is_domain && !EXAMPLES.iter().any(|known| host.ends_with(known))
+            })
     });
 }
 

@@ -138,7 +138,10 @@ pub fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
     let named = named.and_then(|label| part.backups.iter().find(|made| made.label == *label));
     let suits = |epoch: &&Epoch| {
         let is_its_time = match &restore.target {
-            Target::Time(time) => epoch.contains(timestamps::wall(*time)),
+            // The ends of an epoch are whole milliseconds, and a target has microseconds.
+            Target::Time(time) => [*time, *time + chrono::TimeDelta::microseconds(999)]
+                .into_iter()
+                .all(|time| epoch.contains(timestamps::wall(time))),
             Target::End | Target::Name(_) | Target::Position(_) | Target::Transaction(_) => true,
         };
         is_its_time && named.is_none_or(|made| made.is_in(epoch))
@@ -173,6 +176,13 @@ pub fn choose<'a>(
         let timeline = *timeline;
         return Err(Unreachable::NoHistory { timeline });
     }
+    let outside = || Unreachable::Outside {
+        target: restore.target.to_string(),
+        range: range(part, newest),
+    };
+    // A time between two epochs is in neither: the later one would give the rows from after the restore.
+    let since = epoch.and_then(|epoch| epoch.since);
+    let is_too_early = matches!((&restore.target, since), (Target::Time(time), Some(since)) if timestamps::wall(*time) < after(since));
     if let Some(label) = &restore.backup {
         let labels = backups.iter().map(|made| made.label.as_str());
         let named = backups.iter().find(|made| made.label == *label);
@@ -186,6 +196,7 @@ pub fn choose<'a>(
                 timeline: epoch.timeline,
                 own: named.timeline,
             }),
+            None if is_too_early && restore.timeline.parse::<u32>().is_err() => Err(outside()),
             None => Ok(named),
         };
     }
@@ -203,9 +214,6 @@ pub fn choose<'a>(
             let latest = newest.max(last.map(|last| last.ended));
             // A repository knows its times to the second: what came in is from any moment of the last one.
             let is_too_late = newest.is_some() && latest.is_some_and(|latest| at > latest.0 + 999);
-            // In the second of a restore nobody can tell whether it was before or after that.
-            let since = epoch.and_then(|epoch| epoch.since);
-            let is_too_early = since.is_some_and(|since| at < after(since).0);
             // Where only the first one may have been complete by then, the recovery shows it.
             let first = ours.first().copied();
             let first = first.filter(|made| made.ended.0 <= at);
@@ -216,10 +224,7 @@ pub fn choose<'a>(
         // Nobody knows where it is: the first one is before everything that can be reached.
         Target::Name(_) | Target::Transaction(_) => ours.first().copied(),
     };
-    chosen.ok_or_else(|| Unreachable::Outside {
-        target: restore.target.to_string(),
-        range: range(part, newest),
-    })
+    chosen.ok_or_else(outside)
 }
 
 /// The restore as PostgreSQL has to be told of it, when it begins with this backup: along a timeline with a number, as others may be there by

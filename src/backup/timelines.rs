@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
+use crate::timestamps;
 use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, Timeline, WallTime};
 
@@ -24,6 +25,21 @@ pub fn by_restore(history: &str) -> Option<String> {
     Some(format!("{history}{RESTORED}\n"))
 }
 
+/// Follows the reason of a restore in place, and is followed by a time.
+const LEFT_AT: &str = "; the previous data were current at ";
+
+/// Adds to the history of a restored cluster when the last commit before the restore began.
+///
+/// PostgreSQL reaches a target time only at a later commit, so no time after this one can be promised for the timeline that is left.
+#[must_use]
+pub fn with_last_commit(history: &str, at: WallTime) -> String {
+    format!(
+        "{}{LEFT_AT}{}\n",
+        history.trim_end(),
+        timestamps::iso_utc(at)
+    )
+}
+
 /// The life of a cluster between two restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Epoch {
@@ -33,7 +49,7 @@ pub struct Epoch {
     pub ancestors: Vec<HistoryEntry>,
     /// When the restore with which it begins came into the archive; `None`: it begins with the cluster.
     pub since: Option<WallTime>,
-    /// When the next restore did.
+    /// The last time that can be restored from before the next restore.
     pub until: Option<WallTime>,
     /// When the history of its last timeline did.
     pub opened: Option<WallTime>,
@@ -52,7 +68,21 @@ impl Epoch {
     /// The cluster was in it at this time.
     #[must_use]
     pub fn contains(&self, at: WallTime) -> bool {
-        self.since.is_none_or(|since| since <= at) && self.until.is_none_or(|until| at < until)
+        self.since.is_none_or(|since| after(since) <= at)
+            && self.until.is_none_or(|until| at <= until)
+    }
+
+    /// The `until` of the epoch before this one.
+    #[must_use]
+    pub fn end_of_previous(&self) -> Option<WallTime> {
+        let noted = self
+            .restore()
+            .and_then(|(left, _)| left.reason.split_once(LEFT_AT));
+        let noted = noted.and_then(|(_, at)| chrono::DateTime::parse_from_rfc3339(at.trim()).ok());
+        self.since
+            .into_iter()
+            .chain(noted.map(timestamps::wall))
+            .min()
     }
 
     /// Where the last restore left an older timeline, and the timeline that it began.
@@ -252,7 +282,7 @@ mod tests {
         let mut next = tree.newest();
         while let Some(timeline) = next {
             let epoch = tree.epoch(timeline, history(timeline), until);
-            until = epoch.since;
+            until = epoch.end_of_previous();
             next = tree.previous(&epoch);
             epochs.insert(0, epoch);
         }
@@ -283,6 +313,20 @@ mod tests {
         assert_eq!(has(1, 0x600_0000), [true, false, false]);
         assert_eq!(has(1, 0x300_0000), [true; 3]);
         assert_eq!(has(3, 0x580_0000), [false, true, false]);
+    }
+
+    #[test]
+    fn nothing_is_offered_between_the_last_commit_and_the_restore() {
+        let tree = Tree::read(LISTED).unwrap();
+        let text = with_last_commit("1\t0/4000000\tafter LSN 0/4000000\n\n", WallTime(47_250));
+        let restored = tree.epoch(Timeline(5), parse_history(&text).unwrap(), None);
+        let left = tree.epoch(
+            Timeline(4),
+            history(Timeline(4)),
+            restored.end_of_previous(),
+        );
+        assert!(left.contains(WallTime(47_250)));
+        assert!(!left.contains(WallTime(47_251)) && !restored.contains(WallTime(47_251)));
     }
 
     #[test]

@@ -152,9 +152,10 @@ impl BackupWorker {
         settings: &Settings,
         _restored: Restored,
     ) {
-        // PostgreSQL knows that a time has passed by the first commit after it, and what was committed until the exchange can be restored, too.
-        if let Err(error) = commit(settings).await {
-            tracing::debug!("no commit before the exchange: {error}");
+        if let Err(error) = mark_last_commit(settings).await {
+            tracing::warn!(
+                "the last moments before the restore may not be restorable by time: {error}"
+            );
         }
         let commands = self.commands.clone();
         let (reply, outcome) = oneshot::channel();
@@ -220,10 +221,17 @@ impl BackupWorker {
     }
 }
 
-async fn commit(settings: &Settings) -> Result<(), SqlError> {
+/// Commits once more on the timeline that is about to be left, and notes the time in the restored data ([`timelines::with_last_commit`]).
+async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
+    let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
     let commit = "SELECT pg_catalog.txid_current()";
-    session.query_one(commit, &[]).await.map(drop)
+    session.query_one(commit, &[]).await?;
+    let wal = Occasion::Restore.grows(&settings.data_dir).join("pg_wal");
+    let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
+    Ok(spawn_blocking(note)
+        .await
+        .map_err(std::io::Error::other)??)
 }
 
 /// Waits until the archive knows of the timeline that a restore has begun.
@@ -390,7 +398,8 @@ async fn prepare(
         return Err(not_reached(scratch::last_words(&ended)));
     }
     let wal = dir.join("pg_wal");
-    spawn_blocking(move || name_restore(&wal))
+    // The archive has to tell the timeline that begins with this restore from one that begins with a failover.
+    spawn_blocking(move || edit_history(&wal, timelines::by_restore))
         .await
         .map_err(std::io::Error::other)??;
     if let (config::restore::Target::End, Some(newest)) =
@@ -407,18 +416,22 @@ async fn prepare(
     Ok(disabled)
 }
 
-/// The archive has to tell the timeline that begins with this restore from one that begins with a failover.
-fn name_restore(wal: &Path) -> std::io::Result<()> {
+/// Replaces the newest timeline history in one step, unless `edit` returns `None`.
+fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::Result<()> {
     let files = fs::read_dir(wal)?.collect::<Result<Vec<_>, _>>()?;
     let histories = files.iter().map(fs::DirEntry::path);
     let histories = histories.filter(|path| path.extension().is_some_and(|it| it == "history"));
     let Some(newest) = histories.max() else {
         return Ok(());
     };
-    if let Some(text) = timelines::by_restore(&fs::read_to_string(&newest)?) {
-        let mut file = fs::File::create(&newest)?;
+    if let Some(text) = edit(&fs::read_to_string(&newest)?) {
+        let edited = wal.join("history.edited");
+        let mut file = fs::File::create(&edited)?;
+        file.set_permissions(fs::metadata(&newest)?.permissions())?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
+        fs::rename(edited, newest)?;
+        fs::File::open(wal)?.sync_all()?;
     }
     Ok(())
 }

@@ -176,7 +176,7 @@ async fn epochs(
     while let Some(timeline) = next {
         let file = (repository, archive, timeline);
         let epoch = epoch(address, file, &tree, until, known).await?;
-        until = epoch.since;
+        until = epoch.end_of_previous();
         next = tree.previous(&epoch);
         epochs.push(epoch);
     }

@@ -36,7 +36,7 @@ const BUFFER: usize = 64 << 10;
 const CONNECTING: Duration = Duration::from_secs(1);
 /// Pause before a server is tried again that refused.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Servers that may end without an answer to the same question.
+/// From this many servers on that close without an answer, the time spent on them counts as the client's waiting time.
 const LOST: u8 = 3;
 /// Time after which a host that answers nothing is gone, unless the cluster knows it earlier.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
@@ -374,6 +374,8 @@ impl Forwarder {
         };
         let now = clock::now();
         let until = session.since.unwrap_or(now) + self.limits.wait;
+        // The client's own first message may be why servers close, and each attempt costs them a process.
+        let backoff = AGAIN * u32::from(session.lost.max(1));
         let (port, unreachable) = (session.port, session.unreachable.clone());
         let Some(place) = self.choose(port, &unreachable) else {
             if now >= until {
@@ -383,7 +385,7 @@ impl Forwarder {
             let again = if unreachable.is_empty() {
                 until
             } else {
-                until.min(now + AGAIN)
+                until.min(now + backoff)
             };
             return self.wait(key, again);
         };
@@ -544,13 +546,12 @@ impl Forwarder {
         };
         let answer = &self.buffer[..count];
         if count == 0 {
-            session.lost += 1;
-            session.begin_anew();
-            if session.lost >= LOST {
-                self.end(key, Ending::Server);
-            } else {
-                self.unreached(key);
+            // A proxy in front of a server that is down accepts the connection and closes it, where the server's host would refuse it.
+            session.lost = session.lost.saturating_add(1);
+            if session.lost < LOST {
+                session.begin_anew();
             }
+            self.unreached(key);
             return false;
         }
         if matches!(session.dialogue, Dialogue::Clear(_)) && protocol::is_not_now(answer) {

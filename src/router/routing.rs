@@ -328,8 +328,19 @@ impl RoutingState {
     /// Members whose address somebody else has, and who.
     pub(super) fn strangers(&self) -> BTreeMap<MemberName, String> {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
+        // The members of a new cluster learn its identifier one after the other, and none of them is a stranger for that.
+        let is_being_created = |member: &&Listed| {
+            let told = member.api_url.as_ref().and_then(|url| self.told.get(url));
+            told.is_some_and(|told| {
+                let mut ids = [&told.whose.system_ids, &self.ours.system_ids]
+                    .into_iter()
+                    .flatten();
+                told.whose.scope == self.ours.scope && ids.any(Vec::is_empty)
+            })
+        };
         let found = members
             .iter()
+            .filter(|member| !is_being_created(member))
             .map(|member| (&member.name, self.stranger(member)));
         found
             .filter_map(|(name, who)| Some((name.clone(), who?)))

@@ -162,6 +162,24 @@ fn a_server_that_takes_nobody_yet_is_left_for_the_next() {
     assert_eq!(rest(&client), "R");
 }
 
+/// Docker's port proxy and a service mesh do that while the server behind them is down.
+#[test]
+fn a_client_waits_while_its_connections_are_accepted_and_closed() {
+    let mut router = Router::start(LIMITS);
+    let (proxy, next) = (server(), server());
+    let client = router.client(STARTUP);
+    router.lead_to("a", &proxy);
+    for _ in 0..LOST {
+        drop(session(&proxy, STARTUP));
+    }
+    client.set_read_timeout(Some(AGAIN)).unwrap();
+    assert!(client.peek(&mut [0]).is_err(), "the client was dropped");
+    client.set_read_timeout(Some(LIMITS.wait)).unwrap();
+    router.lead_to("b", &next);
+    session(&next, STARTUP).write_all(b"R").unwrap();
+    assert_eq!(rest(&client), "R");
+}
+
 #[test]
 fn whoever_loses_the_primary_is_told_unless_it_is_encrypted() {
     let mut router = Router::start(LIMITS);

@@ -378,3 +378,14 @@ fn a_primary_that_drains_is_told_from_none() {
     say(&mut routing, "b", PRIMARY, store(Some(("b", 11))));
     assert_eq!(about(&routing), Primary::Serves);
 }
+
+#[test]
+fn a_member_that_has_yet_to_learn_a_new_clusters_identifier_is_not_called_a_stranger() {
+    let mut routing = healthy();
+    let before = store(None).map(|seen| Seen {
+        system_ids: Some(Vec::new()),
+        ..seen
+    });
+    say(&mut routing, "c", STOPS, before);
+    assert_eq!(routing.strangers(), BTreeMap::new());
+}

@@ -39,6 +39,7 @@ mod why;
 mod word;
 mod work;
 
+pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
 pub use failsafe::ATTEMPTS;

@@ -133,6 +133,8 @@ pub struct NodeView {
     pub suspects: Option<MemberName>,
     /// When the leader's container ends, this standby learns of it at once.
     pub leader_watched: bool,
+    /// Why this asynchronous standby would have to wait for the lease of a leader whose container has ended.
+    pub leader_unwatched: Option<String>,
     /// Whose WAL this standby has.
     pub received: Option<Received>,
 
@@ -354,6 +356,7 @@ impl NodeView {
             tie: Tie::Unknown,
             suspects: None,
             leader_watched: false,
+            leader_unwatched: None,
             received: None,
             last_turn: now,
             next_turn: now,

@@ -42,6 +42,8 @@ struct Findings {
     watched: Option<Watched>,
     /// The last one that has ended while it was watched.
     death: Option<Death>,
+    /// Why the last attempt to watch this leader failed.
+    trouble: Option<(Watched, String)>,
 }
 
 /// The listening task's handle; it ends with it.
@@ -79,6 +81,12 @@ impl Lifeline {
         wanted.is_some() && self.findings.borrow().watched == *wanted
     }
 
+    /// Why the present leader's container cannot be watched, once that has been tried.
+    pub(super) fn trouble(&self) -> Option<String> {
+        let (leader, trouble) = self.findings.borrow().trouble.clone()?;
+        (*self.whom.borrow() == Some(leader) && !self.is_held()).then_some(trouble)
+    }
+
     /// Resolves when the container of a leader has ended, or its end can be noticed.
     pub(super) async fn changed(&mut self) {
         if self.findings.changed().await.is_err() {
@@ -100,6 +108,7 @@ async fn listen(
                 () = outlive(&client, &leader, &findings) => {
                     findings.send_replace(Findings {
                         watched: None,
+                        trouble: None,
                         death: Some(Death {
                             of: leader.member.name.clone(),
                             session: leader.session.clone(),
@@ -139,6 +148,11 @@ async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Fin
             }
             Err(why) => why,
         };
+        // This is not worth a turn of its own: the next one publishes it.
+        findings.send_if_modified(|findings| {
+            findings.trouble = Some((leader.clone(), trouble.clone()));
+            false
+        });
         // Once, when it has been tried for a while.
         if pause < SELDOM && pause * 2 >= SELDOM {
             tracing::info!(

@@ -337,6 +337,10 @@ impl Agent {
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
         next.postgres = status;
         next.leader_watched = self.lifeline.is_held();
+        next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
+            true => Some("this kind of store has no sessions".to_owned()),
+            false => self.lifeline.trouble(),
+        };
         next.follows_nobody = local.follows == Some(Upstream::Nobody);
         next.system_id = self.instance.system_id();
         next.leader_until = leader_until;

@@ -41,6 +41,9 @@ pub(super) async fn explain(
         "scope": view.scope,
         "name": view.name.as_str(),
         "members": members,
+        "failover": view.leader_unwatched.as_ref().map(|why| {
+            format!("a failover would wait for the lease, because the leader's container cannot be watched from here ({why})")
+        }),
         "backups": backups::remarks(&view),
         "collations": view.upgrades.as_ref().map(|it| it.report.borrow().collations.clone()),
     }))

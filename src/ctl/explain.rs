@@ -65,6 +65,9 @@ impl Session<'_> {
                 for line in told.into_iter().flat_map(|report| &report.collations) {
                     self.screen.line(&format!("Collations: {member}: {line}"))?;
                 }
+                if let Some(line) = told.and_then(|report| report.failover.as_ref()) {
+                    self.screen.line(&format!("Failover: {member}: {line}"))?;
+                }
             }
         }
         Ok(())
@@ -79,6 +82,8 @@ struct Report {
     backups: Vec<String>,
     /// What sorts text by other rules than it has.
     collations: Vec<String>,
+    /// Why a failover to this member would wait for the lease.
+    failover: Option<String>,
 }
 
 /// What the members say: each of itself, and a few of everybody if somebody is silent.
@@ -134,6 +139,7 @@ async fn ask(peers: &Members, member: &Member, what: &str) -> Option<Report> {
             .filter_map(Value::as_object)
             .cloned()
             .collect(),
+        failover: document["failover"].as_str().map(str::to_owned),
         backups: (document["backups"].as_array().into_iter().flatten())
             .filter_map(|remark| Some(remark["text"].as_str()?.to_owned()))
             .collect(),

@@ -46,6 +46,18 @@ pub(super) fn watched(obs: &Observation) -> Option<&Leader> {
     (is_other && applies(obs, cluster) && !obs.tags.never_leads()).then_some(leader)
 }
 
+/// Whether only the store keeps this standby from watching its leader: it does not tell one grant of the key from the next.
+#[must_use]
+pub fn lacks_sessions(obs: &Observation) -> bool {
+    obs.last_known().is_some_and(|cluster| {
+        applies(obs, cluster)
+            && cluster
+                .leader
+                .as_ref()
+                .is_some_and(|it| it.session.is_none())
+    })
+}
+
 /// The cluster without its leader, if nobody can write under that one's grant any more.
 pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster> {
     let death = turn.obs.death.as_ref()?;

@@ -86,6 +86,11 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
         let arrived = stream.read_buf(&mut answer).await.map_err(said)?;
         let text = String::from_utf8_lossy(&answer);
         let is_over = arrived == 0 || answer.len() > LONGEST;
+        if is_over && text.starts_with("HTTP/1.1 101") {
+            return Err(
+                "it did not keep the connection, as happens behind a proxy or NAT".to_owned(),
+            );
+        }
         if is_over || refusal(&text).is_some() {
             let (status, why) = refusal(&text).unwrap_or((&text, ""));
             return Err(format!("it offers none: {status} {why}")

@@ -9,9 +9,10 @@ use howdah::clock;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Node, PATIENCE, Store, await_lifelines, await_quorum};
-use crate::docker::{docker, wait_for, wait_until};
+use crate::docker::{Container, docker, image, wait_for, wait_until};
 use crate::judge::{Ack, Rows, missing, outage, overlap, reigns};
 use crate::recorder::{Addresses, Recorder};
+use crate::slow_network::SlowWay;
 
 const QUORUM: &str = "PATRONI_SYNCHRONOUS_MODE=quorum";
 const SETTINGS: [&str; 4] = [
@@ -46,11 +47,7 @@ impl Trial {
         let settings = [&SETTINGS[..], more].concat();
         let cluster = Cluster::start(story, store, 3, &settings);
         let is_synchronous = more.contains(&QUORUM);
-        if is_synchronous {
-            await_quorum(&cluster.nodes);
-        } else {
-            await_lifelines(&cluster.nodes);
-        }
+        await_successors(&cluster, is_synchronous);
         let primary = cluster.primary();
         primary
             .sql("create table chaos (id bigint primary key, node text)")
@@ -115,16 +112,7 @@ impl Trial {
         // Containers that were started again may have other addresses.
         *self.addresses.lock().unwrap() = self.cluster.nodes.iter().map(Node::ip).collect();
         self.cluster.await_healthy();
-        self.is_ready();
-    }
-
-    /// A leader that is lost from here on can be replaced at once.
-    fn is_ready(&self) {
-        if self.is_synchronous {
-            await_quorum(&self.cluster.nodes);
-        } else {
-            await_lifelines(&self.cluster.nodes);
-        }
+        await_successors(&self.cluster, self.is_synchronous);
     }
 
     fn judge(&self, what: &str) {
@@ -144,6 +132,23 @@ impl Trial {
             wait_for(&everything, Duration::from_secs(20), lacks_nothing);
         }
     }
+}
+
+/// Waits until the standbys are ready to replace the leader as early as the store allows.
+fn await_successors(cluster: &Cluster, is_synchronous: bool) {
+    match cluster.store {
+        _ if is_synchronous => await_quorum(&cluster.nodes),
+        Store::Etcd2 | Store::Kubernetes => await_explanation(cluster, "has no sessions"),
+        _ => await_lifelines(&cluster.nodes),
+    }
+}
+
+/// Waits until `explain` gives this reason why a failover would wait for the lease.
+fn await_explanation(cluster: &Cluster, reason: &str) {
+    wait_until(&format!("explain says: {reason}"), PATIENCE, || {
+        let said = cluster.nodes[0].container.exec(&["patronictl", "explain"]);
+        said.is_ok_and(|said| said.contains("would wait for the lease") && said.contains(reason))
+    });
 }
 
 fn start(_: &Cluster, leader: &Node) {
@@ -325,6 +330,7 @@ fn is_replaced_early_without_synchronous_commits(story: &'static str, store: Sto
     );
     assert_eq!(trial.cluster.primary().name(), leader, "it stays");
     trial.loses_early("leader killed", |_, leader| leader.container.kill(), start);
+    assert!(has_seen_a_death(&trial.cluster));
     trial.loses_early(
         "leader killed and started again at once",
         |_, leader| {
@@ -353,4 +359,102 @@ fn a_dead_leader_of_asynchronous_standbys_over_consul() {
 #[test]
 fn a_dead_leader_of_asynchronous_standbys_over_zookeeper() {
     is_replaced_early_without_synchronous_commits("death-zookeeper", Store::Zookeeper);
+}
+
+/// Whether a member has taken the key because it believed that the leader's container had ended.
+fn has_seen_a_death(cluster: &Cluster) -> bool {
+    let said = |node: &Node| node.container.logs().contains("whose container has ended");
+    cluster.nodes.iter().any(said)
+}
+
+/// In each of these the leader's processes live on, so its standbys must wait for the lease.
+fn silence_is_no_death(story: &'static str, store: Store) {
+    let mut trial = Trial::of(story, store, &["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"]);
+    trial.lose(
+        "a firewall resets every connection but those of clients",
+        |cluster, leader| {
+            let clients = cluster.lab.gateway();
+            let reset = "-p tcp -j REJECT --reject-with tcp-reset";
+            let rules = format!(
+                "iptables -I INPUT ! -i lo ! -s {clients} {reset} && iptables -I OUTPUT ! -o lo ! -d {clients} {reset} ! --tcp-flags RST RST"
+            );
+            leader.container.in_its_network(&rules).unwrap();
+            cluster.await_new_primary(leader);
+        },
+        |_, leader| leader.container.mend_cable(),
+    );
+    trial.lose(
+        "leader cut off, and its address given to another container",
+        |cluster, leader| {
+            let address = leader.ip();
+            leader.container.disconnect(&cluster.lab);
+            let heir = cluster
+                .lab
+                .run("heir", &image(), &["--no-healthcheck"], &["sleep", "600"]);
+            assert_eq!(heir.ip(), Some(address));
+            cluster.await_new_primary(leader);
+            heir.kill();
+        },
+        |cluster, leader| leader.container.connect(&cluster.lab),
+    );
+    // The chaos tier judges what a frozen leader does in the moment in which it wakes.
+    trial.lose(
+        "leader paused",
+        |cluster, leader| {
+            leader.container.pause();
+            cluster.await_new_primary(leader);
+        },
+        |_, leader| {
+            leader.container.draw_cable();
+            leader.container.kill();
+            leader.container.start();
+        },
+    );
+    assert!(!has_seen_a_death(&trial.cluster));
+}
+
+#[test]
+fn silence_is_no_death_over_etcd() {
+    silence_is_no_death("silence-loneetcd", Store::LoneEtcd);
+}
+
+#[test]
+fn silence_is_no_death_over_the_embedded_store() {
+    silence_is_no_death("silence-raft", Store::Raft);
+}
+
+#[test]
+fn silence_is_no_death_over_consul() {
+    silence_is_no_death("silence-consul", Store::Consul);
+}
+
+#[test]
+fn silence_is_no_death_over_zookeeper() {
+    silence_is_no_death("silence-zookeeper", Store::Zookeeper);
+}
+
+#[test]
+fn silence_is_no_death_over_etcds_old_api() {
+    silence_is_no_death("silence-etcd2", Store::Etcd2);
+}
+
+/// A proxy can end a connection by itself, so the end of one proves nothing.
+#[test]
+fn a_proxy_between_the_members_leaves_the_failover_to_the_lease() {
+    let mut cluster = Cluster::start_without_waiting("death-proxy", Store::LoneEtcd, 0, &[]);
+    for number in 1..=2 {
+        let name = format!("node{number}");
+        let full = format!("{}-{name}", cluster.lab.network());
+        let proxy = SlowWay::to(&cluster.lab, &Container { name, full }, 8008);
+        let address = format!("PATRONI_RESTAPI_CONNECT_ADDRESS={}", proxy.address());
+        cluster
+            .nodes
+            .push(cluster.start_member(number, 2, &[&address]));
+    }
+    cluster.await_healthy();
+    await_explanation(&cluster, "behind a proxy");
+    let leader = cluster.primary();
+    leader.container.kill();
+    cluster.await_new_primary(leader);
+    assert!(!has_seen_a_death(&cluster));
 }

@@ -32,7 +32,7 @@ fn a_dead_leader_is_replaced_at_once() {
 }
 
 /// Takes every session of the leader key for the one whose holder has died.
-fn disregards_the_session(obs: &Observation, memory: &Memory) -> Decision {
+pub(crate) fn disregards_the_session(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
     if let (Some(death), Some(leader)) = (&mut obs.death, leader)
@@ -45,7 +45,7 @@ fn disregards_the_session(obs: &Observation, memory: &Memory) -> Decision {
 }
 
 /// Is promoted although somebody else was faster.
-fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Decision {
+pub(crate) fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Why::LeaderDied { .. } = decision.why {
         return Decision {

@@ -5,6 +5,7 @@
 //! receives, a connection lost or made, the end of the leader, an agent's restart, another mode. It starts in a settled cluster.
 //! The rule is S2: whoever is promoted has everything of which a client was told, and whoever leads gets everything of which one is told later.
 
+mod death;
 mod takeover;
 
 use std::collections::HashSet;
@@ -19,9 +20,9 @@ use howdah::cluster::{
 use howdah::ha::decide;
 use howdah::ha::decision::{Job, Step, Why, Write};
 use howdah::ha::observation::{
-    Acknowledged, Connection, Cut, Divergence, JobEnd, JobView, LeaseView, Memory, Observation,
-    Outcome, Peer, PeerAnswer, Replication, SenderSyncState, Silence, StandbyNames, StoreView,
-    Synchronous, Upstream,
+    Acknowledged, Connection, Cut, Death, Divergence, JobEnd, JobView, LeaseView, Memory,
+    Observation, Outcome, Peer, PeerAnswer, Replication, SenderSyncState, Silence, StandbyNames,
+    StoreView, Synchronous, Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 
@@ -76,6 +77,8 @@ struct Model {
     allowed: Allowed,
     /// Nobody has heard the leader for long; it may be well.
     silent: bool,
+    /// The end of the leader's container, as its standbys have learned of it.
+    death: Option<Death>,
     mode: Synchronous,
     cluster: Cluster,
     revision: u64,
@@ -109,6 +112,8 @@ enum Event {
     Connect(usize),
     /// The leader's node dies, and its lease ends.
     LoseLeader,
+    /// The leader's container ends, and its key stays in the store.
+    EndContainer,
     /// Nobody looks after the leader's PostgreSQL any more, and its lease ends.
     Abandon,
     /// A dead node comes back; its PostgreSQL is down.
@@ -218,6 +223,7 @@ impl Model {
             now,
             allowed,
             silent: false,
+            death: None,
             mode,
             cluster,
             revision: 10,
@@ -350,6 +356,7 @@ impl Model {
             since: heard,
             gone: false,
         });
+        obs.death = self.death.clone().filter(|death| death.of != obs.me);
         self.look_at_server(node, &mut obs);
         obs
     }
@@ -383,6 +390,13 @@ impl Model {
 
     /// Clients are told of what is confirmed.
     fn acknowledge(&mut self) {
+        if self.mode == Synchronous::Off {
+            // Nothing holds a commit back, so a second primary is a second writer.
+            if self.primaries().count() > 1 {
+                self.broken = Some("two members accept writes".to_owned());
+            }
+            return;
+        }
         for primary in self.primaries().collect::<Vec<_>>() {
             self.acknowledge_of(primary);
         }
@@ -601,7 +615,7 @@ impl Model {
         self.cluster.leader = Some(Leader {
             name: name(node),
             revision,
-            session: None,
+            session: Some(revision.0.to_string()),
         });
         self.nodes[node].lease = Some(self.now);
     }
@@ -813,6 +827,17 @@ impl Model {
                     n.pg.kill(false);
                     (n.alive, n.lease, n.turn) = (false, None, None);
                 }
+            }
+            Event::EndContainer => {
+                let leader = self.cluster.leader.clone().expect("somebody leads");
+                let n = &mut self.nodes[index(&leader.name).expect("a member")];
+                n.pg.kill(false);
+                (n.alive, n.lease, n.turn) = (false, None, None);
+                self.death = leader.session.map(|session| Death {
+                    of: leader.name,
+                    session,
+                    at: self.now,
+                });
             }
             Event::Abandon => {
                 let leader = self.cluster.leader.take();

@@ -1,0 +1,192 @@
+//! The manifests on a real Kubernetes with three kubelets, used as a new user would: the commands of docs/kubernetes.md, and then everything that
+//! happens to a leader's pod and node, while clients write through the Service. It prints the rows of that page's table.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a test may panic, and prints what it measured"
+)]
+#![allow(dead_code, reason = "shares the harness of the other container tests")]
+
+#[path = "../containers/docker.rs"]
+mod docker;
+
+mod machines;
+mod writer;
+
+use std::time::Duration;
+
+use howdah::clock;
+
+use docker::{setting, wait_until};
+use machines::{Kubernetes, Leader, TIMEOUT};
+use writer::Writer;
+
+/// Far below the lease of 30 s, also on a busy machine.
+const EARLY: Duration = Duration::from_secs(15);
+
+type Step = fn(&Kubernetes, &Leader);
+
+struct Event {
+    name: &'static str,
+    begin: Step,
+    end: Step,
+    /// How long writes may stop while another member takes over. `None`: the leader stays, and no client is refused.
+    failover: Option<Duration>,
+}
+
+const EVENTS: [Event; 7] = [
+    Event {
+        name: "the leader's pod is deleted",
+        begin: |cluster, leader| drop(cluster.kubectl(&format!("delete pod {}", leader.pod))),
+        end: |_, _| {},
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its pod is deleted by force",
+        begin: delete_by_force,
+        end: |_, _| {},
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its container is killed",
+        begin: |cluster, leader| cluster.kill_container(leader),
+        end: |_, _| {},
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its node is drained",
+        begin: |cluster, leader| {
+            cluster.run(&commands_of_page("kubectl drain").replace("NODE", &leader.node.name));
+        },
+        end: |cluster, leader| drop(cluster.kubectl(&format!("uncordon {}", leader.node.name))),
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its kubelet hangs until the node is NotReady",
+        begin: |cluster, leader| {
+            signal_kubelet(leader, "STOP");
+            cluster.kubectl(&format!(
+                "wait --for=condition=Ready=false --timeout=120s pod/{}",
+                leader.pod
+            ));
+        },
+        end: |_, leader| signal_kubelet(leader, "CONT"),
+        failover: None,
+    },
+    Event {
+        name: "its node is cut off",
+        begin: |_, leader| drop(leader.node.shell(&firewall("-I")).unwrap()),
+        end: |_, leader| drop(leader.node.shell(&firewall("-D")).unwrap()),
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its kubelet hangs and its pod is deleted by force",
+        begin: |cluster, leader| {
+            signal_kubelet(leader, "STOP");
+            delete_by_force(cluster, leader);
+        },
+        end: |_, leader| signal_kubelet(leader, "CONT"),
+        failover: Some(Duration::from_secs(60)),
+    },
+];
+
+fn delete_by_force(cluster: &Kubernetes, leader: &Leader) {
+    cluster.kubectl(&format!(
+        "delete pod {} --force --grace-period=0",
+        leader.pod
+    ));
+}
+
+fn signal_kubelet(leader: &Leader, signal: &str) {
+    leader
+        .node
+        .shell(&format!("kill -{signal} $(cat /run/kubelet.pid)"))
+        .unwrap();
+}
+
+/// Adds or deletes the rules that drop all packets of a node and of its pods.
+fn firewall(change: &str) -> String {
+    format!(
+        "iptables -t mangle {change} PREROUTING -i eth0 -j DROP; iptables -t mangle {change} POSTROUTING -o eth0 -j DROP"
+    )
+}
+
+/// The first block of commands on the page that contains these words.
+fn commands_of_page(words: &str) -> String {
+    let page = std::fs::read_to_string("docs/kubernetes.md").unwrap();
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    blocks
+        .find(|block| block.contains(words))
+        .expect("the page has it")
+        .to_owned()
+}
+
+/// Returns the longest time without a write for each writer.
+fn undergo(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Duration; 2] {
+    let leader = cluster.await_health();
+    writers.iter().for_each(Writer::await_steady);
+    let begin = clock::now();
+    (event.begin)(cluster, &leader);
+    if event.failover.is_some() {
+        wait_until("another server takes the writes", TIMEOUT, || {
+            writers
+                .iter()
+                .all(|writer| writer.has_new_server_since(begin))
+        });
+    }
+    writers[0].await_steady();
+    let outages = writers.each_ref().map(|writer| writer.outage_since(begin));
+    println!("{}: {outages:.2?}", event.name);
+    match event.failover {
+        Some(limit) => assert!(outages[0] < limit, "{}: {outages:?}", event.name),
+        None => {
+            assert_eq!(
+                writers[0].failures_since(begin),
+                Vec::<String>::new(),
+                "{}",
+                event.name
+            );
+            assert!(!writers[0].has_new_server_since(begin), "{}", event.name);
+        }
+    }
+    (event.end)(cluster, &leader);
+    outages
+}
+
+#[test]
+fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
+    let cluster = Kubernetes::start();
+    let listed = cluster.run(&commands_of_page("kubectl rollout status"));
+    assert!(listed.contains("Leader"), "{listed}");
+    cluster.run(&commands_of_page("compose/kubernetes/routers"));
+    cluster.await_health();
+    let writers = [("demo", 5432), ("demo-router", 5000)]
+        .map(|(service, port)| Writer::start(cluster.expose(service, port)));
+    let runs = setting("RUNS").map_or(1, |runs| runs.parse().unwrap());
+    let round = |_| {
+        EVENTS
+            .each_ref()
+            .map(|event| undergo(&cluster, &writers, event))
+    };
+    let rounds: Vec<_> = (0..runs).map(round).collect();
+    for (at, event) in EVENTS.iter().enumerate() {
+        let [direct, routed] = [0, 1].map(|writer| {
+            let longest = rounds.iter().map(|round| round[at][writer]).max();
+            longest.unwrap().as_secs_f64()
+        });
+        println!("| {} | {direct:.1} s | {routed:.1} s |", event.name);
+    }
+    cluster.await_health();
+    for writer in writers {
+        println!(
+            "{} acknowledged rows, none lost",
+            writer.assert_nothing_lost()
+        );
+    }
+    cluster.run(&commands_of_page("kubectl delete -k"));
+    assert_eq!(
+        cluster.kubectl("get pods,services,pvc -l application=howdah -o name"),
+        ""
+    );
+}

@@ -30,7 +30,7 @@ RUN set -eu; \
     fi; \
     apt-get clean; \
     rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/* /tmp/* /var/lib/postgresql /usr/share/doc /usr/share/man; \
-    # Any user may run this image: the volume is open as /tmp is, the data directory in it belongs to whoever made it.
+    # Any user may run this image: the volume is open to all, the data directory in it belongs to whoever made it.
     install -d -o postgres -g postgres -m 1777 /var/lib/postgresql /backups; \
     # Sockets live in memory that is writable even where nothing else is, and that a tmpfs on /run does not hide.
     rm -rf /run/postgresql /var/run; \
@@ -39,6 +39,10 @@ RUN set -eu; \
     ln -s /dev/shm/postgresql /run/postgresql; \
     mkdir /docker-entrypoint-initdb.d; \
     for name in patroni patronictl patroni_raft_controller patroni_aws patroni_barman patroni_wale_restore docker-entrypoint.sh; do ln -s howdah "/usr/local/bin/$name"; done
+
+# A named volume takes its owner from the directory that it covers, so one for the data needs no privilege. Another user can remove the empty
+# directory and make its own.
+RUN chmod 0777 /var/lib/postgresql && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql/data
 
 ENV PATH=/usr/lib/postgresql/${PG_MAJOR}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     LANG=C.UTF-8 \

@@ -5,6 +5,9 @@
 # a PostgreSQL without one, and whoever goes on with `exec postgres` has just that.
 set -Eeo pipefail
 
+# Tools such as initdb must own the data directory, and the image's empty one belongs to user 999.
+if [ "$EUID" != 0 ] && [ -k /var/lib/postgresql/data ] && [ ! -O /var/lib/postgresql/data ]; then rmdir /var/lib/postgresql/data 2>/dev/null || :; fi
+
 _main() {
     exec -a docker-entrypoint.sh /usr/local/bin/howdah "$@"
 }
@@ -38,8 +41,9 @@ docker_setup_env() {
 docker_create_db_directories() {
     mkdir -p "$PGDATA"
     chmod 700 "$PGDATA" || :
-    mkdir -p "$(readlink -m /var/run/postgresql)"
-    if [ "$(id -u)" = 0 ]; then find "$PGDATA" \! -user postgres -exec chown postgres '{}' +; fi
+    local others=("$(readlink -m /var/run/postgresql)" ${POSTGRES_INITDB_WALDIR:+"$POSTGRES_INITDB_WALDIR"})
+    mkdir -p "${others[@]}"
+    if [ "$(id -u)" = 0 ]; then find "$PGDATA" "${others[@]}" \! -user postgres -exec chown postgres '{}' +; fi
 }
 
 docker_verify_minimum_env() {

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds an image: image.sh howdah [tag] from the release binary, image.sh consul|control-plane|etcd|haproxy|kubernetes|zookeeper [tag] from what
+# Builds an image: image.sh howdah [tag] from the release binary, image.sh consul|control-plane|etcd|haproxy|kubelet|kubernetes|zookeeper [tag] from what
 # Debian packages, image.sh postgresql what howdah's is made on, so that it can be there before the program is.
 # PG_MAJOR chooses PostgreSQL and its Debian, PG_OLDER="13 15" adds the programs of other major versions, from which `patronictl upgrade` comes.
 set -eu
@@ -88,5 +88,7 @@ for older in ${PG_OLDER:-}; do
     PG_MAJOR=$older BASE='' docker/image.sh postgresql >/dev/null
     build --quiet --build-arg "OLDER=howdah-postgresql:$older" --build-arg "NEWER=$1" -t "$1" - <docker/older/Dockerfile >/dev/null
 done
-if [ "$1" = howdah:pg17 ]; then docker tag "$1" howdah:latest; fi
+# The variant that starts as root, as the image `postgres` does (SECURITY.md).
+printf 'FROM %s\nUSER 0:0\nENV HOME=/root\n' "$1" | build --quiet -t "$1-root" - >/dev/null
+if [ "$1" = howdah:pg17 ]; then docker tag "$1" howdah:latest && docker tag "$1-root" howdah:latest-root; fi
 echo "built $1"

@@ -7,7 +7,7 @@
 use std::fs::{File, read_dir, read_link, read_to_string};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, fchown};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 fn own(directory: &str) -> std::io::Result<bool> {
@@ -19,7 +19,10 @@ fn own(directory: &str) -> std::io::Result<bool> {
     // What the engine mounts for the system is nobody's volume.
     let is_of_system = ["/proc", "/sys", "/dev", "/run"].iter().any(|top| place.starts_with(top));
     let is_volume = !is_of_system && itself.join("..").metadata()?.dev() != found.dev();
-    if !((is_below || is_volume) && found.is_dir() && found.uid() == 0) {
+    let is_for_sockets = place == Path::new("/dev/shm/postgresql");
+    // A named volume takes the owner and the mode of the image's empty data directory.
+    let is_placeholder = place == Path::new("/var/lib/postgresql/data") && found.mode() & 0o7777 == 0o1777;
+    if !((is_below || is_volume || is_for_sockets) && found.is_dir() && (found.uid() == 0 || is_placeholder)) {
         return Ok(false);
     }
     for entry in read_dir(&itself)? {

@@ -66,6 +66,13 @@ pub const IN_CONTAINER: &str = "HOWDAH_CONTAINER";
 /// The names of the settings that stand behind the image's name and are the cluster's, with commas. Between the entry point and the member.
 pub const SERVER_OPTIONS: &str = "HOWDAH_SERVER_OPTIONS";
 
+/// Makes the image start a test cluster with that many members, where a CI service cannot be given a command.
+pub const TEST_CLUSTER_MEMBERS: &str = "HOWDAH_CLUSTER_MEMBERS";
+/// The directory below `PGDATA` in which the image keeps a test cluster.
+pub const TEST_CLUSTER_DIR: &str = "howdah-cluster";
+/// The file in a test cluster's directory that tells `patronictl` how to reach it.
+pub const TEST_CLUSTER_FILE: &str = "patronictl.yaml";
+
 /// A text that never shows in logs: `Debug` prints `***`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);

@@ -62,6 +62,7 @@ Other programs in this binary:
   howdah ctl COMMAND …               the command line for people (also as patronictl)
   howdah raft-controller [CONFIG]    a voter of the embedded store without PostgreSQL (also as patroni_raft_controller)
   howdah router [CONFIG]             routes connections to the primary, on a machine without a member
+  howdah cluster [COMMAND]           a whole cluster on this machine, with faults on request, for tests
   howdah healthcheck [ENDPOINT]      asks the local REST API, by default /liveness
 
 Exit status: 0 normal end, 1 the node gave up (the log says why) or the validated configuration has faults, 2 wrong usage,

@@ -10,14 +10,16 @@ use serde_json::{Map, Value};
 
 use crate::config::dynamic::CONTROLLED_PARAMETERS;
 use crate::config::variables::PARAMETER_PREFIX;
-use crate::config::{Fault, SERVER_OPTIONS, env};
+use crate::config::{Fault, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
 
 /// What to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     /// A member, with these variables besides those that are there.
     Member(Vec<(String, String)>),
-    /// This command.
+    /// A test cluster, whose members get these variables besides those that are there.
+    TestCluster(Vec<(String, String)>),
+    /// A command that runs in place of the entry point.
     Command(Vec<OsString>),
 }
 
@@ -49,7 +51,13 @@ const LOCAL: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
 pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<Entry, Fault> {
     let text = |word: &OsString| word.to_string_lossy().into_owned();
     let first = words.first().map(text).unwrap_or_default();
+    let wants_cluster = variables
+        .get(TEST_CLUSTER_MEMBERS)
+        .is_some_and(|count| !count.is_empty());
     let options = match first.as_str() {
+        "cluster" => return Ok(Entry::Command([&["howdah".into()], words].concat())),
+        // This is the image's default command.
+        "patroni" if wants_cluster && words.len() == 1 => &[],
         "postgres" => &words[1..],
         first if first.is_empty() || first.starts_with('-') => words,
         _ => return Ok(Entry::Command(words.to_vec())),
@@ -61,7 +69,19 @@ pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<
             server.chain(options.iter().cloned()).collect(),
         ));
     }
-    Ok(Entry::Member(as_variables(settings(&given)?, variables)))
+    let added = server_variables(&given, variables)?;
+    Ok(match wants_cluster {
+        true => Entry::TestCluster(added),
+        false => Entry::Member(added),
+    })
+}
+
+/// The variables that stand for these options of the server.
+pub(crate) fn server_variables(
+    options: &[String],
+    variables: &BTreeMap<String, String>,
+) -> Result<Vec<(String, String)>, Fault> {
+    Ok(as_variables(settings(options)?, variables))
 }
 
 /// Name and value of each option, in order.

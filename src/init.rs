@@ -42,6 +42,7 @@ use signal_hook::iterator::exfiltrator::SignalOnly;
 pub use container::Container;
 pub use guard::{Guard, GuardError, Lifelines, is_guarded, watchdog_left_armed};
 pub use process::ProcessId;
+pub(crate) use process::postmaster_of;
 
 use crate::clock;
 use crate::lease::{KILL_LEAD, QUIT_LEAD, before};

@@ -111,6 +111,8 @@ pub mod entrypoint;
 pub mod healthcheck;
 #[cfg(feature = "node")]
 pub mod helpers;
+#[cfg(feature = "node")]
+pub mod test_cluster;
 
 #[cfg(all(test, feature = "node"))]
 mod tests {

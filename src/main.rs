@@ -4,6 +4,7 @@
 //! `docker-entrypoint.sh …`: what the image `postgres` takes there (`entrypoint`).
 //! `howdah ctl …`, `patronictl …`: the command line. `howdah raft-controller`, `patroni_raft_controller`: a witness.
 //! `howdah router`: routes connections on a machine without a member.
+//! `howdah cluster`: a whole cluster on one machine, for tests.
 //! `howdah aws`, `patroni_aws` and their like: the programs of `helpers`.
 
 use std::ffi::OsString;
@@ -11,6 +12,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,7 +24,8 @@ use howdah::daemon::validate::SystemProbes;
 use howdah::daemon::{self, Question, Request};
 use howdah::entrypoint::{self, Entry};
 use howdah::helpers::{self, Helper};
-use howdah::{agent, causes, ctl, healthcheck, init, printable, router, telemetry};
+use howdah::{agent, causes, ctl, healthcheck, init, printable, router, telemetry, test_cluster};
+use signal_hook::consts::SIGXFSZ;
 
 /// What to run: under which name, with which arguments.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,6 +35,7 @@ enum Program {
     RaftController(&'static str, Vec<OsString>),
     Healthcheck(Vec<OsString>),
     Router(Vec<OsString>),
+    TestCluster(Vec<OsString>),
     Helper(Helper, Vec<OsString>),
     Entrypoint(Vec<OsString>),
 }
@@ -61,6 +65,9 @@ fn program(mut arguments: impl Iterator<Item = OsString>) -> Program {
         Some("ctl") => Program::Ctl(after()),
         Some("raft-controller") => Program::RaftController("howdah raft-controller", after()),
         Some("router") => Program::Router(after()),
+        Some("cluster") if name == "howdah" && !is_configuration(&rest) => {
+            Program::TestCluster(after())
+        }
         Some("healthcheck") => Program::Healthcheck(after()),
         Some("run") => Program::Daemon(name, after()),
         Some(word) => match Helper::named(word) {
@@ -69,6 +76,19 @@ fn program(mut arguments: impl Iterator<Item = OsString>) -> Program {
         },
         None => Program::Daemon(name, rest),
     }
+}
+
+/// Whether the only argument names a configuration: `howdah cluster` starts a member if there is a file or directory of that name.
+fn is_configuration(arguments: &[OsString]) -> bool {
+    let [path] = arguments else { return false };
+    let is_yaml = |entry: std::fs::DirEntry| {
+        entry.file_name() != config::TEST_CLUSTER_FILE
+            && entry
+                .path()
+                .extension()
+                .is_some_and(|it| it == "yml" || it == "yaml")
+    };
+    Path::new(path).is_file() || std::fs::read_dir(path).is_ok_and(|it| it.flatten().any(is_yaml))
 }
 
 fn main() -> ExitCode {
@@ -84,6 +104,10 @@ fn main() -> ExitCode {
         },
         Program::Healthcheck(arguments) => health_check(&arguments),
         Program::Router(arguments) => route(&arguments),
+        Program::TestCluster(words) => {
+            test_cluster::main(&words, &ProcessEnvironment, container().as_ref())
+                .map_or_else(|error| conclude(Err(error)), ExitCode::from)
+        }
         Program::Entrypoint(words) => enter(&words),
         Program::Helper(helper, arguments) => {
             let arguments: Vec<String> = arguments
@@ -153,6 +177,11 @@ fn enter(words: &[OsString]) -> ExitCode {
             command.arg0("howdah").envs(variables);
             command
         }
+        Ok(Entry::TestCluster(variables)) => {
+            let mut command = Command::new("/proc/self/exe");
+            command.arg0("howdah").arg("cluster").envs(variables);
+            command
+        }
         Ok(Entry::Command(words)) => {
             let mut command = Command::new(&words[0]);
             command.args(&words[1..]);
@@ -205,6 +234,10 @@ fn container() -> Option<init::Container> {
     };
     Some(init::Container {
         data_dir: PathBuf::from(data_dir),
+        wal_dir: variables
+            .remove("POSTGRES_INITDB_WALDIR")
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute()),
         user: "postgres".to_owned(),
         socket_dir: PathBuf::from("/var/run/postgresql"),
         secrets: |may_read| config::root_secrets::secrets_to_hand_on(&ProcessEnvironment, may_read),
@@ -212,6 +245,10 @@ fn container() -> Option<init::Container> {
 }
 
 fn run_agent(loaded: Loaded) -> ExitCode {
+    // A write beyond `ulimit -f` then fails like one to a full disk, as it does in PostgreSQL, instead of killing the agent.
+    if let Err(error) = signal_hook::flag::register(SIGXFSZ, Arc::default()) {
+        complain(&format!("cannot catch SIGXFSZ: {error}"));
+    }
     let guard = match init::Guard::from_env() {
         Ok(guard) => guard,
         Err(error) => {

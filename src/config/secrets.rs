@@ -309,7 +309,7 @@ pub fn keep_with_data(data_dir: &Path) -> io::Result<()> {
 }
 
 /// 32 letters and digits from the system's random source.
-fn password() -> String {
+pub(crate) fn password() -> String {
     rand::rng()
         .sample_iter(Alphanumeric)
         .take(32)
@@ -328,7 +328,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
 }
 
 /// Written beside and moved into place: a crash leaves no half file. Whoever starts here has the data directory for itself.
-fn place(path: &Path, text: &[u8]) -> io::Result<()> {
+pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
     let mut file = OpenOptions::new()
         .write(true)

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use crate::config::{Config, Environment, FakeEnvironment, Purpose};
+use crate::config::{self, Config, Environment, FakeEnvironment, Purpose};
 
 use super::{Failure, Globals, error};
 
@@ -57,6 +57,19 @@ fn config_path(
     let variables = environment.variables();
     if variables.contains_key("PATRONI_CONFIGURATION") {
         return Ok(None);
+    }
+    if variables.contains_key(config::IN_CONTAINER)
+        && let Some(data_dir) = config::env::pgdata(environment)
+    {
+        let of_test_cluster = [
+            &data_dir,
+            config::TEST_CLUSTER_DIR,
+            config::TEST_CLUSTER_FILE,
+        ];
+        let of_test_cluster = PathBuf::from_iter(of_test_cluster);
+        if of_test_cluster.exists() {
+            return Ok(Some(of_test_cluster));
+        }
     }
     let base = match (variables.get("XDG_CONFIG_HOME"), variables.get("HOME")) {
         (Some(base), _) if !base.is_empty() => PathBuf::from(base),

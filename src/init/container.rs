@@ -20,6 +20,8 @@ type Secrets = fn(&dyn Fn(&Path) -> bool) -> Vec<(String, String)>;
 pub struct Container {
     /// PostgreSQL's data directory; its parent is the volume, or lies in it.
     pub data_dir: PathBuf,
+    /// The directory that a new cluster keeps its WAL in, if that is not the data directory.
+    pub wal_dir: Option<PathBuf>,
     /// Whom to become when started as root and the data directory has no owner yet.
     pub user: String,
     /// PostgreSQL's socket directory; a dangling link to a directory that does not exist yet is fine.
@@ -36,8 +38,11 @@ const NSS_WRAPPER_PLACES: [&str; 4] = [
     "/usr/lib/howdah/libnss_wrapper.so",
 ];
 
-/// In the image, the one program with the right to give a directory away, and then only an empty one of root's.
+/// In the image, the one program with the right to give a directory away, and then only an empty one that nobody uses.
 const OWN_VOLUME: &str = "/usr/local/bin/own-volume";
+
+/// The mode of the image's empty data directory (docker/Dockerfile).
+const PLACEHOLDER_MODE: u32 = 0o1777;
 
 /// A user as /etc/passwd has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +76,7 @@ impl Container {
     ///
     /// # Errors
     /// Root without the right to change the user; a volume that cannot be handed over.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &self,
         arg0: &OsString,
         args: &[OsString],
@@ -80,13 +85,21 @@ impl Container {
         if geteuid().is_root() {
             return Err(self.step_down(&passwd, arg0, args));
         }
+        remove_placeholder(&self.data_dir);
         own_volume(&self.data_dir);
+        self.other_volumes().for_each(|path| own_volume(&path));
         // Failing here is no reason to stop: PostgreSQL names the directory it misses.
         let _ = make_socket_dir(&self.socket_dir);
         if users(&passwd).any(|user| user.uid == geteuid().as_raw()) {
             return Ok(Vec::new());
         }
         Ok(self.name_for_nameless(&passwd))
+    }
+
+    /// Places besides the data directory where users mount volumes that PostgreSQL writes to.
+    fn other_volumes(&self) -> impl Iterator<Item = PathBuf> {
+        let sockets = fs::canonicalize(&self.socket_dir).ok();
+        sockets.into_iter().chain(self.wal_dir.clone())
     }
 
     fn step_down(&self, passwd: &str, arg0: &OsString, args: &[OsString]) -> anyhow::Error {
@@ -118,6 +131,10 @@ impl Container {
             _ => standard,
         };
         hand_over(&self.data_dir, &user)?;
+        for path in self.other_volumes() {
+            // Existing data may need neither of them. Otherwise PostgreSQL names the directory that it cannot use.
+            let _ = fs::create_dir_all(&path).map(|()| give(&path, &user, true));
+        }
         let mut successor = Command::new("/proc/self/exe");
         for (name, text) in (self.secrets)(&|path| may_read(path, &user)) {
             successor.env_remove(format!("{name}_FILE")).env(name, text);
@@ -180,7 +197,7 @@ impl Container {
                 dir.join(format!("howdah-passwd-{uid}")),
                 dir.join(format!("howdah-group-{uid}")),
             );
-            if fs::write(&users, &passwd).is_ok() && fs::write(&groups, &group).is_ok() {
+            if replace(&users, &passwd).is_ok() && replace(&groups, &group).is_ok() {
                 return vec![
                     ("LD_PRELOAD".into(), (*library).into()),
                     ("NSS_WRAPPER_PASSWD".into(), users.into()),
@@ -208,11 +225,30 @@ fn may_read(path: &Path, user: &User) -> bool {
     found.mode() & class != 0
 }
 
+/// Replaces a file in one step: the members of a test cluster write it while the others read it.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension(std::process::id().to_string());
+    fs::write(&temporary, text)?;
+    fs::rename(&temporary, path)
+}
+
+/// Whether this is the empty data directory that the image brings, or a volume that was made from it.
+fn is_placeholder(found: &fs::Metadata) -> bool {
+    found.mode() & 0o7777 == PLACEHOLDER_MODE
+}
+
+/// Makes room for a data directory of this user's own. The kernel refuses to remove one that holds anything or is a mount point.
+fn remove_placeholder(data_dir: &Path) {
+    if fs::metadata(data_dir).is_ok_and(|found| is_placeholder(&found)) {
+        let _ = fs::remove_dir(data_dir);
+    }
+}
+
 /// Docker makes the place of a volume as root. Where it cannot be had, the agent says what to do about it.
 fn own_volume(data_dir: &Path) {
     let nearest = data_dir.ancestors().find(|path| path.exists());
-    let is_roots = |path: &&Path| fs::metadata(path).is_ok_and(|found| found.uid() == 0);
-    if let Some(place) = nearest.filter(is_roots) {
+    let is_unclaimed = |found: fs::Metadata| found.uid() == 0 || is_placeholder(&found);
+    if let Some(place) = nearest.filter(|path| fs::metadata(path).is_ok_and(is_unclaimed)) {
         let quiet = || std::process::Stdio::null();
         let mut program = Command::new(OWN_VOLUME);
         // Without the program, or without its right, the place stays whose it is.

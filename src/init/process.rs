@@ -29,6 +29,18 @@ impl ProcessId {
         })
     }
 
+    /// Every running process, with the pid of its parent.
+    pub(crate) fn all_with_parents() -> Vec<(ProcessId, i32)> {
+        let entries = fs::read_dir("/proc").into_iter().flatten();
+        entries
+            .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
+            .filter_map(|pid| {
+                let Stat { start, parent, .. } = Stat::read(pid).filter(|stat| stat.runs())?;
+                Some((ProcessId { pid, start }, parent))
+            })
+            .collect()
+    }
+
     /// Whether this very process still runs; a zombie does not, nor does one that was killed while a disk does not answer it ([`killed`]).
     #[must_use]
     pub fn is_alive(self) -> bool {
@@ -77,25 +89,15 @@ impl Stat {
 
 /// All running children of a process.
 pub(super) fn children_of(parent: i32) -> Vec<ProcessId> {
-    let Ok(entries) = fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    entries
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
-        .filter_map(|pid| {
-            let stat = Stat::read(pid)?;
-            (stat.parent == parent && stat.runs()).then_some(ProcessId {
-                pid,
-                start: stat.start,
-            })
-        })
+    let all = ProcessId::all_with_parents().into_iter();
+    all.filter_map(|(process, of)| (of == parent).then_some(process))
         .collect()
 }
 
 /// The running postmaster of a data directory, by its lock file; `None` unless the process it names works in that directory.
 ///
 /// A postmaster changes into its data directory at start, which no other program with a reused pid does.
-pub(super) fn postmaster_of(data_dir: &Path) -> Option<ProcessId> {
+pub(crate) fn postmaster_of(data_dir: &Path) -> Option<ProcessId> {
     let text = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     // A standalone backend writes its pid with a minus sign.
     let pid = text

@@ -52,6 +52,7 @@ mod subscribers;
 mod synchronous;
 mod tags;
 mod takeover;
+mod test_cluster;
 mod volumes;
 mod watchdog;
 mod writer;

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | ONLY | parts of it, as `takeover,router` |
 //! | RUNS | repetitions (5) |
-//! | KILLS | leaders that are lost in each way in `takeover` (20) |
+//! | KILLS | leaders that are lost in each way in `takeover` and `death` (20) |
 //! | TIMINGS | the short lease: ttl, loop_wait and retry_timeout in seconds (5,1,2; Patroni takes no ttl below 20) |
 //! | IMAGE | another image |
 
@@ -42,6 +42,7 @@ mod router;
 mod scene;
 mod startup;
 mod takeover;
+mod test_cluster;
 mod upgrade;
 
 use howdah::clock;
@@ -52,11 +53,12 @@ use report::Report;
 /// Measures some rows; the number is how often.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 12] = [
+const PARTS: [Part; 14] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
     ("takeover", takeover::measure),
+    ("death", takeover::measure_deaths),
     ("commits", commits::measure),
     ("lease", lease::measure),
     ("idle", idle::measure),
@@ -64,6 +66,7 @@ const PARTS: [Part; 12] = [
     ("rest", rest::measure),
     ("crowd", crowd::measure),
     ("router", router::measure),
+    ("cluster", test_cluster::measure),
     ("upgrade", upgrade::measure),
 ];
 

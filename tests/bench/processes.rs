@@ -14,7 +14,17 @@ impl Processes {
 
     /// Megabytes that are theirs now.
     pub(crate) fn memory(&self) -> f64 {
-        let kib: u64 = self.0.iter().map(|pid| resident_kib(*pid)).sum();
+        let kib: u64 = self.0.iter().map(|pid| kib(*pid, "status", "VmRSS:")).sum();
+        kib as f64 * 1024.0 / 1e6
+    }
+
+    /// Like `memory`, but pages that several of them share count once.
+    pub(crate) fn proportional_memory(&self) -> f64 {
+        let kib: u64 = self
+            .0
+            .iter()
+            .map(|pid| kib(*pid, "smaps_rollup", "Pss:"))
+            .sum();
         kib as f64 * 1024.0 / 1e6
     }
 
@@ -25,11 +35,11 @@ impl Processes {
     }
 }
 
-fn resident_kib(pid: i32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+fn kib(pid: i32, file: &str, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let line = status
         .lines()
-        .find(|line| line.starts_with("VmRSS:"))
+        .find(|line| line.starts_with(field))
         .unwrap_or_default();
     line.split_whitespace()
         .nth(1)

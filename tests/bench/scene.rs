@@ -33,11 +33,11 @@ pub(crate) fn short_lease() -> [u32; 3] {
         .unwrap_or_else(|_| panic!("TIMINGS={text}: three numbers are wanted, as 5,1,2"))
 }
 
-/// A healthy cluster of three with the short lease, however its program is told of it.
+/// A healthy cluster of three whose failovers wait for the short lease, however its program is told of it.
 pub(crate) fn with_short_lease(story: &str, store: Store) -> Cluster {
     let cluster = Cluster::start(story, store, 3, &[]);
     let [ttl, loop_wait, retry_timeout] = short_lease();
-    let wanted = json!({"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout});
+    let wanted = json!({"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout, "fast_failover": false});
     let (status, answer) = cluster.primary().patch("/config", &wanted.to_string());
     assert_eq!(status, 200, "{answer}");
     // The lease that is held still has the old length.

@@ -19,6 +19,8 @@ const STALL: Duration = Duration::from_millis(500);
 /// Docker can take a while to do the harm, and sessions outlive their server for a moment.
 const SETTLED: Duration = Duration::from_secs(1);
 
+const STORES: [(Store, &str); 2] = [(Store::Etcd, "etcd"), (Store::Raft, "the embedded store")];
+
 type Harm = fn(&Node);
 
 const KILLED: (Harm, Harm) = (|node| node.container.kill(), |_| ());
@@ -35,8 +37,14 @@ const SILENT: [(Harm, Harm); 2] = [
 
 pub(crate) fn measure(report: &mut Report, _: usize) {
     let kills = number("KILLS").unwrap_or(20);
-    for (store, name) in [(Store::Etcd, "etcd"), (Store::Raft, "the embedded store")] {
+    for (store, name) in STORES {
         Field::new(store, Commits::Quorum).measure(report, kills, name);
+    }
+}
+
+pub(crate) fn measure_deaths(report: &mut Report, _: usize) {
+    let kills = number("KILLS").unwrap_or(20);
+    for (store, name) in STORES {
         Field::new(store, Commits::Asynchronous).measure_deaths(report, kills, name);
     }
 }

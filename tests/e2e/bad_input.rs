@@ -284,7 +284,7 @@ fn a_volume_of_another_user_is_named_and_waited_for() {
         try_run_once(&run).unwrap();
     };
     // An empty one the member would take for itself.
-    as_root("cd /var/lib/postgresql && mkdir theirs && chown 0:0 . && chmod 755 .");
+    as_root("cd /var/lib/postgresql && rmdir data && mkdir theirs && chown 0:0 . && chmod 755 .");
     let settings = [
         "-e",
         "PATRONI_SCOPE=a",
@@ -310,7 +310,7 @@ fn a_volume_of_another_user_is_named_and_waited_for() {
 fn root_touches_no_volume_before_the_configuration_is_right() {
     let lab = Lab::new("untouched");
     let volume = lab.volume("data");
-    let mount = format!("{volume}:/var/lib/postgresql");
+    let mount = format!("{volume}:/var/lib/postgresql:nocopy");
     let image = image();
     let wrong = ["-e", "PATRONI_SCOPE=a", "-e", "PATRONI_TTL=soon"];
     let (status, said) = one_off(&[&["--user", "0", "-v", &mount], &wrong[..], &[&image]].concat());

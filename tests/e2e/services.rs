@@ -332,6 +332,27 @@ const SERVICES: &[Service] = &[
         ..PLAIN
     },
     Service {
+        name: "no-new-privileges-with-a-volume",
+        options: "-e POSTGRES_PASSWORD=x --security-opt no-new-privileges -v {volume}:/var/lib/postgresql/data",
+        ..PLAIN
+    },
+    Service {
+        name: "any-user-with-a-volume",
+        options: "-e POSTGRES_PASSWORD=x --user 1234:1234 -v {volume}:/var/lib/postgresql/data",
+        ..PLAIN
+    },
+    Service {
+        name: "volume-for-the-sockets",
+        options: "-e POSTGRES_PASSWORD=x -v {volume}:/var/run/postgresql",
+        ..PLAIN
+    },
+    Service {
+        name: "volume-for-the-wal",
+        options: "-e POSTGRES_PASSWORD=x -e POSTGRES_INITDB_WALDIR=/wal -v {volume}:/wal",
+        is: &[("SELECT (pg_stat_file('/wal/archive_status')).isdir", "t")],
+        ..PLAIN
+    },
+    Service {
         name: "another-init",
         options: "-e POSTGRES_PASSWORD=x --init --stop-signal SIGINT",
         ..PLAIN

@@ -180,6 +180,8 @@ fn programs_inherit_what_one_place_decides() {
         // A child that only sleeps, with an empty environment.
         "src/init/lifeline.rs",
         "src/main.rs",
+        // The members of a test cluster, which need their variables.
+        "src/test_cluster/process.rs",
         // Commands for people, who get their own environment: an editor, a pager, the version of a server, Patroni's helpers.
         "src/ctl/dynamic.rs",
         "src/config/sample.rs",

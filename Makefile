@@ -5,7 +5,7 @@ PG_MAJOR ?= 17
 DEMO ?= raft
 export PG_MAJOR
 
-.PHONY: help deb image images stores demo demo-down test features bench chaos sim archive fmt lint readme binary
+.PHONY: help deb image images stores demo demo-down test features bench chaos kubelet sim archive fmt lint readme binary
 
 help: ## This list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -57,6 +57,9 @@ features: ## The tests of the crate and of its store, for each store built alone
 
 chaos: binary ## Harms a cluster at random for MINUTES (10), SEED=N as in an earlier run; ends with a table
 	@BINARY=target/release/howdah TIERS=chaos FOLLOW=1 HOWDAH_CHAOS_MINUTES=$(or $(MINUTES),10) HOWDAH_CHAOS_SEED=$(SEED) tests/run.sh
+
+kubelet: binary ## The manifests on real Kubernetes nodes, while the leader's pod and node are harmed; RUNS=N repeats that
+	@BINARY=target/release/howdah TIERS=kubelet FOLLOW=1 tests/run.sh
 
 # What only some parts need takes longest to make.
 bench: images ## Measures failover, size and speed; ONLY=takeover,router for parts, IMAGE=NAME for another image

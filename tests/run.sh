@@ -1,8 +1,8 @@
 #!/bin/bash
 # The tests, tier by tier; `make test`. One result line per tier, and one at the end that counts everything.
 #
-# What a change is most likely to break, within a quarter of an hour on a fresh machine of two processors. ALL=1 runs every test, and so does
-# CI=true, which CI servers set.
+# What a change is most likely to break, within a quarter of an hour on a fresh machine of two processors. ALL=1 runs every tier but `kubelet`,
+# and so does CI=true, which CI servers set.
 #
 # Installs what is missing when it may (root, Debian). Leaves no container, network or volume behind, also when it fails.
 # TIERS="unit pid1" runs only those; FOLLOW=1 shows what they say while they run.
@@ -128,7 +128,7 @@ packages() {
         ! wanted page || missing chromium chromium
         # Judges the units of the Debian package.
         ! wanted e2e || missing systemd-analyze systemd
-        if wanted dcs interop e2e chaos demo; then
+        if wanted dcs interop e2e chaos demo kubelet; then
             missing docker docker.io
             missing mmdebstrap mmdebstrap
         fi
@@ -248,7 +248,7 @@ compile() {
     local name targets=
     wanted unit && targets="--lib --bins"
     wanted demo && targets="$targets --test e2e"
-    for name in tidy stories pid1 dcs postgres agent archive interop page e2e chaos; do
+    for name in tidy stories pid1 dcs postgres agent archive interop page e2e chaos kubelet; do
         wanted $name && targets="$targets --test $name"
     done
     # Clippy compiles, too. It sees all there is in the same pass: one of its own would take two processors for a minute and a half.
@@ -303,20 +303,24 @@ chaos() {
     ended image && tests_of chaos --nocapture
 }
 
+kubelet() {
+    ended image && docker/image.sh kubelet && tests_of kubelet --nocapture
+}
+
 export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted missing packages bases fetch majors servers form image kubernetes simulator sim ended tests_of compile pid1 page dcs agent archive interop e2e demo chaos
+export -f wanted missing packages bases fetch majors servers form image kubernetes simulator sim ended tests_of compile pid1 page dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
-if wanted e2e chaos demo; then
+if wanted e2e chaos demo kubelet; then
     NICE=0 do_beside bases
     NICE=5 do_beside servers
 fi
 ! wanted agent interop e2e || do_beside fetch
 ! wanted dcs interop e2e chaos || do_beside kubernetes
-if wanted e2e chaos demo && [ -z "${BINARY:-}" ]; then
+if wanted e2e chaos demo kubelet && [ -z "${BINARY:-}" ]; then
     export BINARY=target/debug/howdah
 else
     program() { :; }
@@ -328,14 +332,14 @@ if ! { compile && program; } >"$logs/build.log" 2>&1; then
 fi
 ended packages
 # What is built once on a machine wants both processors, and the tests have deadlines.
-! wanted e2e chaos demo || ended servers >/dev/null
+! wanted e2e chaos demo kubelet || ended servers >/dev/null
 ! wanted dcs interop e2e chaos || ended kubernetes >/dev/null
 echo "compiled ($SECONDS s)"
 jobs=
 wanted sim && jobs="$jobs simulator"
 wanted form && jobs="$jobs form"
 do_beside $jobs
-! wanted e2e chaos demo || NICE=0 do_beside image
+! wanted e2e chaos demo kubelet || NICE=0 do_beside image
 
 # Nearly all that the tests' servers write is gone a minute later: memory takes it where there is enough.
 if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/dev/null \
@@ -368,6 +372,8 @@ tier e2e 50m ended e2e
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}
 tier chaos $((${minutes%%.*} + 50))m chaos
+# Only where it is asked for: its nodes need rights that many CI servers do not grant.
+case " ${TIERS:-} " in *" kubelet "*) tier kubelet 60m kubelet ;; esac
 tier sim 40m ended sim
 tier form 40m ended form
 

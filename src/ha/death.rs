@@ -1,4 +1,4 @@
-//! Replacing a leader whose container has provably ended, in the asynchronous mode (docs/fast-failover.md has the argument).
+//! Replacing a leader whose container has provably ended, in the asynchronous mode (docs/development/fast-failover.md has the argument).
 //!
 //! Each standby holds a connection to the leader's container that ends when the last process there has ended, and not before (`agent::lifeline`).
 //! The connection belongs to one grant of the leader key, known by its session in the store. A container that is started again has to take

@@ -1,4 +1,4 @@
-//! Failing over before a dead leader's lease ends, in the synchronous modes (docs/fast-failover.md has the argument).
+//! Failing over before a dead leader's lease ends, in the synchronous modes (docs/development/fast-failover.md has the argument).
 //!
 //! The synchronous state names the voters and the quorum q. Once q + 1 voters receive no WAL from the leader until `sync` has another
 //! revision, it can acknowledge nothing more, and whoever of them holds the most holds everything that it ever acknowledged. That one takes

@@ -7,4 +7,5 @@ resources:
 patches:
   - path: statefulset.yaml
   - target: {kind: NetworkPolicy}
-    patch: '[{op: add, path: /spec/ingress/0/ports/-, value: {protocol: TCP, port: 5000}}]'
+    patch: |
+      - {op: add, path: /spec/ingress/0/ports/-, value: {protocol: TCP, port: 5000}}

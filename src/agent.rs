@@ -19,6 +19,7 @@ mod following;
 mod forgotten;
 mod instance;
 mod job;
+mod jobs;
 mod lead;
 mod leader_monitor;
 mod lease;
@@ -51,7 +52,6 @@ mod unreadable;
 mod upgrade;
 mod vet;
 mod watchdog;
-mod work;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

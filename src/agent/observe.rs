@@ -16,8 +16,8 @@ use crate::types::{Moment, PgState, Role, Timeline};
 
 use super::callbacks::Known;
 use super::job::Gate;
+use super::jobs::Work;
 use super::publish::state_during;
-use super::work::Work;
 use super::{Agent, FILES_LIMIT};
 
 /// How long one status query may hold up a turn, at most; with a short lease a quarter of it.

@@ -18,7 +18,7 @@ use crate::postgres::wal::consumers::{self, Consumers};
 
 use super::callbacks::Known;
 use super::job::{Ended, Reporter};
-use super::work::{Sessions, Work};
+use super::jobs::{Sessions, Work};
 
 impl Work {
     /// A stop is as long as its checkpoint; most of that can be done while clients are still served.

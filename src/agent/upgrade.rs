@@ -1,5 +1,5 @@
 //! A running cluster goes on with another major version. The leader does it: everything that can be found out beforehand is looked at while
-//! clients are served, and the loop stops the server only when nothing speaks against it (`agent::work::upgrade`, `ha::upgrade`).
+//! clients are served, and the loop stops the server only when nothing speaks against it (`agent::jobs::upgrade`, `ha::upgrade`).
 
 mod collations;
 mod examine;

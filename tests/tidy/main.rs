@@ -211,7 +211,7 @@ fn data_is_deleted_in_one_place() {
         // Keys and certificates.
         ("src/agent/backups/tls_identity.rs", 1),
         // Dumps that have been imported.
-        ("src/agent/work/import.rs", 2),
+        ("src/agent/jobs/import.rs", 2),
         // PgBouncer's configuration.
         ("src/pooler.rs", 1),
         // Copies of configuration files that the new major version was tried with.

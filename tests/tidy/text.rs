@@ -70,8 +70,6 @@ fn no_path_of_one_machine() {
         paths.push(here.to_owned());
     }
     check("a path of one machine", |_, line| {
-        // This folder of the source only looks like such a path.
-        let line = line.replace("agent/work/", "");
         paths.iter().any(|path| line.contains(path.as_str()))
     });
 }

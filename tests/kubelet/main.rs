@@ -35,9 +35,23 @@ struct Event {
     failover: Option<Duration>,
 }
 
-const EVENTS: [Event; 7] = [
+/// This comes first, and once. After a failover the kernel remembers for minutes that some client ports led to a pod that is gone.
+const HARMLESS: Event = Event {
+    name: "the leader's kubelet hangs until the node is NotReady",
+    begin: |cluster, leader| {
+        signal_kubelet(leader, "STOP");
+        cluster.kubectl(&format!(
+            "wait --for=condition=Ready=false --timeout=120s pod/{}",
+            leader.pod
+        ));
+    },
+    end: |_, leader| signal_kubelet(leader, "CONT"),
+    failover: None,
+};
+
+const EVENTS: [Event; 6] = [
     Event {
-        name: "the leader's pod is deleted",
+        name: "its pod is deleted",
         begin: |cluster, leader| drop(cluster.kubectl(&format!("delete pod {}", leader.pod))),
         end: |_, _| {},
         failover: Some(EARLY),
@@ -61,18 +75,6 @@ const EVENTS: [Event; 7] = [
         },
         end: |cluster, leader| drop(cluster.kubectl(&format!("uncordon {}", leader.node.name))),
         failover: Some(EARLY),
-    },
-    Event {
-        name: "its kubelet hangs until the node is NotReady",
-        begin: |cluster, leader| {
-            signal_kubelet(leader, "STOP");
-            cluster.kubectl(&format!(
-                "wait --for=condition=Ready=false --timeout=120s pod/{}",
-                leader.pod
-            ));
-        },
-        end: |_, leader| signal_kubelet(leader, "CONT"),
-        failover: None,
     },
     Event {
         name: "its node is cut off",
@@ -154,6 +156,18 @@ fn undergo(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Durat
     outages
 }
 
+fn print_row(event: &Event, outages: &[[Duration; 2]]) {
+    let [direct, routed] = [0, 1].map(|writer| {
+        outages
+            .iter()
+            .map(|it| it[writer])
+            .max()
+            .unwrap()
+            .as_secs_f64()
+    });
+    println!("| {} | {direct:.1} s | {routed:.1} s |", event.name);
+}
+
 #[test]
 fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
     let cluster = Kubernetes::start();
@@ -163,6 +177,7 @@ fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
     cluster.await_health();
     let writers = [("demo", 5432), ("demo-router", 5000)]
         .map(|(service, port)| Writer::start(cluster.expose(service, port)));
+    let harmless = undergo(&cluster, &writers, &HARMLESS);
     let runs = setting("RUNS").map_or(1, |runs| runs.parse().unwrap());
     let round = |_| {
         EVENTS
@@ -170,12 +185,9 @@ fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
             .map(|event| undergo(&cluster, &writers, event))
     };
     let rounds: Vec<_> = (0..runs).map(round).collect();
+    print_row(&HARMLESS, &[harmless]);
     for (at, event) in EVENTS.iter().enumerate() {
-        let [direct, routed] = [0, 1].map(|writer| {
-            let longest = rounds.iter().map(|round| round[at][writer]).max();
-            longest.unwrap().as_secs_f64()
-        });
-        println!("| {} | {direct:.1} s | {routed:.1} s |", event.name);
+        print_row(event, &Vec::from_iter(rounds.iter().map(|round| round[at])));
     }
     cluster.await_health();
     for writer in writers {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::Member;
+use crate::types::PgState;
 
 use super::decision::{Asked, Step, Why};
 use super::facts::{histories, upstream};
@@ -25,6 +26,12 @@ pub(super) fn note(turn: &mut Turn<'_>, leader: &Member, from_leader: bool) {
     if !upstream::is_streaming(turn) {
         return;
     }
+    if from_leader
+        && is_source(turn, leader)
+        && turn.memory.received.as_ref().map(|it| it.timeline) == turn.my_timeline()
+    {
+        return;
+    }
     let timeline = turn
         .my_timeline()
         .filter(|mine| Some(*mine) == leader.timeline);
@@ -37,7 +44,11 @@ pub(super) fn note(turn: &mut Turn<'_>, leader: &Member, from_leader: bool) {
 /// All WAL here is this leader's, and it has not opened another timeline since.
 pub(super) fn is_source(turn: &Turn<'_>, leader: &Member) -> bool {
     let received = turn.memory.received.as_ref();
-    received.is_some_and(|it| it.from == leader.name && Some(it.timeline) == leader.timeline)
+    // A leader that stops publishes no timeline, and opens none.
+    let stops = leader.state == Some(PgState::Stopping);
+    received.is_some_and(|it| {
+        it.from == leader.name && leader.timeline.map_or(stops, |now| now == it.timeline)
+    })
 }
 
 /// Finds out whether a leader that has yet to be promoted continues the history here ([`takeover::is_continued_by`]).

@@ -265,8 +265,9 @@ impl Observer {
         }
         let heard = self.received.filter(|(of, ..)| *of == started);
         if let Some((_, timeline, end)) = heard
-            && end == upto
+            && (end == upto || self.is_newest(timeline).await)
         {
+            self.received = Some((started, timeline, upto));
             return Some(timeline);
         }
         let heard = heard.map(|(_, timeline, _)| timeline);
@@ -284,6 +285,27 @@ impl Observer {
         let timeline = heard.map_or(system.timeline, |heard| heard.max(system.timeline));
         self.received = Some((started, timeline, upto));
         Some(timeline)
+    }
+
+    /// Whether the standby has no history of a later timeline, which it would have fetched before moving to one. This spares a failover the
+    /// time for a new connection.
+    async fn is_newest(&self, timeline: Timeline) -> bool {
+        let Some(connection) = self
+            .connection
+            .as_ref()
+            .filter(|it| it.version.at_least(10))
+        else {
+            return false;
+        };
+        let later = format!(
+            "SELECT name FROM pg_catalog.pg_ls_dir('pg_wal') name WHERE name LIKE '%.history' AND name COLLATE \"C\" > '{:08X}.history'",
+            timeline.0
+        );
+        connection
+            .session
+            .simple(&later)
+            .await
+            .is_ok_and(|found| found.is_empty())
     }
 
     /// One statement; if the kept connection turns out to be broken, a new one is tried once.

@@ -9,9 +9,16 @@ use howdah::clock;
 use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
 use crate::pooler::{await_pooler, prepare};
 
-/// Planned switchovers in a row, unless `HOWDAH_SWITCHOVERS` says how many.
-const SWITCHOVERS: usize = 3;
 const CLIENTS: usize = 4;
+
+/// How many planned switchovers a test makes in a row: three, or `HOWDAH_SWITCHOVERS`.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "how long a test takes is for its caller to say"
+)]
+pub(crate) fn switchovers() -> usize {
+    std::env::var("HOWDAH_SWITCHOVERS").map_or(3, |it| it.parse().unwrap())
+}
 
 /// Clients at work, with what they have said.
 struct Bench {
@@ -88,12 +95,8 @@ fn await_poolers(leader: &Node, count: usize) {
 }
 
 #[test]
-#[allow(
-    clippy::disallowed_methods,
-    reason = "how long a test takes is for its caller to say"
-)]
 fn pgbench_sees_no_error_in_planned_switchovers_one_after_the_other() {
-    let count = std::env::var("HOWDAH_SWITCHOVERS").map_or(SWITCHOVERS, |it| it.parse().unwrap());
+    let count = switchovers();
     let (cluster, ports) = start();
     let forever = "-T 3600 -R 40 -b simple-update";
     let mut benches = [

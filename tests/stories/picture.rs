@@ -1033,6 +1033,7 @@ impl Picture {
                 member.cannot_serve = Some("its history has diverged from b's".to_owned());
             }
             ["restarts"] => member.state = Some(PgState::Restarting),
+            ["stops"] => (member.state, member.timeline) = (Some(PgState::Stopping), None),
             ["runs"] => member.state = Some(PgState::Running),
             ["is", "preferred"] => member.tags.failover_priority = Some(2),
             ["is", "nofailover"] => member.tags.nofailover = Some(true),

@@ -9,10 +9,6 @@
 //! | TIMINGS | the short lease: ttl, loop_wait and retry_timeout in seconds (5,1,2; Patroni takes no ttl below 20) |
 //! | IMAGE | another image |
 
-#![allow(
-    missing_docs,
-    reason = "a test program has no readers of its interface"
-)]
 #![allow(clippy::unwrap_used, reason = "a failed measurement is a failed run")]
 #![allow(clippy::print_stdout, reason = "the table is the output")]
 #![allow(

@@ -8,10 +8,6 @@
 //! same), HOWDAH_CHAOS_ONLY=disk keeps to faults with that word. A run that fails leaves the logs of all containers in a
 //! temporary directory and says where.
 
-#![allow(
-    missing_docs,
-    reason = "a test program has no readers of its interface"
-)]
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed run")]
 #![allow(
     clippy::print_stdout,

@@ -3,10 +3,6 @@
 //!
 //! Everything a story starts carries the label `howdah.test=<run>` and is removed when the story ends, however it ends.
 
-#![allow(
-    missing_docs,
-    reason = "a test program has no readers of its interface"
-)]
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed story")]
 #![allow(
     clippy::print_stdout,

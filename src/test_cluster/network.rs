@@ -3,7 +3,7 @@
 //! A firewall would need privileges that CI services do not have. A cut connection stays open and silent, and goes on where it was when the cut
 //! ends, as it does when a cable is plugged in again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -41,6 +41,8 @@ pub(super) enum Link {
 struct State {
     /// The members with a bad link, each with the first of its processes.
     impaired: BTreeMap<Member, (Link, ProcessId)>,
+    /// The members that were killed. Their ports refuse connections, which is how the others tell death from silence.
+    dead: BTreeSet<Member>,
     connections: BTreeMap<Ends, Caller>,
 }
 
@@ -77,11 +79,7 @@ impl Network {
         let network = Network(Arc::default());
         for (member, ports) in layout.each() {
             for service in [ports.postgres, ports.api, ports.store] {
-                // Not `listen::bind`: its timeouts would end connections that a fault holds up.
-                let socket = TcpSocket::new_v4()?;
-                socket.set_reuseaddr(true)?;
-                socket.bind((Ipv4Addr::LOCALHOST, service.advertised).into())?;
-                tokio::spawn(network.clone().serve(socket.listen(1024)?, member, service));
+                tokio::spawn(network.clone().serve(listen(service)?, member, service));
             }
         }
         tokio::spawn(network.clone().find_callers());
@@ -102,9 +100,14 @@ impl Network {
         });
     }
 
+    pub(super) fn close_ports(&self, member: Member) {
+        self.0.send_if_modified(|state| state.dead.insert(member));
+    }
+
     pub(super) fn repair(&self, member: Member) {
-        self.0
-            .send_if_modified(|state| state.impaired.remove(&member).is_some());
+        self.0.send_if_modified(|state| {
+            state.impaired.remove(&member).is_some() || state.dead.remove(&member)
+        });
     }
 
     /// Looks up all pending connections at once and on another thread, so that a storm of retries does not hold up the others.
@@ -132,7 +135,32 @@ impl Network {
         }
     }
 
-    async fn serve(self, listener: TcpListener, callee: Member, service: Service) {
+    async fn serve(self, mut listener: TcpListener, callee: Member, service: Service) {
+        let mut changes = self.0.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                _ = changes.wait_for(|state| state.dead.contains(&callee)) => {}
+                () = self.accept(listener, callee, service) => {}
+            }
+            drop(
+                changes
+                    .wait_for(|state| !state.dead.contains(&callee))
+                    .await,
+            );
+            listener = match listen(service) {
+                Ok(listener) => listener,
+                Err(error) => {
+                    return super::say(&format!(
+                        "{callee} stays cut off: cannot listen on port {}: {error}",
+                        service.advertised
+                    ));
+                }
+            };
+        }
+    }
+
+    async fn accept(&self, listener: TcpListener, callee: Member, service: Service) {
         loop {
             let Ok((client, address)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -163,6 +191,14 @@ impl Network {
             tokio::spawn(connection.carry(client, service.own));
         }
     }
+}
+
+/// Listens without the timeouts of `listen::bind`, which would end connections that a fault holds up.
+fn listen(service: Service) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, service.advertised).into())?;
+    socket.listen(1024)
 }
 
 struct Connection {
@@ -273,6 +309,7 @@ mod tests {
         let slow = Link::Slow(Duration::from_secs(1));
         let link = |caller: Option<usize>, callee| {
             let state = State {
+                dead: BTreeSet::new(),
                 impaired: [(Member(0), (Link::Cut, root)), (Member(1), (slow, root))].into(),
                 connections: [(
                     ends,

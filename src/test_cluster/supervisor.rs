@@ -196,7 +196,10 @@ impl Supervisor {
         child.fault = Some((fault, clock::now() + length));
         self.changed.notify_one();
         match fault {
-            Fault::Kill => process::kill(root),
+            Fault::Kill => {
+                self.network.close_ports(member);
+                process::kill(root);
+            }
             Fault::Pause => drop(process::freeze(root)),
             Fault::Cut => self.network.impair(member, root, Link::Cut),
             Fault::Slow(delay) => self.network.impair(member, root, Link::Slow(delay)),
@@ -214,7 +217,7 @@ impl Supervisor {
                 continue;
             };
             match (fault, child.root()) {
-                (Fault::Cut | Fault::Slow(_), _) => self.network.repair(member),
+                (Fault::Kill | Fault::Cut | Fault::Slow(_), _) => self.network.repair(member),
                 (Fault::Pause, Some(root)) => process::thaw(root),
                 (Fault::Fill, Some(root)) => {
                     if let Err(error) = process::fail_writes(root, false) {
@@ -222,7 +225,7 @@ impl Supervisor {
                     }
                 }
                 // `advance` starts a member that is not running.
-                (Fault::Kill | Fault::Stop, _) | (_, None) => {}
+                (Fault::Stop, _) | (_, None) => {}
             }
             say(&format!("{member}: {} has ended", fault.name()));
             self.changed.notify_one();

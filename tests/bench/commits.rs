@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::client::{Recorder, longest_gap};
 use crate::cluster::{Cluster, PATIENCE, Store, await_quorum};
 use crate::report::Report;
-use crate::scene::{FINE, USUAL, start_stopped};
+use crate::scene::{FINE, USUAL, pass, start_stopped};
 
 /// What the log says at a moment, and what that moment is called in the table.
 type Phase = (&'static str, &'static str);
@@ -56,6 +56,8 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         let mut seen: Vec<Vec<f64>> = vec![Vec::new(); fault.phases.len() + 1];
         for _ in 0..runs {
             await_quorum(&cluster.nodes);
+            // The agent backs off from a server that crashes again within a second, and a crash loop is not what is measured here.
+            pass(std::time::Duration::from_secs(1));
             let (gap, phases) = suffer(&cluster, &fault);
             seen[0].push(gap);
             for (at, phase) in phases.into_iter().enumerate() {

@@ -124,7 +124,9 @@ impl Recorder {
             .unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let acks = Arc::new(Mutex::new(Vec::new()));
-        let next = Arc::new(AtomicU64::new(1));
+        // A value that an earlier recorder has written would be refused, which looks like a time without a primary.
+        let first = primary.sql("select coalesce(max(value), 0) + 1 from recorded");
+        let next = Arc::new(AtomicU64::new(first.unwrap().parse().unwrap()));
         let threads = nodes
             .iter()
             .map(|node| {

@@ -49,7 +49,20 @@ const HARMLESS: Event = Event {
     failover: None,
 };
 
+/// A silent leader comes first: for a minute after an early failover, the next one would wait for its lease.
 const EVENTS: [Event; 6] = [
+    Event {
+        name: "its node is cut off",
+        begin: |_, leader| drop(leader.node.shell(&firewall("-I")).unwrap()),
+        end: |_, leader| drop(leader.node.shell(&firewall("-D")).unwrap()),
+        failover: Some(EARLY),
+    },
+    Event {
+        name: "its container is killed",
+        begin: |cluster, leader| cluster.kill_container(leader),
+        end: |_, _| {},
+        failover: Some(EARLY),
+    },
     Event {
         name: "its pod is deleted",
         begin: |cluster, leader| drop(cluster.kubectl(&format!("delete pod {}", leader.pod))),
@@ -63,23 +76,11 @@ const EVENTS: [Event; 6] = [
         failover: Some(EARLY),
     },
     Event {
-        name: "its container is killed",
-        begin: |cluster, leader| cluster.kill_container(leader),
-        end: |_, _| {},
-        failover: Some(EARLY),
-    },
-    Event {
         name: "its node is drained",
         begin: |cluster, leader| {
             cluster.run(&commands_of_page("kubectl drain").replace("NODE", &leader.node.name));
         },
         end: |cluster, leader| drop(cluster.kubectl(&format!("uncordon {}", leader.node.name))),
-        failover: Some(EARLY),
-    },
-    Event {
-        name: "its node is cut off",
-        begin: |_, leader| drop(leader.node.shell(&firewall("-I")).unwrap()),
-        end: |_, leader| drop(leader.node.shell(&firewall("-D")).unwrap()),
         failover: Some(EARLY),
     },
     Event {

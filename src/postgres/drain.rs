@@ -71,6 +71,9 @@ async fn look(session: &Session, whom: Whom) -> Result<usize, SqlError> {
 
 /// Sessions are ended in the list of results, and not among the conditions, which the server may ask of any row. The agent's own connections
 /// stay. Where `track_activities` is off nobody knows what a session does: it is neither ended nor waited for.
+///
+/// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
+/// while the sessions before it are being ended.
 fn statement(whom: Whom) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
     let recent = "state_change > pg_catalog.clock_timestamp() - interval '5 ms'";
@@ -80,7 +83,9 @@ fn statement(whom: Whom) -> String {
         Whom::Everybody => ("false", "false"),
     };
     format!(
-        "SELECT CASE WHEN state <> 'idle' THEN 'busy' WHEN {is_bound} THEN 'bound' WHEN {is_busy} THEN 'busy' \
+        "SELECT CASE WHEN state <> 'idle' THEN 'busy' WHEN {is_bound} THEN 'bound' \
+         WHEN pg_catalog.pg_stat_clear_snapshot() IS NULL THEN 'busy' \
+         WHEN (SELECT state <> 'idle' OR {is_busy} FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
          ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END \
          FROM pg_catalog.pg_stat_activity a \
          WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid() \

@@ -86,7 +86,8 @@ fn a_planned_switchover_breaks_no_transaction() {
         })
     });
     let clients: Vec<_> = clients.collect();
-    for _ in 0..switchovers() {
+    let count = switchovers("HOWDAH_POOL_SWITCHOVERS");
+    for _ in 0..count {
         let to = cluster.others(cluster.await_primary())[0];
         cluster.switchover(to);
         cluster.await_healthy();
@@ -109,5 +110,5 @@ fn a_planned_switchover_breaks_no_transaction() {
         committed.len()
     );
     // Each client has a connection that ends in each of them; hardly ever is it the one that it is about to use.
-    assert!(missed < switchovers() * CLIENTS as usize / 2, "{missed}");
+    assert!(missed < count * CLIENTS as usize / 2, "{missed}");
 }

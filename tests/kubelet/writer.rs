@@ -14,7 +14,7 @@ use crate::machines::TIMEOUT;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// So many writes in a row take longer than Kubernetes needs to act on a change.
+/// This many writes in a row take longer than Kubernetes needs to act on a change.
 const STEADY: usize = 30;
 
 struct Attempt {

@@ -13,6 +13,11 @@ const PERIOD: Duration = Duration::from_millis(5);
 /// A pool uses a connection within a moment after it has looked at it. Only sessions that have been idle for longer are ended during this time;
 /// then those of clients that never rest are, too.
 const CONSIDERATE: Duration = Duration::from_millis(50);
+/// How long a session must have been idle to be ended during [`CONSIDERATE`].
+const REST: Duration = Duration::from_millis(5);
+/// Replaces both times in a cluster with poolers. A paused pooler closes its own connections, and one that it keeps belongs to a client whose
+/// transaction is on its way, although the server shows it as idle.
+const POOLER_GRACE: Duration = Duration::from_millis(500);
 
 /// Ends every session as soon as it has no transaction, for `limit` at most. Returns how many still had one then; those end with the server.
 ///
@@ -29,10 +34,14 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
         while pooler::is_connected(&session).await? && clock::now().since(told) < limit {
             tokio::time::sleep(PERIOD).await;
         }
+        let (rest, considerate) = match pooler::has_role(&session).await? {
+            true => (POOLER_GRACE, POOLER_GRACE.min(limit / 2)),
+            false => (REST, CONSIDERATE),
+        };
         let began = clock::now();
         loop {
-            let whom = match clock::now().since(began) < CONSIDERATE {
-                true => Whom::Resting,
+            let whom = match clock::now().since(began) < considerate {
+                true => Whom::Resting(rest),
                 false => Whom::Unbound,
             };
             let is_over = clock::now().since(began) >= limit;
@@ -55,8 +64,8 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
 /// Which idle sessions a look ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Whom {
-    /// A session has to have been idle for a moment, and must not hold anything.
-    Resting,
+    /// A session has to have been idle for this long, and must not hold anything.
+    Resting(Duration),
     /// A session that holds an advisory lock or listens is left alone.
     Unbound,
     Everybody,
@@ -76,11 +85,16 @@ async fn look(session: &Session, whom: Whom) -> Result<usize, SqlError> {
 /// while the sessions before it are being ended.
 fn statement(whom: Whom) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
-    let recent = "state_change > pg_catalog.clock_timestamp() - interval '5 ms'";
+    let recent = |rest: Duration| {
+        format!(
+            "state_change > pg_catalog.clock_timestamp() - interval '{} ms'",
+            rest.as_millis()
+        )
+    };
     let (is_busy, is_bound) = match whom {
-        Whom::Resting => (recent, bound),
-        Whom::Unbound => ("false", bound),
-        Whom::Everybody => ("false", "false"),
+        Whom::Resting(rest) => (recent(rest), bound),
+        Whom::Unbound => ("false".to_owned(), bound),
+        Whom::Everybody => ("false".to_owned(), "false"),
     };
     format!(
         "SELECT CASE WHEN state <> 'idle' THEN 'busy' WHEN {is_bound} THEN 'bound' \

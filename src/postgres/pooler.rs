@@ -53,3 +53,12 @@ pub async fn is_connected(session: &Session) -> Result<bool, SqlError> {
     let own = "SELECT FROM pg_catalog.pg_stat_activity WHERE usename = $1::text LIMIT 1";
     Ok(!session.query(own, &[&ROLE]).await?.is_empty())
 }
+
+/// Whether the cluster is set up for poolers. Unlike their sessions, the role remains while they are paused.
+///
+/// # Errors
+/// The server does not answer.
+pub async fn has_role(session: &Session) -> Result<bool, SqlError> {
+    let role = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text";
+    Ok(!session.query(role, &[&ROLE]).await?.is_empty())
+}

@@ -395,6 +395,19 @@ pub(super) async fn make(
     run(command, None).await.map(drop)
 }
 
+/// Returns the start of a command line whose program is killed when `parent` dies, because a killed agent cannot end what it has started.
+///
+/// The kernel sends no signal for a parent that died before `setpriv` asked for one, so the shell checks the parent afterwards. The signal is
+/// SIGKILL because a server that handles SIGTERM can miss one that arrives just before it waits for a connection.
+fn ending_with(parent: u32) -> Command {
+    let mut command = binaries::command("nice", ChildKind::Tool);
+    command
+        .args(["-n", "10", "setpriv", "--pdeathsig", "KILL"])
+        .args(["/bin/sh", "-c", r#"[ "$PPID" = "$0" ] && exec "$@""#])
+        .arg(parent.to_string());
+    command
+}
+
 /// Lets a replica reach the server here that shows the right certificate, until the program fails or this is dropped.
 pub(super) async fn serve(
     address: &Address,
@@ -402,11 +415,10 @@ pub(super) async fn serve(
     (listen, port): (&str, u16),
     tls_identity: &Files,
 ) -> ProgramError {
-    let mut command = binaries::command("nice", ChildKind::Tool);
+    let mut command = ending_with(std::process::id());
     let [configuration, _] = address.words();
     command
-        // Nobody else would end it after an agent that was killed.
-        .args(["-n", "10", "setpriv", "--pdeathsig", "TERM", PROGRAM])
+        .arg(PROGRAM)
         .arg(configuration)
         .args(["--log-level-console=off", "--log-level-stderr=warn"])
         .arg(format!("--tls-server-port={port}"))
@@ -657,6 +669,16 @@ mod tests {
         forget(&data_dir).unwrap();
         let left = fs::read_dir(dir.path().join("data.pgbackrest")).unwrap();
         assert_eq!(left.count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_server_does_not_start_once_its_agent_is_gone() {
+        let me = std::process::id();
+        for (agent, printed) in [(me, "started $0\n"), (me + 1, "")] {
+            let mut command = ending_with(agent);
+            let output = command.args(["echo", "started $0"]).output().await;
+            assert_eq!(output.unwrap().stdout, printed.as_bytes());
+        }
     }
 
     #[test]

@@ -189,13 +189,33 @@ fn configure(change: &'static str) -> impl Fn(&mut Side) -> Vec<String> {
     move |side| vec![side.ask(0, "PATCH", "/config", change)]
 }
 
+/// Changes the configuration and waits until `field` appears in the status of both members, for scenes that the next one depends on.
+fn configure_until(change: &'static str, field: &'static str) -> impl Fn(&mut Side) -> Vec<String> {
+    move |side| {
+        let said = configure(change)(side);
+        for node in &side.cluster.nodes {
+            wait_until(field, PATIENCE, || {
+                let status = node.ask("GET", "/patroni", "");
+                status.is_some_and(|(_, body)| body.contains(&format!("\"{field}\"")))
+            });
+        }
+        said
+    }
+}
+
 fn with_tags(side: &mut Side, tags: &str) -> Vec<String> {
     let file = members::file(&side.cluster.nodes[1]);
     let text = fs::read_to_string(&file).unwrap();
     let text = text.split("tags:").next().unwrap();
     fs::write(&file, format!("{text}tags: {tags}\n")).unwrap();
     give(&file);
-    vec![side.ask(1, "POST", "/reload", "")]
+    let said = side.ask(1, "POST", "/reload", "");
+    // A reload is only scheduled, and two clusters that have both not done it yet look alike.
+    wait_until("the member has its new tags", PATIENCE, || {
+        let status = side.cluster.nodes[1].ask("GET", "/patroni", "");
+        status.is_some_and(|(_, body)| body.contains("nofailover") == tags.contains("nofailover"))
+    });
+    vec![said]
 }
 
 #[test]
@@ -242,7 +262,7 @@ fn settings(story: &mut Story) {
     );
     story.scene(
         "a setting that takes a restart",
-        configure(r#"{"postgresql": {"parameters": {"max_connections": 60}}}"#),
+        configure_until(r#"{"postgresql": {"parameters": {"max_connections": 60}}}"#, "pending_restart"),
     );
     story.scene("both are restarted", |side| {
         let said = [0, 1].map(|at| side.ask(at, "POST", "/restart", "{}"));
@@ -321,7 +341,7 @@ fn requests(story: &mut Story) {
 }
 
 fn pauses(story: &mut Story) {
-    story.scene("a pause", configure(r#"{"pause": true}"#));
+    story.scene("a pause", configure_until(r#"{"pause": true}"#, "pause"));
     story.scene("a standby is stopped by hand meanwhile", |side| {
         let node = &side.cluster.nodes[1];
         let postmaster = node.postmaster().expect("it runs");
@@ -334,7 +354,7 @@ fn pauses(story: &mut Story) {
         side.cluster.await_healthy();
         vec![said]
     });
-    story.scene("another pause", configure(r#"{"pause": true}"#));
+    story.scene("another pause", configure_until(r#"{"pause": true}"#, "pause"));
     story.scene("a member's daemon ends meanwhile", |side| {
         let status = side.cluster.nodes[1].stop();
         vec![format!("{status}")]

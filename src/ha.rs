@@ -17,6 +17,7 @@ mod failsafe;
 mod isolation;
 mod jobs;
 mod leader;
+mod memory;
 pub mod observation;
 mod pause;
 mod race;
@@ -43,7 +44,8 @@ pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
 pub use failsafe::ATTEMPTS;
-pub use observation::{Memory, Observation};
+pub use memory::Memory;
+pub use observation::Observation;
 pub use race::passed_over;
 pub use word::{FailsafeRequest, Listener, Objection, objection};
 

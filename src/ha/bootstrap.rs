@@ -8,7 +8,8 @@ use crate::types::PgState;
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::upstream::{as_upstream, named};
 use super::facts::{election, histories};
-use super::observation::{Bootstrap, Directory, JobView, Outcome, Position, Process, Upstream};
+use super::memory::Bootstrap;
+use super::observation::{Directory, JobView, Outcome, Position, Process, Upstream};
 use super::recovery;
 use super::turn::{Choice, PASS, Turn, stop};
 
@@ -90,19 +91,19 @@ pub(super) fn clone_source(
 fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
     let may_create = obs.settings.may_bootstrap && !obs.tags.never_leads();
-    match (&cluster.initialize, turn.memory.bootstrap) {
+    match (&cluster.initialize, turn.memory.bootstrap.phase) {
         (_, Bootstrap::Claiming) => match obs.tried.write {
             Some(Outcome::Done) => {
-                turn.memory.bootstrap = Bootstrap::Claimed;
-                turn.memory.claim = obs.tried.claimed;
+                turn.memory.bootstrap.phase = Bootstrap::Claimed;
+                turn.memory.bootstrap.claim = obs.tried.claimed;
                 create(turn)
             }
             Some(Outcome::Unknown) => {
-                turn.memory.bootstrap = Bootstrap::InDoubt(obs.now);
+                turn.memory.bootstrap.phase = Bootstrap::InDoubt(obs.now);
                 (Step::Rest, Why::BootstrapClaimInDoubt)
             }
             Some(Outcome::Refused) | None => {
-                turn.memory.bootstrap = Bootstrap::None;
+                turn.memory.bootstrap.phase = Bootstrap::None;
                 (Step::Rest, Why::LostBootstrapRace)
             }
         },
@@ -117,7 +118,7 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             (Step::Rest, Why::WatchdogUnusable)
         }
         (Initialize::Absent, _) if may_create => {
-            turn.memory.bootstrap = Bootstrap::Claiming;
+            turn.memory.bootstrap.phase = Bootstrap::Claiming;
             (Step::Write(Write::ClaimInitialize), Why::ClaimingBootstrap)
         }
         (Initialize::InProgress, Bootstrap::InDoubt(since)) if may_create => {
@@ -166,8 +167,8 @@ fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, since: crate::types::Moment)
     if somebody_creates(turn, cluster) || obs.now.since(since) < wait {
         return (Step::Rest, Why::BootstrapClaimInDoubt);
     }
-    turn.memory.bootstrap = Bootstrap::Claimed;
-    turn.memory.claim = cluster.initialize_revision;
+    turn.memory.bootstrap.phase = Bootstrap::Claimed;
+    turn.memory.bootstrap.claim = cluster.initialize_revision;
     create(turn)
 }
 
@@ -177,18 +178,18 @@ fn abandoned(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let now = turn.obs.now;
     let revision = cluster.initialize_revision;
     if somebody_creates(turn, cluster) {
-        turn.memory.claim_idle = None;
+        turn.memory.bootstrap.claim_idle = None;
         return (Step::Rest, Why::WaitingForLeader);
     }
-    let since = match turn.memory.claim_idle {
+    let since = match turn.memory.bootstrap.claim_idle {
         Some((seen, since)) if seen == revision => since,
         Some(_) | None => now,
     };
-    turn.memory.claim_idle = Some((revision, since));
+    turn.memory.bootstrap.claim_idle = Some((revision, since));
     let until = since + turn.obs.settings.ttl + turn.obs.settings.loop_wait;
     match revision {
         Some(revision) if now >= until && turn.obs.tried.write.is_none() => {
-            turn.memory.claim_idle = None;
+            turn.memory.bootstrap.claim_idle = None;
             (
                 Step::Write(Write::WithdrawClaim(revision)),
                 Why::BootstrapClaimAbandoned,
@@ -253,9 +254,9 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .leader_member()
         .is_some_and(|leader| leader.name != obs.me);
     if led && matches!(cluster.initialize, Initialize::Done(_)) {
-        turn.memory.bootstrap = Bootstrap::None;
+        turn.memory.bootstrap.phase = Bootstrap::None;
     }
-    match turn.memory.bootstrap {
+    match turn.memory.bootstrap.phase {
         Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) => return PASS,
         Bootstrap::Failed => return Some(withdraw(turn, cluster)),
         Bootstrap::Claimed => {
@@ -265,12 +266,12 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             if !cloned {
                 return PASS;
             }
-            turn.memory.bootstrap = Bootstrap::Ready;
+            turn.memory.bootstrap.phase = Bootstrap::Ready;
         }
         Bootstrap::Ready => {}
     }
     if turn.leads {
-        turn.memory.bootstrap = Bootstrap::None;
+        turn.memory.bootstrap.phase = Bootstrap::None;
         return PASS;
     }
     match (&obs.postgres.process, &obs.postgres.position) {
@@ -327,12 +328,13 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 
 /// The claim in the store is the one under which this node creates the cluster.
 fn has_claim(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    cluster.initialize_revision.is_some() && cluster.initialize_revision == turn.memory.claim
+    cluster.initialize_revision.is_some()
+        && cluster.initialize_revision == turn.memory.bootstrap.claim
 }
 
 fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
-    let detail = turn.memory.bootstrap_error.clone();
+    let detail = turn.memory.bootstrap.error.clone();
     let why = Why::BootstrapFailed { detail };
     if !matches!(obs.postgres.process, Process::Down { .. })
         && !matches!(obs.job, JobView::Running { .. })
@@ -342,7 +344,7 @@ fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if cluster.initialize == Initialize::InProgress
         && has_claim(turn, cluster)
         && obs.tried.write.is_none()
-        && let Some(claim) = turn.memory.claim
+        && let Some(claim) = turn.memory.bootstrap.claim
     {
         return (Step::Write(Write::WithdrawClaim(claim)), why);
     }

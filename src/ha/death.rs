@@ -1,6 +1,6 @@
 //! Replacing a leader whose container has provably ended, in the asynchronous mode (docs/development/fast-failover.md has the argument).
 //!
-//! Each standby holds a connection to the leader's container that ends when the last process there has ended, and not before (`agent::lifeline`).
+//! Each standby holds a connection to the leader's container that ends when the last process there has ended, and not before (`agent::leadership::lifeline`).
 //! The connection belongs to one grant of the leader key, known by its session in the store. A container that is started again has to take
 //! the key up under another session before its PostgreSQL accepts writes. So while the key still shows the old session, nobody writes under
 //! it any more: it counts as free, the usual election follows, and the winner takes it by compare and set on exactly that state.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::cluster::SyncState;
 use crate::types::{Lsn, MemberName, Moment, Revision, SystemId};
 
-use super::observation::{Memory, StandbyNames, Upstream};
+use super::memory::Memory;
+use super::observation::{StandbyNames, Upstream};
 pub use super::why::Why;
 pub use super::work::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 

@@ -16,7 +16,7 @@ const LOOK_AGAIN_MILLIS: u64 = 1000;
 
 /// Takes into the memory whether it hangs, and for how long: others are told.
 pub(super) fn note(turn: &mut Turn<'_>) {
-    turn.memory.disk_hangs = lasts(turn);
+    turn.memory.health.disk_hangs = lasts(turn);
 }
 
 /// For how long it has hung, once that is longer than `disk_timeout`. Not in pause.
@@ -34,7 +34,7 @@ fn lasts(turn: &mut Turn<'_>) -> Option<Duration> {
 
 /// This leader makes way for a member that can serve, if there is one.
 pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let after = turn.memory.disk_hangs?;
+    let after = turn.memory.health.disk_hangs?;
     // The members' word keeps them from taking the key.
     if !turn.leads || turn.obs.failsafe.bound_until.is_some() {
         return PASS;
@@ -58,13 +58,13 @@ pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Nothing is begun on files that do not answer.
 pub(super) fn await_it(turn: &Turn<'_>) -> Choice {
-    let after = turn.memory.disk_hangs?;
+    let after = turn.memory.health.disk_hangs?;
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
     down.then_some((Step::Rest, Why::DiskHangs { after }))
 }
 
 /// It could not be promoted.
 pub(super) fn keeps_from_leading(turn: &Turn<'_>) -> Option<Why> {
-    let after = turn.memory.disk_hangs?;
+    let after = turn.memory.health.disk_hangs?;
     Some(Why::DiskHangs { after })
 }

@@ -23,7 +23,8 @@ use super::decision::{Asked, Job, Step, Why, Write};
 use super::facts::peers::{PATIENCE, limitation};
 use super::facts::{election, histories, lease};
 use super::isolation;
-use super::observation::{FailsafeOff, JobView, Outcome, Peer, Process, Promise, StoreView};
+use super::memory::FailsafeOff;
+use super::observation::{JobView, Outcome, Peer, Process, Promise, StoreView};
 use super::turn::{Choice, PASS, Turn};
 
 /// How often a member is asked for its word before it counts as silent (spec/rest-api.md §15); each time as long as its `patience` says.
@@ -48,7 +49,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .tenure
         .failsafe_doubt
         .retain(|_, (_, since)| now.since(*since) <= ttl * 2);
-    turn.memory.failsafe_patient = false;
+    turn.memory.failsafe.patient = false;
     if !turn.obs.settings.failsafe {
         return withdraw(turn, cluster);
     }
@@ -172,7 +173,7 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
         .collect();
     whom.extend(topology.clone());
     whom.remove(&obs.me);
-    let hurry = if turn.memory.failsafe_patient && isolation::hears_a_member(turn) {
+    let hurry = if turn.memory.failsafe.patient && isolation::hears_a_member(turn) {
         None
     } else {
         isolation::silence_in(turn)
@@ -194,7 +195,7 @@ pub(super) fn standing(turn: &mut Turn<'_>) -> Option<Why> {
     match turn.obs.tried.failsafe {
         Some(Outcome::Refused) => {
             // Somebody answers and somebody does not: there is no silence to notice, but perhaps a member that is slow.
-            turn.memory.failsafe_patient = isolation::hears_a_member(turn);
+            turn.memory.failsafe.patient = isolation::hears_a_member(turn);
             turn.wake_in(500);
             if turn.obs.is_refused() {
                 return Some(Why::StoreRefuses { until });
@@ -317,7 +318,7 @@ pub(super) fn explain(turn: &Turn<'_>, step: &Step, why: Why) -> Why {
 /// store answered, has renewed it and heard of that.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
-    let off = &mut turn.memory.failsafe_off;
+    let off = &mut turn.memory.failsafe.off;
     *off = match (&turn.obs.store, *off) {
         _ if turn.obs.settings.failsafe => FailsafeOff::Unheard,
         (_, FailsafeOff::Heard) => FailsafeOff::Heard,
@@ -334,7 +335,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 
 /// The topology by which a leader without the store may go on now: also after the mode was switched off, until a leader has heard of it.
 fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Topology> {
-    let over = !turn.obs.settings.failsafe && turn.memory.failsafe_off == FailsafeOff::Heard;
+    let over = !turn.obs.settings.failsafe && turn.memory.failsafe.off == FailsafeOff::Heard;
     topology(cluster).filter(|_| !over)
 }
 

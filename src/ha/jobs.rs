@@ -4,7 +4,8 @@ use crate::cluster::Cluster;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
-use super::observation::{Bootstrap, JobEnd, JobView, Process, Request, Upstream};
+use super::memory::Bootstrap;
+use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
 use super::{leader, recovery, shutdown, switchover};
 
@@ -99,7 +100,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Nobody leads, or the leader is about to be replaced.
 fn is_leaderless(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    cluster.is_unlocked() || turn.memory.suspects.is_some()
+    cluster.is_unlocked() || turn.memory.takeover.suspects.is_some()
 }
 
 /// A comparison with a leader that is gone, or one that keeps a running server from the race.
@@ -148,16 +149,16 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         }
         // A start that succeeded ends what a switchover was about: if PostgreSQL is down after it, it has crashed since.
         (Job::StartStandby { .. } | Job::StartPrimary { .. }, JobEnd::Done) => {
-            turn.memory.switching = false;
-            turn.memory.returns = false;
+            turn.memory.switchover.stopped_leader = false;
+            turn.memory.downtime.returns = false;
         }
         // Else the creation of the cluster would go on at some later time, when others have long led it.
-        (Job::Bootstrap, end) if turn.memory.bootstrap == Bootstrap::Claimed => {
-            turn.memory.bootstrap = match end {
+        (Job::Bootstrap, end) if turn.memory.bootstrap.phase == Bootstrap::Claimed => {
+            turn.memory.bootstrap.phase = match end {
                 JobEnd::Done | JobEnd::StoppedAt(_) => Bootstrap::Ready,
                 JobEnd::Failed(_) | JobEnd::Cancelled => Bootstrap::Failed,
             };
-            turn.memory.bootstrap_error = match end {
+            turn.memory.bootstrap.error = match end {
                 JobEnd::Failed(detail) => detail.clone(),
                 JobEnd::Cancelled => "cancelled".to_owned(),
                 JobEnd::Done | JobEnd::StoppedAt(_) => String::new(),
@@ -186,7 +187,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             PASS
         }
         Job::CheckDivergence { .. } => {
-            if done && let Some(compared) = turn.memory.comparing.take() {
+            if done && let Some(compared) = turn.memory.comparison.begun_with.take() {
                 turn.memory.history.compared_with = Some(compared);
             }
             if !done {
@@ -203,9 +204,9 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Job::Stop { purpose, .. } => {
             if let JobEnd::StoppedAt(stopped) = end
                 && matches!(obs.postgres.process, Process::Down { .. })
-                && turn.memory.stopped_at.is_none()
+                && turn.memory.downtime.stopped_at.is_none()
             {
-                turn.memory.stopped_at = Some((stopped.commits, obs.now));
+                turn.memory.downtime.stopped_at = Some((stopped.commits, obs.now));
             }
             if let JobEnd::Failed(detail) = end
                 && !matches!(obs.postgres.process, Process::Down { .. })
@@ -221,7 +222,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             // Whoever waits for this end before another site is promoted needs the checkpoint itself: else it would be a fork there.
             if let (StopPurpose::DemoteCluster, JobEnd::StoppedAt(stopped)) = (purpose, end) {
                 let end = (stopped.checkpoint, obs.now);
-                turn.memory.ended_at.get_or_insert(end);
+                turn.memory.downtime.ended_at.get_or_insert(end);
             }
             PASS
         }
@@ -238,7 +239,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Job::CopySlots { .. } => {
             // The leader may lack them, or refuse to show them, for good.
             let failed = matches!(end, JobEnd::Failed(_));
-            turn.memory.copy_again = failed.then(|| obs.now + obs.settings.loop_wait);
+            turn.memory.retry.copy_slots = failed.then(|| obs.now + obs.settings.loop_wait);
             PASS
         }
         Job::Bootstrap
@@ -253,12 +254,12 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 fn history_is_the_sources(turn: &mut Turn<'_>) {
-    turn.memory.fresh = true;
+    turn.memory.downtime.fresh = true;
     turn.forget_history();
     // Where this server ended as a primary is not where it is now: no switchover goes on from there, but it is to come back.
-    turn.memory.returns |= turn.memory.switching;
-    turn.memory.switching = false;
-    turn.memory.stopped_at = None;
+    turn.memory.downtime.returns |= turn.memory.switchover.stopped_leader;
+    turn.memory.switchover.stopped_leader = false;
+    turn.memory.downtime.stopped_at = None;
 }
 
 /// A primary that must not serve is stopped by all means; anything else may go on.

@@ -144,8 +144,8 @@ fn is_stopping(turn: &Turn<'_>) -> bool {
 }
 
 fn is_bootstrapping(turn: &Turn<'_>) -> bool {
-    use super::observation::Bootstrap;
-    match turn.memory.bootstrap {
+    use super::memory::Bootstrap;
+    match turn.memory.bootstrap.phase {
         Bootstrap::Claimed | Bootstrap::Ready | Bootstrap::Failed => true,
         Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) => false,
     }
@@ -259,7 +259,7 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
     if turn.obs.watchdog.armed || !turn.obs.settings.watchdog_required {
         return PASS;
     }
-    turn.memory.no_race_until = Some(turn.obs.now + turn.obs.settings.ttl);
+    turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
     match turn.obs.postgres.position {
         Some(Position::Primary { .. }) | None => {
             turn.memory.abdicating = true;
@@ -284,7 +284,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
     if let Some(detail) = turn.failed(|job| *job == Job::Promote) {
         // Parity with upstream's pre_promote: somebody else's turn for one ttl.
-        turn.memory.no_race_until = Some(turn.obs.now + turn.obs.settings.ttl);
+        turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
         return (
             Step::Release { publish: None },
             Why::PromotionFailed { detail },

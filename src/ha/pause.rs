@@ -14,9 +14,9 @@ pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     // A leader that a switchover has stopped comes back as if there were no pause, and so does a member that was to be copied anew.
-    let returning = (turn.memory.switching || turn.memory.returns)
+    let returning = (turn.memory.switchover.stopped_leader || turn.memory.downtime.returns)
         && matches!(turn.obs.postgres.process, Process::Down { .. });
-    let has_source = turn.memory.returns && cluster.leader.is_some() && !turn.leads;
+    let has_source = turn.memory.downtime.returns && cluster.leader.is_some() && !turn.leads;
     match &turn.obs.postgres.directory {
         Directory::Present { .. } if returning => return PASS,
         Directory::Empty if returning && has_source => return PASS,

@@ -121,7 +121,7 @@ fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let confirms = electorate.votes(&turn.obs.me)
-        && turn.memory.tie == Tie::Kept
+        && turn.memory.takeover.tie == Tie::Kept
         && upstream::is_streaming(turn);
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
@@ -139,12 +139,12 @@ fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// What forbids this member to lead without asking anybody.
 fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    if let Some(until) = turn.memory.no_race_until {
+    if let Some(until) = turn.memory.retry.race {
         if obs.now < until {
             turn.wake_by(until);
             return Some((Step::Rest, Why::NoRaceUntil { until }));
         }
-        turn.memory.no_race_until = None;
+        turn.memory.retry.race = None;
     }
     if obs.tags.never_leads() {
         return Some((Step::Rest, Why::NoFailover));
@@ -352,7 +352,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) = await_positions(turn, cluster, &answers) {
         return choice;
     }
-    turn.memory.elected_under = Some(cluster.sync.revision);
+    turn.memory.sync.elected_under = Some(cluster.sync.revision);
     (Step::Acquire, Why::Racing)
 }
 

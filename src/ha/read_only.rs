@@ -9,7 +9,8 @@ use crate::cluster::Initialize;
 
 use super::decision::{Job, Step, Why};
 use super::facts::upstream::named;
-use super::observation::{Bootstrap, Directory, Divergence, Process, Upstream};
+use super::memory::Bootstrap;
+use super::observation::{Directory, Divergence, Process, Upstream};
 use super::turn::{Choice, PASS, Turn};
 use super::{failsafe, isolation, recovery};
 
@@ -48,7 +49,7 @@ fn may_start(turn: &Turn<'_>) -> bool {
         Directory::Present { system_id, control } => system_id.is_some() && control.is_some(),
         Directory::Empty | Directory::Inaccessible(_) => false,
     };
-    let created = match turn.memory.bootstrap {
+    let created = match turn.memory.bootstrap.phase {
         Bootstrap::None => true,
         Bootstrap::Claiming
         | Bootstrap::InDoubt(_)
@@ -73,7 +74,7 @@ fn may_start(turn: &Turn<'_>) -> bool {
 fn below_whom(turn: &Turn<'_>) -> Option<Upstream> {
     let postgres = &turn.obs.postgres;
     // A copy answers nobody before it has received what was written while it was made.
-    if turn.memory.fresh || turn.control().is_some_and(|it| it.backup_label) {
+    if turn.memory.downtime.fresh || turn.control().is_some_and(|it| it.backup_label) {
         return None;
     }
     let diverged = match &postgres.divergence {

@@ -99,14 +99,14 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return choice;
     }
     if turn.obs.postgres.refusal.is_some() {
-        turn.memory.silent_since = None;
+        turn.memory.health.silent_since = None;
         return (Step::Rest, unanswered(turn));
     }
     let patience = turn.obs.settings.primary_answer_timeout;
     if !turn.leads || patience.is_zero() || !lease::may_write(turn) {
         return (Step::Rest, Why::NoAnswer);
     }
-    let since = *turn.memory.silent_since.get_or_insert(turn.obs.now);
+    let since = *turn.memory.health.silent_since.get_or_insert(turn.obs.now);
     let after = turn.obs.now.since(since);
     if after < patience {
         turn.wake_by(since + patience);
@@ -115,7 +115,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
         Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
         Ok(able) => {
-            turn.memory.silent_since = None;
+            turn.memory.health.silent_since = None;
             turn.memory.abdicating = !able.is_empty();
             (
                 stop(StopMode::Immediate, StopPurpose::CannotLead),
@@ -210,7 +210,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
     if turn.memory.abdicating {
         return (Step::Release { publish: None }, Why::GivingUpLock);
     }
-    if turn.memory.switching
+    if turn.memory.switchover.stopped_leader
         && let Some(choice) = switchover::after_stop(turn, cluster)
     {
         return choice;
@@ -242,7 +242,7 @@ impl Turn<'_> {
     /// How long the leader's server may take to start: as the restart that was asked for says, or as configured (spec/ha.md §5.3).
     fn start_limit(&self) -> Duration {
         let configured = self.obs.settings.primary_start_timeout;
-        self.memory.start_limit.unwrap_or(configured)
+        self.memory.request.start_limit.unwrap_or(configured)
     }
 
     /// The directory is a primary's that has not been turned into a standby's: under a lease that was never lost it may go on where

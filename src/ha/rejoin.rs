@@ -81,19 +81,21 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
     let could_not_start = turn.obs.postgres.state == PgState::StartFailed && undecided.is_none();
     // It has left somebody's history, and was not repaired since.
     let left = match &turn.obs.postgres.divergence {
-        Divergence::Diverged { .. } | Divergence::RewindFailed { .. } => !turn.memory.fresh,
+        Divergence::Diverged { .. } | Divergence::RewindFailed { .. } => {
+            !turn.memory.downtime.fresh
+        }
         Divergence::Unchecked | Divergence::Prefix { .. } => false,
     };
     // While this was a standby cluster a former primary may have been started below the remote one without a verdict.
     let below_a_remote = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
-    let doubtful = could_not_start || left || (below_a_remote && !turn.memory.fresh);
+    let doubtful = could_not_start || left || (below_a_remote && !turn.memory.downtime.fresh);
     if (turn.is_former_primary() || doubtful) && !proven {
         return prove(turn, leader);
     }
     // A standby that followed somebody else starts as it was; it is pointed at the new leader once it runs, after the comparison.
     let upstream = match &turn.obs.postgres.follows {
         Some(before @ Upstream::Member { name, .. })
-            if !proven && !turn.memory.fresh && *name != turn.obs.me =>
+            if !proven && !turn.memory.downtime.fresh && *name != turn.obs.me =>
         {
             before.clone()
         }
@@ -111,7 +113,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
 /// received with a delay may not stream for hours, and each comparison that shows nothing new makes the next one less urgent.
 pub(super) fn until_next_comparison(turn: &Turn<'_>) -> Duration {
     const DOUBLED: u32 = 6;
-    turn.obs.settings.loop_wait * 2u32.pow(turn.memory.compared_again.min(DOUBLED))
+    turn.obs.settings.loop_wait * 2u32.pow(turn.memory.following.compared_again.min(DOUBLED))
 }
 
 /// Begins the comparison, if the leader is ready for it.
@@ -162,8 +164,8 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
         );
     };
     turn.memory.history.compared_with = None;
-    turn.memory.refuted = false;
-    turn.memory.comparing = Some((leader.name.clone(), leader.timeline));
+    turn.memory.comparison.refuted = false;
+    turn.memory.comparison.begun_with = Some((leader.name.clone(), leader.timeline));
     let why = Why::Comparing { with: named(&with) };
     (Step::Start(Job::CheckDivergence { with }), why)
 }
@@ -181,7 +183,7 @@ impl Turn<'_> {
 /// The leader's document shows the timeline on which this directory was a primary. Either the document is older than the leader's
 /// promotion, or both opened a timeline of the same number and the history does not tell yet: no verdict in either case.
 fn still_on_mine(turn: &Turn<'_>, leader: &Reference) -> bool {
-    !turn.memory.fresh
+    !turn.memory.downtime.fresh
         && turn.memory.history.was_primary_on.is_some()
         && turn.memory.history.was_primary_on == leader.timeline
 }
@@ -332,13 +334,14 @@ fn await_another_rewind(turn: &mut Turn<'_>) -> Choice {
     let now = turn.obs.now;
     let again = turn
         .memory
-        .rewind_again
+        .retry
+        .rewind
         .filter(|_| {
             turn.failed(|job| matches!(job, Job::Rewind { .. }))
                 .is_none()
         })
         .unwrap_or(now + Duration::from_millis(REWIND_AGAIN_MILLIS));
-    turn.memory.rewind_again = Some(again);
+    turn.memory.retry.rewind = Some(again);
     if now >= again {
         return PASS;
     }

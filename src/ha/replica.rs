@@ -9,6 +9,7 @@ use crate::types::{MemberName, ReplicationState, Role};
 use super::decision::{Data, Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
 use super::facts::histories::{self, Reference};
 use super::facts::upstream::{self, as_upstream};
+use super::memory::FollowingMemory;
 use super::observation::{Position, Source, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{rejoin, standby, succession, takeover};
@@ -47,10 +48,9 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
         // PostgreSQL itself refuses to stream from a server whose history is not a continuation of this one.
         turn.memory.history.was_primary_on = None;
         turn.memory.history.diverged = None;
-        turn.memory.refuted |= upstream::is_streaming(turn);
+        turn.memory.comparison.refuted |= upstream::is_streaming(turn);
         turn.memory.history.restored = false;
-        turn.memory.followed = None;
-        turn.memory.compared_again = 0;
+        turn.memory.following = FollowingMemory::default();
         let from_leader = matches!(&upstream, Upstream::Member { name: from, .. } if from == name);
         let opener = turn
             .my_timeline()
@@ -118,7 +118,11 @@ pub(super) fn make_room(turn: &Turn<'_>) -> Choice {
 /// A standby in good order that lacks logical slots of its leader: it gets them now, while no failover is due.
 fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
     let slots = &turn.obs.postgres.missing_slots;
-    let waits = turn.memory.copy_again.is_some_and(|at| turn.obs.now < at);
+    let waits = turn
+        .memory
+        .retry
+        .copy_slots
+        .is_some_and(|at| turn.obs.now < at);
     if slots.is_empty() || waits || turn.paused() || leader.role != Some(Role::Primary) {
         return PASS;
     }
@@ -144,7 +148,7 @@ fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
             ..
         })
     );
-    let waits = turn.memory.replace_again.is_some_and(|at| now < at);
+    let waits = turn.memory.retry.replace.is_some_and(|at| now < at);
     let from = leader.server.clone().filter(|_| {
         let may_replace = allowed || settings.may_set_aside;
         may_replace && leader.is_ready && !has_archive && !waits && !turn.paused()
@@ -153,7 +157,7 @@ fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
         let leader = name;
         return Some((Step::Rest, Why::WalGone { leader, segment }));
     };
-    turn.memory.replace_again = Some(now + REPLACE_AGAIN);
+    turn.memory.retry.replace = Some(now + REPLACE_AGAIN);
     let because = match allowed {
         true => ReplaceReason::RewindFailed,
         false => ReplaceReason::Unrewindable,
@@ -177,7 +181,8 @@ fn wait_or_compare_again(
     let now = turn.obs.now;
     let waited = turn
         .memory
-        .followed
+        .following
+        .pointed_at
         .as_ref()
         .filter(|(last, _)| *last == upstream)
         .map(|(_, since)| now.since(*since));
@@ -185,12 +190,12 @@ fn wait_or_compare_again(
         Some(waited) if may_compare && waited >= rejoin::until_next_comparison(turn) => {}
         Some(_) => return (Step::Rest, steady),
         None => {
-            turn.memory.followed = Some((upstream, now));
-            turn.memory.compared_again = 0;
+            turn.memory.following.pointed_at = Some((upstream, now));
+            turn.memory.following.compared_again = 0;
             return (Step::Rest, steady);
         }
     }
-    turn.memory.followed = Some((upstream, now));
-    turn.memory.compared_again += 1;
+    turn.memory.following.pointed_at = Some((upstream, now));
+    turn.memory.following.compared_again += 1;
     rejoin::prove(turn, leader)
 }

@@ -10,7 +10,7 @@ use super::{bootstrap, revive, sync};
 
 /// Answers the oldest request, then begins what was accepted.
 pub(super) fn serve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    if let Some(accepted) = turn.memory.accepted.clone() {
+    if let Some(accepted) = turn.memory.request.accepted.clone() {
         return begin(turn, cluster, &accepted);
     }
     let request = turn.obs.requests.first()?;
@@ -22,7 +22,7 @@ pub(super) fn serve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     let result = judge(turn, cluster, request);
     if result.is_ok() {
-        turn.memory.accepted = Some(request.clone());
+        turn.memory.request.accepted = Some(request.clone());
     }
     Some((
         Step::Answer { result },
@@ -56,7 +56,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
 fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
     match request {
         Request::Restart { data, .. } if *data != Data::Present && !turn.leads => {
-            turn.memory.accepted = None;
+            turn.memory.request.accepted = None;
             PASS
         }
         Request::Restart { .. } if revive::is_due(turn) => {
@@ -66,9 +66,9 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
             if let Some(choice) = sync::leave(turn, cluster) {
                 return Some(choice);
             }
-            turn.memory.leaving = None;
-            turn.memory.accepted = None;
-            turn.memory.start_limit = *timeout;
+            turn.memory.sync.leaving = None;
+            turn.memory.request.accepted = None;
+            turn.memory.request.start_limit = *timeout;
             let timeout = timeout.unwrap_or(turn.obs.settings.start_patience());
             let job = Job::Restart {
                 timeout,
@@ -85,7 +85,7 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
                 false => bootstrap::clone_source(turn, cluster, leader),
             };
             let Some(from) = preferred.or_else(|| as_upstream(leader?)) else {
-                turn.memory.accepted = None;
+                turn.memory.request.accepted = None;
                 return PASS;
             };
             match turn.obs.postgres.process {
@@ -94,8 +94,8 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
                     Why::StoppingToReinitialize,
                 )),
                 Process::Down { .. } => {
-                    turn.memory.accepted = None;
-                    turn.memory.returns = true;
+                    turn.memory.request.accepted = None;
+                    turn.memory.downtime.returns = true;
                     let because = match from_leader {
                         true => ReplaceReason::RequestedFromLeader,
                         false => ReplaceReason::Requested,

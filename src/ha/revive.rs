@@ -18,10 +18,10 @@ pub(super) fn is_due(turn: &Turn<'_>) -> bool {
 pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> (Step, Why) {
     turn.memory.abdicating = false;
     let (step, why) = way(turn, cluster);
-    let accepted = turn.memory.accepted.take().is_some();
+    let accepted = turn.memory.request.accepted.take().is_some();
     match step {
         Step::Start(Job::StartPrimary { .. } | Job::StartStandby { .. }) if !accepted => {
-            turn.memory.accepted = Some(request.clone());
+            turn.memory.request.accepted = Some(request.clone());
             (
                 Step::Answer { result: Ok(()) },
                 Why::Answering { accepted: true },
@@ -41,7 +41,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -
         }
         Step::Rest if !is_passing(&why) => refuse(accepted, why),
         step => {
-            turn.memory.accepted = accepted.then(|| request.clone());
+            turn.memory.request.accepted = accepted.then(|| request.clone());
             (step, why)
         }
     }

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::types::Lsn;
 
 use super::decision::{Step, Why};
-use super::observation::Ailing;
+use super::memory::Ailing;
 use super::switchover;
 use super::turn::{Choice, PASS, Turn};
 
@@ -21,11 +21,11 @@ const LEASES_BETWEEN_STEPS_DOWN: u32 = 10;
 /// Takes the observation into the memory.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    match (&turn.obs.ailment, turn.memory.ailing.take()) {
+    match (&turn.obs.ailment, turn.memory.health.ailing.take()) {
         (Some(because), ailing) => {
             let since = ailing.as_ref().map_or(now, |ailing| ailing.since);
             let lasting = ailing.is_some_and(|ailing| ailing.lasting);
-            turn.memory.ailing = Some(Ailing {
+            turn.memory.health.ailing = Some(Ailing {
                 since,
                 seen: now,
                 lasting: lasting || now.since(since) >= settings.loop_wait,
@@ -33,7 +33,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
             });
         }
         (None, Some(ailing)) if ailing.lasting && now.since(ailing.seen) < settings.ttl => {
-            turn.memory.ailing = Some(ailing);
+            turn.memory.health.ailing = Some(ailing);
         }
         (None, Some(_) | None) => {}
     }
@@ -69,14 +69,18 @@ pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// This leader ails for a whole lease: it hands over to one who does not, if there is one that has everything it may lack.
 pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    let ailing = turn.memory.ailing.as_ref()?;
+    let ailing = turn.memory.health.ailing.as_ref()?;
     let lasts = turn.obs.ailment.is_some() && now.since(ailing.since) >= settings.ttl;
     let busy = turn.paused()
         || cluster.failover.is_some()
         || settings.standby_cluster.is_some()
         // The members' word keeps them from taking the key.
         || turn.obs.failsafe.bound_until.is_some();
-    let stays = turn.memory.stays_until.is_some_and(|until| now < until);
+    let stays = turn
+        .memory
+        .health
+        .stays_until
+        .is_some_and(|until| now < until);
     if !lasts || busy || stays || turn.writes_fail() {
         return PASS;
     }
@@ -89,7 +93,7 @@ pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 Some(_) => settings.ttl * LEASES_BETWEEN_STEPS_DOWN,
                 None => settings.loop_wait,
             };
-            turn.memory.stays_until = Some(now + pause);
+            turn.memory.health.stays_until = Some(now + pause);
             choice
         }
     }

@@ -6,7 +6,8 @@ use crate::cluster::Cluster;
 use crate::types::Lsn;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
-use super::observation::{Bootstrap, JobView, Position, Process};
+use super::memory::Bootstrap;
+use super::observation::{JobView, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{switchover, sync};
 
@@ -59,7 +60,11 @@ fn is_finishing(turn: &mut Turn<'_>) -> bool {
         return false;
     }
     let now = turn.obs.now;
-    let until = *turn.memory.finish_until.get_or_insert(now + FINISH);
+    let until = *turn
+        .memory
+        .bootstrap
+        .finish_until
+        .get_or_insert(now + FINISH);
     if now < until {
         turn.wake_by(until);
     }
@@ -87,10 +92,10 @@ pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.paused() {
         return Some((Step::Exit { failure: false }, Why::ShutDownPaused));
     }
-    match turn.memory.bootstrap {
+    match turn.memory.bootstrap.phase {
         Bootstrap::Failed => return PASS,
         Bootstrap::Claimed => {
-            turn.memory.bootstrap = Bootstrap::Failed;
+            turn.memory.bootstrap.phase = Bootstrap::Failed;
             return PASS;
         }
         Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) | Bootstrap::Ready => {}
@@ -117,7 +122,7 @@ fn stop_for_good(turn: &Turn<'_>) -> Step {
 }
 
 fn release(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    let Some((at, _)) = turn.memory.stopped_at else {
+    let Some((at, _)) = turn.memory.downtime.stopped_at else {
         return (Step::Release { publish: None }, Why::ReleasingAtShutdown);
     };
     switchover::give_away(turn, cluster, at).unwrap_or((

@@ -11,6 +11,7 @@ use crate::types::{MemberName, PgState};
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::histories::{self, Reference};
 use super::facts::upstream::{self, named};
+use super::memory::FollowingMemory;
 use super::observation::{JobEnd, JobView, Outcome, Source, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{leader, rejoin, switchover};
@@ -69,9 +70,8 @@ fn receive(
     if pointed && (upstream::is_streaming(turn) || continues) {
         turn.memory.history.was_primary_on = None;
         turn.memory.history.diverged = None;
-        turn.memory.refuted |= upstream::is_streaming(turn);
-        turn.memory.followed = None;
-        turn.memory.compared_again = 0;
+        turn.memory.comparison.refuted |= upstream::is_streaming(turn);
+        turn.memory.following = FollowingMemory::default();
         return (Step::Rest, steady);
     }
     if let Some(choice) = stop_to_repair(turn, cluster) {
@@ -117,11 +117,11 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
         return PASS;
     }
     let (now, patience) = (turn.obs.now, rejoin::until_next_comparison(turn));
-    let since = match &turn.memory.followed {
+    let since = match &turn.memory.following.pointed_at {
         Some((last, since)) if *last == upstream => *since,
         Some(_) | None => {
-            turn.memory.followed = Some((upstream.clone(), now));
-            turn.memory.compared_again = 0;
+            turn.memory.following.pointed_at = Some((upstream.clone(), now));
+            turn.memory.following.compared_again = 0;
             now
         }
     };
@@ -129,8 +129,8 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     if now.since(since) < patience {
         return PASS;
     }
-    turn.memory.followed = Some((upstream, now));
-    turn.memory.compared_again += 1;
+    turn.memory.following.pointed_at = Some((upstream, now));
+    turn.memory.following.compared_again += 1;
     Some(rejoin::prove(turn, &reference))
 }
 
@@ -142,7 +142,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         _ if turn.leads && turn.memory.abdicating => return PASS,
         Some(leader) if !turn.leads => {
             turn.memory.abdicating = false;
-            turn.memory.ended_at = None;
+            turn.memory.downtime.ended_at = None;
             let leader = leader.name.clone();
             match turn.upstream(cluster, &leader) {
                 // It starts as it was, and is pointed at its leader once it runs.
@@ -173,11 +173,11 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Where the history of this former primary ends: whoever moves the writes to the other site waits for it (spec/ha.md §17). A store that
 /// does not take it is asked again, for one lease at most.
 fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let (at, since) = turn.memory.ended_at?;
+    let (at, since) = turn.memory.downtime.ended_at?;
     let late = turn.obs.now.since(since) >= turn.obs.settings.ttl;
     let written = cluster.status.optime == at || turn.obs.tried.write == Some(Outcome::Done);
     if !turn.leads || written || late {
-        turn.memory.ended_at = None;
+        turn.memory.downtime.ended_at = None;
         return PASS;
     }
     let step = if turn.writes_fail() {
@@ -196,7 +196,7 @@ fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
     let proven = || {
         Reference::of_the_remote(turn).is_none_or(|reference| histories::proven(turn, &reference))
     };
-    below && !turn.memory.fresh && !proven()
+    below && !turn.memory.downtime.fresh && !proven()
 }
 
 /// Like [`may_have_left_the_remote`], for a running server. One that streams from the remote primary does continue its history.

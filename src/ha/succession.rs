@@ -84,7 +84,7 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
             && answer.lsn >= mine.1
     };
     if answers.iter().any(|(_, answer)| continues(answer)) {
-        turn.memory.continued_by = Some((mine.1, BTreeSet::from([leader.name.clone()])));
+        turn.memory.takeover.continued_by = Some((mine.1, BTreeSet::from([leader.name.clone()])));
     }
     PASS
 }

@@ -105,14 +105,14 @@ fn awaits_connection(
     if wanted.iter().any(|(_, name)| is_there(name)) {
         return false;
     }
-    let awaited = turn.memory.connection_awaited.take();
+    let awaited = turn.memory.switchover.connection_awaited.take();
     let since = awaited
         .filter(|(name, _)| name == candidate)
         .map_or(obs.now, |(_, since)| since);
     if obs.now.since(since) >= CONNECTION {
         return false;
     }
-    turn.memory.connection_awaited = Some((candidate.clone(), since));
+    turn.memory.switchover.connection_awaited = Some((candidate.clone(), since));
     turn.wake_in(LOOK_AGAIN_MILLIS);
     true
 }
@@ -130,7 +130,7 @@ fn name_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> 
         .map(|(name, _)| name)
         .collect();
     let any = !successors.is_empty();
-    turn.memory.successors = successors;
+    turn.memory.successors.names = successors;
     any
 }
 
@@ -155,7 +155,7 @@ fn hand_on(
         return Some((step, why));
     }
     let (now, at) = (turn.obs.now, turn.my_lsn());
-    let since = *turn.memory.handing_on.get_or_insert(now);
+    let since = *turn.memory.switchover.handing_on.get_or_insert(now);
     if !upstream::is_streaming(turn)
         && let Some(choice) = give_away(turn, cluster, at)
     {
@@ -165,7 +165,7 @@ fn hand_on(
         turn.wake_in(ASK_AGAIN_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
-    turn.memory.handing_on = None;
+    turn.memory.switchover.handing_on = None;
     Some((
         Step::Write(Write::ClearFailover),
         Why::SwitchoverAbandoned { at },
@@ -177,8 +177,8 @@ pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, wh
     if !name_successors(turn, able) {
         return PASS;
     }
-    turn.memory.switching = true;
-    turn.memory.connection_awaited = None;
+    turn.memory.switchover.stopped_leader = true;
+    turn.memory.switchover.connection_awaited = None;
     let job = Job::Stop {
         mode: StopMode::Fast,
         bound: turn.stop_bound(),
@@ -199,7 +199,7 @@ pub(super) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         turn.wake_by(until);
         return Some((Step::Rest, Why::SwitchoverWaits));
     }
-    let (candidate, _) = turn.memory.connection_awaited.clone()?;
+    let (candidate, _) = turn.memory.switchover.connection_awaited.clone()?;
     Some((Step::Rest, Why::AwaitingConnection { candidate }))
 }
 
@@ -283,8 +283,8 @@ pub(super) fn while_stopping(
 /// The leader has stopped for a switchover and still has the key.
 pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     // A stop of which the position is unknown was no clean one: nobody can be asked for it.
-    let Some((at, since)) = turn.memory.stopped_at else {
-        turn.memory.switching = false;
+    let Some((at, since)) = turn.memory.downtime.stopped_at else {
+        turn.memory.switchover.stopped_leader = false;
         return cut_short(turn, cluster).or_else(|| {
             // It would be stopped for the same request again and again.
             let goes_on = cluster.failover.is_some() && turn.obs.tried.write.is_none();
@@ -307,7 +307,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(choice) = sync::before_start(turn, cluster) {
         return Some(choice);
     }
-    turn.memory.switching = false;
+    turn.memory.switchover.stopped_leader = false;
     turn.memory.history.compared_with = None;
     let timeout = turn.obs.settings.start_patience();
     Some((
@@ -323,7 +323,7 @@ fn patience(turn: &Turn<'_>) -> Duration {
         let asked = peers.iter().find(|peer| peer.name == *name);
         asked.is_some_and(|peer| peer.answer.is_none() && peer.state.is_none())
     };
-    match turn.memory.successors.iter().any(is_silent) {
+    match turn.memory.successors.names.iter().any(is_silent) {
         true => ANSWER,
         false => CATCH_UP,
     }
@@ -343,7 +343,7 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let whom = turn.candidates(cluster, named);
     match turn.able_to_lead(cluster, whom, None) {
         Err(whom) => {
-            turn.memory.switching = true;
+            turn.memory.switchover.stopped_leader = true;
             Some((Step::AskPeers { whom }, Why::AskingCandidates))
         }
         Ok(able) if able.is_empty() => PASS,
@@ -365,7 +365,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
     let all = turn.able_to_lead(cluster, whom, Some(Lsn::ZERO));
     // The timeline is best known while it streams; what was known when the switchover began counts.
     let mine = turn.memory.history.was_primary_on;
-    let successors = &turn.memory.successors;
+    let successors = &turn.memory.successors.names;
     let fit = |(name, answer): &(MemberName, PeerAnswer)| {
         successors.contains(name) || (answer.timeline.is_some() && answer.timeline == mine)
     };
@@ -411,14 +411,14 @@ fn await_preferred(
             ..
         }
     );
-    let receiving = &turn.memory.streamed_by;
+    let receiving = &turn.memory.switchover.streamed_by;
     let (peer, _) = best(behind.into_iter().filter(|(name, answer)| {
         sends
             && receiving.contains(name)
             && answer.tags.leader_priority() > to.tags.leader_priority()
     }))?;
     let now = turn.obs.now;
-    let since = *turn.memory.successor_awaited.get_or_insert(now);
+    let since = *turn.memory.successors.awaited.get_or_insert(now);
     if now.since(since) >= PREFERENCE {
         return PASS;
     }

@@ -18,8 +18,9 @@ use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 
 use super::decision::{Step, Why, Write};
 use super::facts::lease;
+use super::memory::InForce;
 use super::observation::{
-    InForce, Outcome, Position, Replication, SenderSyncState, StandbyNames, Synchronous,
+    Outcome, Position, Replication, SenderSyncState, StandbyNames, Synchronous,
 };
 use super::turn::{Choice, PASS, Turn};
 
@@ -68,13 +69,13 @@ fn version(turn: &Turn<'_>) -> PgVersion {
 /// A value that could not be written is not on its way.
 pub(super) fn note(turn: &mut Turn<'_>) {
     if turn.obs.tried.names == Some(Outcome::Refused) {
-        turn.memory.names_written = None;
+        turn.memory.sync.names_written = None;
     }
 }
 
 /// Since when this value is in the server's files, if it was the last to be written there.
 pub(super) fn written_since(turn: &Turn<'_>, value: &StandbyNames) -> Option<Moment> {
-    let written = turn.memory.names_written.as_ref();
+    let written = turn.memory.sync.names_written.as_ref();
     written.and_then(|(names, at)| (names == value).then_some(*at))
 }
 
@@ -99,7 +100,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     else {
         return PASS;
     };
-    let fresh = turn.memory.in_force.is_none();
+    let fresh = turn.memory.sync.in_force.is_none();
     let in_force = observe_names(turn, replication, *lsn);
     let doubt = in_doubt(turn, cluster, fresh);
     if turn.writes_fail() {
@@ -200,7 +201,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Every other member listens to this one, in case it has to be replaced early, and its connection ends when it does: no need to look.
 fn hears_of_losses(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let takes_part = |member: &Member| member.tie != Tie::Unknown;
-    turn.memory.tie != Tie::Unknown && cluster.members.values().all(takes_part)
+    turn.memory.takeover.tie != Tie::Unknown && cluster.members.values().all(takes_part)
 }
 
 /// Whom commits wait for is not for the cluster to say: nobody else is known to have them.
@@ -229,11 +230,13 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
     let at = replication.at;
     let primary_since = turn
         .memory
+        .sync
         .in_force
         .as_ref()
         .map_or(at, |known| known.primary_since);
     let mut in_force = turn
         .memory
+        .sync
         .in_force
         .take()
         .filter(|known| known.names == replication.names)
@@ -245,12 +248,12 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
         });
     // A commit asks only whether anybody is to be waited for, and the checkpointer alone says so: not before it has read the first
     // value after an empty one, which it may put off until its checkpoint is done.
-    let heeded = turn.memory.commits_wait || !replication.checkpointing;
+    let heeded = turn.memory.sync.commits_wait || !replication.checkpointing;
     if in_force.reference.is_none() && at.since(in_force.since) >= TAKEN_UP && heeded {
         in_force.reference = Some(lsn);
-        turn.memory.commits_wait = !in_force.names.is_empty();
+        turn.memory.sync.commits_wait = !in_force.names.is_empty();
     }
-    turn.memory.in_force = Some(in_force.clone());
+    turn.memory.sync.in_force = Some(in_force.clone());
     in_force
 }
 
@@ -396,23 +399,24 @@ fn assign(names: StandbyNames) -> (Step, Why) {
 /// restarted in the middle of one.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
     if fresh && turn.memory.tenure.sync_sent.is_none() {
-        turn.memory.sync_doubt = Some((cluster.sync.revision, turn.obs.now));
+        turn.memory.sync.doubt = Some((cluster.sync.revision, turn.obs.now));
     }
     if let Some(based_on) = turn.memory.tenure.sync_sent.take() {
         match turn.obs.tried.write {
             Some(Outcome::Unknown) | None => {
-                turn.memory.sync_doubt = Some((based_on, turn.obs.now));
+                turn.memory.sync.doubt = Some((based_on, turn.obs.now));
             }
-            Some(Outcome::Done | Outcome::Refused) => turn.memory.sync_doubt = None,
+            Some(Outcome::Done | Outcome::Refused) => turn.memory.sync.doubt = None,
         }
     }
     // No request travels longer than a lease lasts.
     let ttl = turn.obs.settings.ttl;
     let (now, revision) = (turn.obs.now, cluster.sync.revision);
     turn.memory
-        .sync_doubt
+        .sync
+        .doubt
         .take_if(|(based_on, since)| *based_on != revision || now.since(*since) > ttl);
-    turn.memory.sync_doubt.is_some()
+    turn.memory.sync.doubt.is_some()
 }
 
 /// Synchronous mode is off: the document first, then the list (spec/ha.md §12.7).
@@ -449,12 +453,12 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     // An agent that was restarted in the middle of a take-over finds what the votes were counted under beside its data.
     let published = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
     let cut = turn.obs.postgres.cut.filter(|_| !published);
-    let elected_under = turn.memory.elected_under;
+    let elected_under = turn.memory.sync.elected_under;
     let elected_under = elected_under.or(cut.map(|cut| Some(cut.from)));
     if elected_under.is_some_and(|revision| revision != cluster.sync.revision) {
         return Some((Step::Release { publish: None }, Why::PromotionPostponed));
     }
-    turn.memory.elected_under = None;
+    turn.memory.sync.elected_under = None;
     if overridden(turn).is_some() && !turn.writes_fail() {
         return rely_on_nobody(turn, cluster);
     }
@@ -491,7 +495,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         return Some((Step::Rest, Why::NamesNotInForce));
     }
     // The checkpointer may take longer, in a restartpoint. That can last for minutes; the cluster does not stay without a primary for it.
-    let taken_up = turn.memory.names_on_standby.as_ref()?.1 + TAKEN_UP;
+    let taken_up = turn.memory.sync.names_on_standby.as_ref()?.1 + TAKEN_UP;
     if turn.obs.now < taken_up {
         turn.wake_by(taken_up);
         return Some((Step::Rest, Why::NamesNotInForce));
@@ -609,7 +613,7 @@ pub(super) fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !listed || !led || !standby || turn.paused() {
         return PASS;
     }
-    let since = *turn.memory.leaving.get_or_insert(obs.now);
+    let since = *turn.memory.sync.leaving.get_or_insert(obs.now);
     let until = since + obs.settings.loop_wait * 2;
     if obs.now >= until {
         return PASS;

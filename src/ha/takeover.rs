@@ -56,12 +56,12 @@ pub(super) fn watched(obs: &Observation) -> Option<&Member> {
 
 /// What this member says of its tie and of its leader, whoever asks.
 pub(super) fn note(turn: &mut Turn<'_>) {
-    turn.memory.tie = match turn.obs.postgres.cut {
+    turn.memory.takeover.tie = match turn.obs.postgres.cut {
         Some(cut) if cut.done => Tie::Cut(cut.from),
         Some(_) | None if applies(turn.obs) => Tie::Kept,
         Some(_) | None => Tie::Unknown,
     };
-    turn.memory.suspects = suspected(turn);
+    turn.memory.takeover.suspects = suspected(turn);
 }
 
 /// The leader, if nothing has been heard of it for too long.
@@ -73,7 +73,12 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     if silence.gone && !upstream::is_streaming(turn) {
         return Some(leader.clone());
     }
-    if turn.memory.spared_until.is_some_and(|until| now < until) {
+    if turn
+        .memory
+        .takeover
+        .spared_until
+        .is_some_and(|until| now < until)
+    {
         return None;
     }
     let heard = obs.postgres.received_at.max(Some(silence.since))?;
@@ -92,34 +97,40 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         && *before != leader.name
     {
         if turn.obs.postgres.cut.is_some() {
-            turn.memory.spared_until = Some(now + SPARED);
+            turn.memory.takeover.spared_until = Some(now + SPARED);
         }
         // It was said of whoever comes next, and of nobody after that.
         let holds = |(_, names): &(Lsn, BTreeSet<MemberName>)| {
             names.contains(&leader.name) && !names.contains(before)
         };
-        if !turn.memory.continued_by.as_ref().is_some_and(holds) {
-            turn.memory.continued_by = None;
+        if !turn
+            .memory
+            .takeover
+            .continued_by
+            .as_ref()
+            .is_some_and(holds)
+        {
+            turn.memory.takeover.continued_by = None;
         }
     }
     if !turn.leads {
-        turn.memory.owed = None;
+        turn.memory.takeover.owed = None;
         return;
     }
-    let taken = turn.memory.taking_from.take();
+    let taken = turn.memory.takeover.taking_from.take();
     if turn.just_acquired()
-        && turn.memory.owed.is_none()
+        && turn.memory.takeover.owed.is_none()
         && let Some(from) = taken.or_else(|| left(turn, cluster))
     {
         // Its last renewal was before the key changed hands.
-        turn.memory.owed = Some((from, now + turn.obs.settings.ttl));
+        turn.memory.takeover.owed = Some((from, now + turn.obs.settings.ttl));
     }
     // It says itself that it is none any more.
     let is_over = |(name, until): &mut (MemberName, _)| {
         let role = cluster.members.get(name).and_then(|member| member.role);
         now >= *until || matches!(role, Some(Role::Replica | Role::Demoted))
     };
-    turn.memory.owed.take_if(is_over);
+    turn.memory.takeover.owed.take_if(is_over);
 }
 
 /// From whom this member was cut off when it got the key: an agent that was restarted knows no better.
@@ -134,7 +145,7 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
     let Step::Release { .. } = step else {
         return (step, why);
     };
-    let Some((_, until)) = turn.memory.owed else {
+    let Some((_, until)) = turn.memory.takeover.owed else {
         return (step, why);
     };
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
@@ -151,10 +162,10 @@ pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let cut = turn.obs.postgres.cut?;
     // A new leader has yet to be promoted under that revision, or has failed to.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
-    if in_force(cluster, cut) || elected || turn.memory.owed.is_some() {
+    if in_force(cluster, cut) || elected || turn.memory.takeover.owed.is_some() {
         return PASS;
     }
-    turn.memory.followed = None;
+    turn.memory.following.pointed_at = None;
     Some((Step::EndCut, Why::CutEnds))
 }
 
@@ -171,9 +182,10 @@ pub(super) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 /// A running standby whose leader may be dead.
 pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
     let from = &leader.name;
-    if turn.memory.suspects.as_ref() != Some(from) || switchover::in_force(turn, cluster).is_some()
+    if turn.memory.takeover.suspects.as_ref() != Some(from)
+        || switchover::in_force(turn, cluster).is_some()
     {
-        turn.memory.gives_way = None;
+        turn.memory.takeover.gives_way = None;
         return PASS;
     }
     let electorate = election::electorate(turn, cluster)?;
@@ -255,7 +267,7 @@ fn hears(answer: &PeerAnswer, leader: &MemberName) -> bool {
 
 /// A synchronous standby is ready to take over at any time.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    let takes_part = turn.memory.tie != Tie::Unknown && !turn.paused();
+    let takes_part = turn.memory.takeover.tie != Tie::Unknown && !turn.paused();
     let electorate = election::electorate(turn, cluster).filter(|_| takes_part)?;
     let votes = electorate.votes(&turn.obs.me) && !turn.obs.tags.never_leads();
     sync::prepare(turn, cluster).filter(|_| votes)
@@ -264,7 +276,7 @@ pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 /// This member was cut off from the same leader with no more WAL than that one: whatever that one writes now is a continuation of what is
 /// here, and no comparison is needed to follow it.
 pub(super) fn is_continued_by(turn: &Turn<'_>, name: &MemberName) -> bool {
-    let known = turn.memory.continued_by.as_ref();
+    let known = turn.memory.takeover.continued_by.as_ref();
     known.is_some_and(|(mine, names)| *mine == turn.my_lsn() && names.contains(name))
 }
 
@@ -291,7 +303,7 @@ fn stand(
     };
     let names = answers.iter().filter(continues);
     let names = names.map(|(name, _)| name.clone()).collect();
-    turn.memory.continued_by = Some((mine.1, names));
+    turn.memory.takeover.continued_by = Some((mine.1, names));
     let mut known = 0;
     let mut first = None;
     for (peer, answer) in answers {
@@ -325,12 +337,12 @@ fn stand(
         return (Step::Rest, why);
     }
     let now = turn.obs.now;
-    let since = *turn.memory.gives_way.get_or_insert(now);
+    let since = *turn.memory.takeover.gives_way.get_or_insert(now);
     if let Some(why) = first.filter(|_| now.since(since) < GOES_FIRST) {
         return (Step::Rest, why);
     }
-    turn.memory.elected_under = Some(cluster.sync.revision);
-    turn.memory.taking_from = Some(leader.name.clone());
+    turn.memory.sync.elected_under = Some(cluster.sync.revision);
+    turn.memory.takeover.taking_from = Some(leader.name.clone());
     let leader = leader.name.clone();
     (Step::TakeOver, Why::TakingOver { leader })
 }
@@ -345,7 +357,7 @@ fn is_preferred(turn: &Turn<'_>, peer: &MemberName, answer: &PeerAnswer) -> bool
 /// What keeps this member from leading, as in every election; it waits for the end of the lease.
 fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<Why> {
     let obs = turn.obs;
-    if let Some(until) = turn.memory.no_race_until.filter(|until| obs.now < *until) {
+    if let Some(until) = turn.memory.retry.race.filter(|until| obs.now < *until) {
         return Some(Why::NoRaceUntil { until });
     }
     if obs.tags.never_leads() {

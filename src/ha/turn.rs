@@ -6,9 +6,12 @@ use crate::cluster::{Cluster, Initialize};
 use crate::types::{Lsn, MemberName, Moment, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
+use super::memory::{
+    DowntimeMemory, ElectionMemory, HistoryMemory, Memory, SuccessorMemory, TenureMemory,
+};
 use super::observation::{
-    Control, ControlState, Directory, ElectionMemory, HistoryMemory, JobEnd, JobView, Memory,
-    Observation, Outcome, Position, Process, Source, TenureMemory, Upstream,
+    Control, ControlState, Directory, JobEnd, JobView, Observation, Outcome, Position, Process,
+    Source, Upstream,
 };
 
 /// What a concern says: the step and its reason, or nothing.
@@ -45,7 +48,7 @@ impl<'a> Turn<'a> {
 
     pub(super) fn decide(mut self, step: Step, why: Why) -> Decision {
         if let Step::SetSynchronousNames(names) = &step {
-            self.memory.names_written = Some((names.clone(), self.obs.now));
+            self.memory.sync.names_written = Some((names.clone(), self.obs.now));
         }
         Decision {
             step,
@@ -65,10 +68,10 @@ impl<'a> Turn<'a> {
                 self.memory.last_leader = Some(leader.name.clone());
             }
             if leader.name != self.obs.me {
-                self.memory.elected_under = None;
+                self.memory.sync.elected_under = None;
             }
             if cluster.failover.is_none() {
-                self.memory.connection_awaited = None;
+                self.memory.switchover.connection_awaited = None;
             }
             self.memory.election = ElectionMemory::default();
         }
@@ -89,17 +92,17 @@ impl<'a> Turn<'a> {
         };
         self.memory.history.diverged.take_if(other);
         if !self.leads || self.obs.postgres.follows != Some(Upstream::Nobody) {
-            self.memory.handing_on = None;
+            self.memory.switchover.handing_on = None;
         }
         if self.is_restarting() {
             // Its standbys have yet to connect again, and what it uses then has yet to be seen.
-            self.memory.in_force = None;
+            self.memory.sync.in_force = None;
         }
         if self.paused() || !self.is_restarting() {
-            self.memory.start_limit = None;
+            self.memory.request.start_limit = None;
         }
         if self.obs.postgres.position.is_some() || self.obs.postgres.process != Process::Up {
-            self.memory.silent_since = None;
+            self.memory.health.silent_since = None;
         }
         match self.obs.postgres.process {
             Process::Up => self.remember_running(),
@@ -112,7 +115,7 @@ impl<'a> Turn<'a> {
     fn recall(&mut self) {
         let memory = &mut self.memory;
         if memory.history.was_primary_on.is_none()
-            && !memory.fresh
+            && !memory.downtime.fresh
             && let Some(timeline) = self.obs.postgres.was_primary_on
         {
             memory.history.was_primary_on = Some(timeline);
@@ -128,10 +131,10 @@ impl<'a> Turn<'a> {
 
     /// What the control file tells of a server that is down, before a start as a standby changes it.
     pub(super) fn remember_stopped(&mut self) {
-        self.memory.in_force = None;
+        self.memory.sync.in_force = None;
         self.memory.received = None;
         if let Some(control) = self.control()
-            && !self.memory.fresh
+            && !self.memory.downtime.fresh
             && !self.memory.history.recovered_standby
             && self.was_primary_by_control()
         {
@@ -164,39 +167,36 @@ impl<'a> Turn<'a> {
                 memory.history.compared_with = None;
                 memory.history.diverged = None;
                 memory.history.restored = false;
-                memory.names_on_standby = None;
+                memory.sync.names_on_standby = None;
                 let running = self.obs.postgres.replication.as_ref();
-                memory.commits_wait &= running.is_some_and(|running| !running.names.is_empty());
+                memory.sync.commits_wait &=
+                    running.is_some_and(|running| !running.names.is_empty());
                 if matches!(self.obs.job, JobView::Idle) {
-                    memory.successors.clear();
-                    memory.successor_awaited = None;
+                    memory.successors = SuccessorMemory::default();
                 }
                 if let (Some(running), Some(cluster)) = (running, self.obs.cluster()) {
                     let receives = |name: &&MemberName| running.is_streamed_by(name);
                     let names = cluster.members.keys().filter(receives);
-                    memory.streamed_by = names.cloned().collect();
+                    memory.switchover.streamed_by = names.cloned().collect();
                 }
-                memory.switching =
-                    matches!(self.obs.job, JobView::Running { .. }) && memory.switching;
+                memory.switchover.stopped_leader = matches!(self.obs.job, JobView::Running { .. })
+                    && memory.switchover.stopped_leader;
             }
             Some(Position::Standby { .. }) => {
-                memory.switching = false;
-                memory.in_force = None;
-                memory.commits_wait = false;
+                memory.switchover.stopped_leader = false;
+                memory.sync.in_force = None;
+                memory.sync.commits_wait = false;
                 if let Some(running) = &self.obs.postgres.replication {
-                    let known = memory.names_on_standby.as_ref();
+                    let known = memory.sync.names_on_standby.as_ref();
                     if known.is_none_or(|(names, _)| *names != running.names) {
-                        memory.names_on_standby = Some((running.names.clone(), running.at));
+                        memory.sync.names_on_standby = Some((running.names.clone(), running.at));
                     }
                 }
             }
         }
-        memory.returns = false;
-        memory.fresh = false;
+        memory.downtime = DowntimeMemory::default();
         memory.history.crash_recovery_done = false;
         memory.history.recovered_standby = false;
-        memory.stopped_at = None;
-        memory.ended_at = None;
         self.recall();
     }
 
@@ -252,7 +252,7 @@ impl<'a> Turn<'a> {
     /// PostgreSQL was a primary and its history has not been compared with a leader's since (S3). Survives an agent restart: a
     /// server that was started read-only without an upstream still shows it in its configuration.
     pub(super) fn is_former_primary(&self) -> bool {
-        !self.memory.fresh
+        !self.memory.downtime.fresh
             && (self.was_primary_by_control()
                 || self.memory.history.was_primary_on.is_some()
                 || self.obs.postgres.follows == Some(Upstream::Nobody))

@@ -63,24 +63,23 @@ impl Job {
     /// The job's name as a label of metrics.
     #[must_use]
     pub fn label(&self) -> &'static str {
-        self.names().0
+        self.names().label
     }
 
     /// The job's name in logs and explanations. It is Patroni's where Patroni has one.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        self.names().1
+        self.names().name
     }
 
     /// The job's name in the answer to a request that it blocks, as in "restart already in progress".
     #[must_use]
     pub fn busy_name(&self) -> &'static str {
-        self.names().2
+        self.names().busy_name
     }
 
-    /// [`Job::label`], [`Job::name`] and [`Job::busy_name`], in that order. Tools read all three, so they cannot be made alike.
-    fn names(&self) -> (&'static str, &'static str, &'static str) {
-        match self {
+    fn names(&self) -> Names {
+        let (label, name, busy_name) = match self {
             Job::Bootstrap => ("bootstrap", "bootstrap", "bootstrap"),
             Job::Clone { .. } => (
                 "clone",
@@ -130,8 +129,20 @@ impl Job {
             ),
             Job::Rewind { .. } => ("rewind", "running pg_rewind", "running pg_rewind"),
             Job::Replace { .. } => ("replace", "reinitialize", "reinitialize"),
+        };
+        Names {
+            label,
+            name,
+            busy_name,
         }
     }
+}
+
+/// What a job is called in different outputs. Tools read all three, so they cannot be made alike.
+struct Names {
+    label: &'static str,
+    name: &'static str,
+    busy_name: &'static str,
 }
 
 /// With which files a server is started again.

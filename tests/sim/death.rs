@@ -1,8 +1,9 @@
 //! A leader whose container has ended is replaced at once, and faults are planted into what that rests on.
 
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{LeaseView, Memory, Observation};
+use howdah::ha::observation::{LeaseView, Observation};
 
 use crate::store::Dynamic;
 use crate::world::World;

@@ -17,12 +17,13 @@ use std::time::Duration;
 use howdah::cluster::{
     Cluster, ConfigDocument, History, HistoryEntry, Initialize, Leader, SyncState,
 };
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Job, Step, Why, Write};
 use howdah::ha::observation::{
-    Acknowledged, Connection, Cut, Death, Divergence, JobEnd, JobView, LeaseView, Memory,
-    Observation, Outcome, Peer, PeerAnswer, Replication, SenderSyncState, Silence, StandbyNames,
-    StoreView, Synchronous, Upstream,
+    Acknowledged, Connection, Cut, Death, Divergence, JobEnd, JobView, LeaseView, Observation,
+    Outcome, Peer, PeerAnswer, Replication, SenderSyncState, Silence, StandbyNames, StoreView,
+    Synchronous, Upstream,
 };
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 

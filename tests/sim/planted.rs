@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah::cluster::Initialize;
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, StopMode, StopPurpose, Why, Write};
 use howdah::ha::observation::{
-    Connection, Directory, JobView, Memory, Observation, Peer, Position, Process, StandbyNames,
-    StoreView, Synchronous, Upstream,
+    Connection, Directory, JobView, Observation, Peer, Position, Process, StandbyNames, StoreView,
+    Synchronous, Upstream,
 };
 use howdah::slots::DesiredSlots;
 use howdah::types::{Lsn, MemberName, Moment, PgState};

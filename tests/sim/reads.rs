@@ -1,8 +1,9 @@
 //! A leader that has lost its store, and then its lease, is there for reads, and for nothing else.
 
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{JobView, Memory, Observation, Position, Synchronous};
+use howdah::ha::observation::{JobView, Observation, Position, Synchronous};
 
 use crate::catalogue::{history, number, ttl};
 use crate::faults::Fault;

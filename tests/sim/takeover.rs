@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use howdah::cluster::Tie;
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, Why};
-use howdah::ha::observation::{Memory, Observation, StoreView, Synchronous};
+use howdah::ha::observation::{Observation, StoreView, Synchronous};
 use howdah::types::Lsn;
 
 use crate::catalogue::history;

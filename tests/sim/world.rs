@@ -26,8 +26,9 @@ use std::mem::Discriminant;
 use std::time::Duration;
 
 use howdah::cluster::Tags;
+use howdah::ha::Memory;
 use howdah::ha::decision::{Decision, Why};
-use howdah::ha::observation::{Memory, Observation, Upstream};
+use howdah::ha::observation::{Observation, Upstream};
 use howdah::types::{MemberName, Moment};
 
 use crate::faults::{Fault, Plan};

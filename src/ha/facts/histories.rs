@@ -4,7 +4,8 @@ use crate::cluster::{Cluster, Member, lag};
 use crate::types::{Lsn, MemberName, PgState, ReplicationState, Role, Timeline};
 
 use super::super::decision::Why;
-use super::super::observation::{Divergence, Memory, Observation, Position, Source, Upstream};
+use super::super::memory::Memory;
+use super::super::observation::{Divergence, Observation, Position, Source, Upstream};
 use super::super::turn::Turn;
 use super::election;
 use super::upstream::as_upstream;
@@ -93,7 +94,7 @@ pub(in crate::ha) fn restores_the_same(
     if let Some(mine) = turn.my_timeline() {
         let is_past = left_at(turn, cluster).is_some_and(|left| turn.my_lsn() > left);
         let now = Some((mine, is_past));
-        if std::mem::replace(&mut turn.memory.restores_on, now) != now {
+        if std::mem::replace(&mut turn.memory.comparison.restores_on, now) != now {
             turn.memory.history.compared_with = None;
         }
     }
@@ -123,11 +124,11 @@ pub(in crate::ha) fn verdict(
 }
 
 fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diverged> {
-    if turn.memory.fresh {
+    if turn.memory.downtime.fresh {
         return None;
     }
     let detail = match &turn.obs.postgres.divergence {
-        _ if turn.memory.refuted => None,
+        _ if turn.memory.comparison.refuted => None,
         Divergence::Diverged { from, detail } if *from == leader.name => Some(detail.clone()),
         Divergence::RewindFailed { from, .. } if *from == leader.name => {
             Some("pg_rewind failed".to_owned())

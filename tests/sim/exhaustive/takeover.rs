@@ -1,9 +1,10 @@
 //! A leader of which nothing is heard, which may be well and go on: every order in which its two standbys turn away from it, take the lead
 //! and change the synchronous state, while it commits, changes that state itself, and agents are restarted.
 
+use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::Decision;
-use howdah::ha::observation::{Memory, Observation, Position};
+use howdah::ha::observation::{Observation, Position};
 
 use super::{ALLOWED, Allowed, Budget, Event, Fate, Found, Model, QUORUM, holds_to, search};
 use crate::takeover::{counts_one_too_few, is_not_the_most_advanced};

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah::cluster::{Cluster, Member};
+use howdah::ha::Memory;
 use howdah::ha::decision::{Asked, Job, Step, Why};
 use howdah::ha::observation::{
-    Divergence, JobEnd, JobView, LeaseView, Memory, Observation, Peer, Request, StandbyNames,
-    Synchronous,
+    Divergence, JobEnd, JobView, LeaseView, Observation, Peer, Request, StandbyNames, Synchronous,
 };
 use howdah::slots::Retention;
 use howdah::types::{Lsn, MemberName, Moment};

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use howdah::cluster::Tags;
+use howdah::ha::Memory;
 use howdah::ha::decision::Job;
-use howdah::ha::observation::{Memory, PeerAnswer, Process, Request, Synchronous};
+use howdah::ha::observation::{PeerAnswer, Process, Request, Synchronous};
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision};
 
 use super::agent::{Agent, AgentEvent};

@@ -1,57 +1,32 @@
 //! The agent: wires the store, the local PostgreSQL, the peers and the API together and runs the loop.
 //!
-//! Reading order: `run` (one turn), `observe` (the core's input), `act` (carries out its steps), `work` (the long jobs),
-//! `publish` (what others see). Nothing here decides who leads: that is `ha`. Backups, major upgrades and Citus have tasks of their
-//! own beside the loop.
+//! Read `run` (one turn), `observe` (the core's input), `act` (carries out its steps) and `publish` (what others see), in that order. Nothing
+//! here decides who leads: that is `ha`.
+//!
+//! | folder        | purpose                                                          |
+//! |---------------|------------------------------------------------------------------|
+//! | `leadership/` | the lease, its guards, and listening to the other members        |
+//! | `instance/`   | the local PostgreSQL: its settings, files, replication and slots |
+//! | `jobs/`       | long work that the core asks for, one job at a time              |
+//! | `tasks/`      | work that the core does not know about, such as backups          |
 
 mod act;
-mod backups;
 mod blocking_worker;
-mod callbacks;
-mod citus;
 mod commands;
-mod cut;
-mod disk;
-pub(crate) mod effective;
-mod failsafe;
-mod files;
-mod following;
-mod forgotten;
-mod instance;
+pub(crate) mod instance;
 mod job;
 mod jobs;
-mod lead;
-mod leader_monitor;
-mod lease;
-mod leftover;
-mod lifeline;
-mod lineage;
-mod live;
+mod leadership;
 mod log_dedup;
 mod measure;
-mod namesake;
 mod observe;
-mod own_slot;
-mod peer_heartbeat;
 mod peers;
-mod plan;
-mod pooler;
-mod programs;
 mod publish;
-mod reconnect;
-mod refusals;
 mod run;
-mod server;
-mod server_files;
-mod serving;
 mod settings;
-mod slots;
 mod start;
-mod stop;
+mod tasks;
 mod unreadable;
-mod upgrade;
-mod vet;
-mod watchdog;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -68,7 +43,7 @@ use crate::node::{CommandReceiver, Counters, RestartOutcome, ViewSender};
 use crate::restart::ScheduledRestart;
 use crate::types::{MemberName, Moment, Role, WallTime};
 
-pub use lease::Authority;
+pub use leadership::lease::Authority;
 pub use start::start;
 
 /// How the agent ended.
@@ -95,64 +70,99 @@ pub struct Agent {
     store: Store,
     changes: watch::Receiver<u64>,
     last_cluster: Option<Arc<Cluster>>,
-    remote: lineage::Remote,
-    unreadable: unreadable::Named,
+    remote: instance::lineage::Remote,
     store_health: StoreHealth,
-    logged: log_dedup::LoggedProblems,
+    logged: Logged,
 
     instance: instance::Instance,
     role: Role,
     job: job::JobSlot,
     backoff: job::RetryBackoff,
     /// The plan that the running job writes.
-    job_plan: Option<Arc<plan::Plan>>,
+    job_plan: Option<Arc<instance::plan::Plan>>,
     peers: peers::Peers,
-    namesakes: namesake::Namesakes,
-    /// The word given to a leader in failsafe mode.
-    pledge: failsafe::Pledge,
-    /// The members' word given to this leader.
-    agreement: failsafe::Agreement,
-    peer_heartbeat: peer_heartbeat::PeerHeartbeat,
-    leader_monitor: leader_monitor::LeaderMonitor,
-    lifeline: lifeline::Lifeline,
-    reconnection: reconnect::Reconnection,
-    /// When a standby's WAL receiver was last seen to have said something.
-    standbys_heard: Option<Moment>,
-    /// When this standby was last seen to have received WAL.
-    received_at: Option<Moment>,
-    /// When the recovery settings of the standby were last compared, and when they were last found changed.
-    following_looked: (Option<Moment>, Option<Moment>),
+    namesakes: leadership::namesake::Namesakes,
+    failsafe: Failsafe,
+    monitors: Monitors,
+    reconnection: instance::reconnect::Reconnection,
+    replication: ReplicationTimes,
     started: Moment,
-    serving: serving::Serving,
-    disk: disk::Disk,
+    serving: instance::serving::Serving,
+    disk: instance::disk::Disk,
 
-    lead: lead::Lead,
+    lead: leadership::lead::Lead,
     memory: ha::Memory,
 
     task_settings: TaskSettings,
     view: ViewSender,
-    commands: CommandReceiver,
-    requests: VecDeque<commands::Pending>,
-    restarting: Option<oneshot::Sender<RestartOutcome>>,
-    scheduled_restart: Option<ScheduledRestart>,
-    reload_requested: bool,
+    inbox: Inbox,
     signals: Signals,
     stopping: bool,
 
+    outage: Outage,
+    timer: LoopTimer,
+    /// `None`: no Citus here.
+    citus: Option<tasks::citus::Citus>,
+    slots: instance::slots::Slots,
+    retention: crate::slots::Retention,
+    server_files: instance::server_files::ServerFiles,
+    counters: Counters,
+}
+
+/// The background connections through which this member hears that others are alive.
+struct Monitors {
+    peers: leadership::peer_heartbeat::PeerHeartbeat,
+    leader: leadership::leader_monitor::LeaderMonitor,
+    lifeline: leadership::lifeline::Lifeline,
+}
+
+/// The promises of failsafe mode, in both directions.
+struct Failsafe {
+    /// The word given to a leader in failsafe mode.
+    pledge: leadership::failsafe::Pledge,
+    /// The members' word given to this leader.
+    agreement: leadership::failsafe::Agreement,
+}
+
+/// When replication to or from this member was last seen to work, or was checked.
+#[derive(Default)]
+struct ReplicationTimes {
+    /// When a standby's WAL receiver was last seen to have said something.
+    standbys_heard: Option<Moment>,
+    /// When this standby was last seen to have received WAL.
+    received_at: Option<Moment>,
+    /// When the standby's recovery settings were last compared with the plan.
+    settings_compared: Option<Moment>,
+    /// When the standby's recovery settings were last found changed, and restored.
+    settings_restored: Option<Moment>,
+}
+
+/// Requests from the API, from their arrival until they are answered.
+struct Inbox {
+    commands: CommandReceiver,
+    pending: VecDeque<commands::Pending>,
+    restarting: Option<oneshot::Sender<RestartOutcome>>,
+    scheduled_restart: Option<ScheduledRestart>,
+    reload_requested: bool,
+}
+
+/// When the present interruption of writes began, if there is one.
+#[derive(Default)]
+struct Outage {
     /// Since when the leader's PostgreSQL goes down.
     leader_stops_since: Option<Moment>,
-    timer: LoopTimer,
-    /// The last reason logged, and when.
-    last_line: Option<(String, Moment)>,
     /// Since when this node saw that nobody leads, or had the key without taking writes.
     leaderless_since: Option<Moment>,
+}
+
+/// What has been logged, so that it is not repeated in every turn.
+#[derive(Default)]
+struct Logged {
+    problems: log_dedup::LoggedProblems,
+    unreadable: unreadable::Named,
+    /// The last reason logged, and when.
+    last_line: Option<(String, Moment)>,
     sample_error: Option<String>,
-    /// `None`: no Citus here.
-    citus: Option<citus::Citus>,
-    slots: slots::Slots,
-    retention: crate::slots::Retention,
-    server_files: server_files::ServerFiles,
-    counters: Counters,
 }
 
 /// When the store last answered, and what is wrong with it now.

@@ -5,7 +5,7 @@
 //! swap theirs by way of a host that does not exist (`-demoted`); while a transaction has moved a primary, Citus lets queries to that
 //! group wait, which is what pauses the traffic.
 //!
-//! [`agenda`] says what is done when; `agent::citus` does it.
+//! [`agenda`] says what is done when; `agent::tasks::citus` does it.
 
 pub mod agenda;
 

@@ -5,6 +5,7 @@
 //! process runs.
 
 mod form;
+mod loggers;
 mod queue;
 mod repeats;
 mod rotated;
@@ -87,7 +88,7 @@ impl Settings {
             loggers: log
                 .loggers
                 .iter()
-                .map(|(module, level)| (module_path(module), word(*level)))
+                .map(|(module, level)| (loggers::module_path(module), word(*level)))
                 .collect(),
             static_fields: log.static_fields.clone(),
             max_queue_size: log.max_queue_size,
@@ -157,28 +158,6 @@ impl Settings {
             Some(file) => Rotated::open(&file.dir, file.keep, file.size, file.mode).map(Sink::File),
         }
     }
-}
-
-/// Names for `log.loggers` that were released, and the modules that they mean.
-const RELEASED_MODULES: [(&str, &str); 8] = [
-    ("howdah::agent::contact", "howdah::agent::peer_heartbeat"),
-    ("howdah::agent::lane", "howdah::agent::blocking_worker"),
-    ("howdah::agent::said", "howdah::agent::log_dedup"),
-    ("howdah::agent::sentry", "howdah::agent::leader_monitor"),
-    ("howdah::agent::work", "howdah::agent::jobs"),
-    ("howdah::api::door", "howdah::api::listen_socket"),
-    ("howdah::api::lobby", "howdah::api::pending"),
-    ("howdah::router::picture", "howdah::router::routing"),
-];
-
-fn module_path(configured: &str) -> String {
-    let moved = |(released, module): &(&str, &str)| {
-        Some(format!("{module}{}", configured.strip_prefix(released)?))
-    };
-    RELEASED_MODULES
-        .iter()
-        .find_map(moved)
-        .unwrap_or_else(|| configured.to_owned())
 }
 
 /// What lines look like, and which errors are none here.
@@ -440,7 +419,7 @@ impl<S: Subscriber> Layer<S> for Lines {
             }
         }
         let record = Record {
-            name: metadata.target().to_owned(),
+            name: loggers::name(metadata.target()),
             file: metadata.file().unwrap_or_default().to_owned(),
             line: metadata.line().unwrap_or_default(),
             ..self.record(level, text)
@@ -455,15 +434,6 @@ impl<S: Subscriber> Layer<S> for Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_released_name_of_a_module_keeps_its_level() {
-        assert_eq!(
-            module_path("howdah::agent::work::restore"),
-            "howdah::agent::jobs::restore"
-        );
-        assert_eq!(module_path("howdah::dcs"), "howdah::dcs");
-    }
 
     /// The one test that installs the process's logger.
     #[test]

@@ -1,4 +1,4 @@
-//! What people read of a major upgrade, and how they ask for one. Types only; `agent/upgrade.rs` makes them, `api` gives them their words.
+//! What people read of a major upgrade, and how they ask for one. Types only; `agent/tasks/upgrade.rs` makes them, `api` gives them their words.
 
 use std::sync::Arc;
 use std::time::Duration;

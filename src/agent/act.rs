@@ -11,8 +11,8 @@ use crate::ha::{Step, Why};
 use crate::peers::Members;
 use crate::types::{Lsn, MemberName};
 
-use super::callbacks::Known;
-use super::lease::Held;
+use super::instance::callbacks::Known;
+use super::leadership::lease::Held;
 use super::peers::Peers;
 use super::{Agent, End, FILES_LIMIT};
 
@@ -63,7 +63,7 @@ impl Agent {
                     self.backoff.crashed(clock::now());
                 }
                 // Whoever has asked for a start waits for it, and not for the pause after earlier ones.
-                let is_asked = self.restarting.is_some();
+                let is_asked = self.inbox.restarting.is_some();
                 if let Some(at) = self.backoff.not_before(&job, clock::now())
                     && !is_asked
                 {
@@ -125,20 +125,20 @@ impl Agent {
 
     fn note<T>(&mut self, what: &str, write: &dcs::Write<T>) {
         match write {
-            dcs::Write::Done(_) => self.logged.write.forget(),
+            dcs::Write::Done(_) => self.logged.problems.write.forget(),
             dcs::Write::Refused(dcs::Refusal::Precondition) => {
                 tracing::debug!("{what}: refused, the store holds something else")
             }
             dcs::Write::Refused(dcs::Refusal::Rejected(text)) => {
                 let line = format!("{what}: rejected by the store: {text}");
-                if self.logged.write.is_news(&line) {
+                if self.logged.problems.write.is_news(&line) {
                     tracing::error!("{line}");
                 }
             }
             dcs::Write::Unknown(error) => {
                 self.counters.dcs_failures += 1;
                 let line = format!("{what}: outcome unknown: {error}");
-                if self.logged.write.is_news(&line) {
+                if self.logged.problems.write.is_news(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -149,7 +149,7 @@ impl Agent {
     fn note_renewal(&mut self, renewal: &dcs::Write) {
         let why = match renewal {
             dcs::Write::Done(()) => {
-                self.logged.lock.forget();
+                self.logged.problems.lock.forget();
                 return;
             }
             dcs::Write::Refused(dcs::Refusal::Precondition) => "it is not ours".to_owned(),
@@ -161,7 +161,7 @@ impl Agent {
                 format!("outcome unknown: {error}")
             }
         };
-        if self.logged.lock.is_news(&why) {
+        if self.logged.problems.lock.is_news(&why) {
             tracing::error!("failed to update leader lock: {why}");
         }
     }
@@ -198,10 +198,10 @@ impl Agent {
 
     /// The store holds for us again what the members have kept.
     fn end_agreement(&mut self, obs: &mut Observation) {
-        if self.agreement.until.is_some() {
+        if self.failsafe.agreement.until.is_some() {
             tracing::info!("failsafe mode ends: the store has confirmed the lease");
         }
-        self.agreement.end();
+        self.failsafe.agreement.end();
         obs.failsafe.agreed_until = None;
     }
 
@@ -223,7 +223,7 @@ impl Agent {
     async fn acquire(&mut self, obs: &mut Observation, grant: Grant, why: &Why) {
         let sent = clock::now();
         let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
-        if !self.pledge.may_try(sent) {
+        if !self.failsafe.pledge.may_try(sent) {
             tracing::warn!(
                 "not trying to get the leader key: another leader has this member's word"
             );
@@ -254,7 +254,7 @@ impl Agent {
             self.confirm_lease();
         }
         if !self.lead.is_held() {
-            self.pledge.lost();
+            self.failsafe.pledge.lost();
         }
         // The decision to promote must use state at least as new as the acquisition (spec/ha.md §23.2).
         obs.store = self.load(Freshness::Latest).await;
@@ -266,8 +266,8 @@ impl Agent {
         if self.lead.end().is_some() {
             tracing::warn!("the leader key is not ours any more: {why}");
         }
-        self.agreement.end();
-        self.pledge.lost();
+        self.failsafe.agreement.end();
+        self.failsafe.pledge.lost();
         self.publish_not_leader();
     }
 
@@ -283,8 +283,8 @@ impl Agent {
         let Some(held) = self.lead.end() else { return };
         let reply = self.bounded(self.store.release(held.lease)).await;
         self.note("release the leader key", &reply);
-        self.agreement.end();
-        self.pledge.lost();
+        self.failsafe.agreement.end();
+        self.failsafe.pledge.lost();
         if let dcs::Write::Done(()) = reply {
             tracing::info!("Leader key released: {why}");
             self.key_is_given_away();
@@ -336,7 +336,7 @@ impl Agent {
         };
         self.note("hand the leader key over", &reply);
         if !self.lead.is_held() {
-            self.pledge.lost();
+            self.failsafe.pledge.lost();
         }
         if let dcs::Write::Done(()) = reply {
             tracing::info!("Leader key released: handed over to {to}");

@@ -69,7 +69,7 @@ impl Agent {
     pub(super) fn settle_requests(&mut self) {
         if self.job.running().is_none()
             && !self.memory.has_accepted()
-            && let Some(reply) = self.restarting.take()
+            && let Some(reply) = self.inbox.restarting.take()
         {
             send(reply, RestartOutcome::Failed);
         }
@@ -80,13 +80,13 @@ impl Agent {
         match command {
             Command::Wake => true,
             Command::Reload => {
-                self.reload_requested = true;
+                self.inbox.reload_requested = true;
                 true
             }
             Command::Restart { conditions, reply } => {
                 self.make_way();
                 if self.restarts_by_itself() && self.restart_wanted(&conditions) {
-                    self.restarting = Some(reply);
+                    self.inbox.restarting = Some(reply);
                     false
                 } else if let Some(job) = self.busy() {
                     send(reply, RestartOutcome::Busy(job.busy_name().to_owned()));
@@ -105,25 +105,25 @@ impl Agent {
                     timeout: None,
                     data,
                 };
-                self.requests.push_back(Pending {
+                self.inbox.pending.push_back(Pending {
                     request,
                     reply: Reply::Restart(Some(reply)),
                 });
                 true
             }
             Command::ScheduleRestart { mut restart, reply } => {
-                let free = self.scheduled_restart.is_none();
+                let free = self.inbox.scheduled_restart.is_none();
                 if free {
                     restart.postmaster_start_time = self.instance.postmaster_start_time();
                     let at = timestamps::iso_utc(restart.at);
                     tracing::info!("a restart is scheduled at {at}");
-                    self.scheduled_restart = Some(restart);
+                    self.inbox.scheduled_restart = Some(restart);
                 }
                 send(reply, free);
                 free
             }
             Command::CancelRestart { reply } => {
-                let was = self.scheduled_restart.take().is_some();
+                let was = self.inbox.scheduled_restart.take().is_some();
                 send(reply, was);
                 was
             }
@@ -140,7 +140,7 @@ impl Agent {
                     return false;
                 }
                 let request = Request::Reinitialize { force, from_leader };
-                self.requests.push_back(Pending {
+                self.inbox.pending.push_back(Pending {
                     request,
                     reply: Reply::Reinitialize(reply),
                 });
@@ -215,7 +215,7 @@ impl Agent {
     /// A restart is under way that nobody waits for, as when a standby needs the primary's higher `max_connections`. Who asks for one
     /// meanwhile gets that one: it is what `patronictl restart` of a whole cluster meets after such a change.
     fn restarts_by_itself(&self) -> bool {
-        matches!(self.job.running(), Some(Job::Restart { .. })) && self.restarting.is_none()
+        matches!(self.job.running(), Some(Job::Restart { .. })) && self.inbox.restarting.is_none()
     }
 
     fn restart_wanted(&self, conditions: &RestartConditions) -> bool {
@@ -235,7 +235,7 @@ impl Agent {
             timeout: conditions.timeout,
             data: Data::Present,
         };
-        self.requests.push_back(Pending {
+        self.inbox.pending.push_back(Pending {
             request,
             reply: Reply::Restart(reply),
         });
@@ -245,7 +245,7 @@ impl Agent {
     /// was restarted since cancels it; more than 1.5 loop_wait late is stale.
     pub(super) fn scheduled_restart_due(&mut self) {
         let started = self.instance.postmaster_start_time();
-        let Some(restart) = &mut self.scheduled_restart else {
+        let Some(restart) = &mut self.inbox.scheduled_restart else {
             return;
         };
         // It was asked for while the server was starting: the one that runs then is meant.
@@ -259,7 +259,7 @@ impl Agent {
             tracing::info!(
                 "the scheduled restart is cancelled: PostgreSQL has been restarted since"
             );
-            self.scheduled_restart = None;
+            self.inbox.scheduled_restart = None;
             return;
         }
         let led = self
@@ -276,7 +276,7 @@ impl Agent {
         if self.settings.pause || !led || self.job.running().is_some() {
             return;
         }
-        let Some(restart) = self.scheduled_restart.take() else {
+        let Some(restart) = self.inbox.scheduled_restart.take() else {
             return;
         };
         let stale_ms = i64::try_from(self.settings.loop_wait.as_millis())
@@ -295,15 +295,15 @@ impl Agent {
 
     /// The core's verdict on the oldest request.
     pub(super) fn answer(&mut self, result: Result<(), Refused>, why: &Why) {
-        let Some(pending) = self.requests.pop_front() else {
+        let Some(pending) = self.inbox.pending.pop_front() else {
             return;
         };
         match (pending.reply, result) {
-            (Reply::Restart(Some(reply)), Ok(())) => self.restarting = Some(reply),
+            (Reply::Restart(Some(reply)), Ok(())) => self.inbox.restarting = Some(reply),
             (Reply::Restart(Some(reply)), Err(Refused::JobRunning))
                 if self.restarts_by_itself() && is_plain(&pending.request) =>
             {
-                self.restarting = Some(reply);
+                self.inbox.restarting = Some(reply);
             }
             (Reply::Restart(Some(reply)), Err(Refused::JobRunning)) => {
                 send(
@@ -347,7 +347,7 @@ impl Agent {
     /// A restart makes way for another job: whoever waits for it learns that it will not end.
     pub(super) fn give_up_restart(&mut self) {
         if self.job.running().is_some_and(is_start)
-            && let Some(reply) = self.restarting.take()
+            && let Some(reply) = self.inbox.restarting.take()
         {
             send(reply, RestartOutcome::Failed);
         }
@@ -357,7 +357,7 @@ impl Agent {
     pub(super) fn settle_restart(&mut self) {
         if let Some((job, ended)) = self.job.ended()
             && is_start(job)
-            && let Some(reply) = self.restarting.take()
+            && let Some(reply) = self.inbox.restarting.take()
         {
             send(
                 reply,

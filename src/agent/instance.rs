@@ -2,6 +2,25 @@
 //!
 //! It looks and remembers; starting, stopping and the like are jobs (`work`).
 
+pub(super) mod callbacks;
+mod cut;
+pub(super) mod disk;
+pub(crate) mod effective;
+mod files;
+mod following;
+pub(super) mod forgotten;
+pub(super) mod lineage;
+mod own_slot;
+pub(super) mod plan;
+pub(super) mod programs;
+pub(super) mod reconnect;
+mod refusals;
+pub(super) mod server;
+pub(super) mod server_files;
+pub(super) mod serving;
+pub(super) mod slots;
+mod vet;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -30,14 +49,14 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::missing_wal::Missing;
 use crate::types::{Lsn, MemberName, Moment, PgVersion, Role, SystemId, Timeline};
 
+use self::callbacks::{Caller, Due, Known};
+use self::files::Files;
+use self::lineage::DataPosition;
+use self::plan::{Plan, StartAs, address_of};
+use self::refusals::Refusals;
+use self::server::Server;
 use super::FILES_LIMIT;
 use super::blocking_worker::BlockingWorker;
-use super::callbacks::{Caller, Due, Known};
-use super::files::Files;
-use super::lineage::DataPosition;
-use super::plan::{Plan, StartAs, address_of};
-use super::refusals::Refusals;
-use super::server::Server;
 
 /// A server marks what waits for a restart when its processes have read the files.
 const PENDING_AFTER: Duration = Duration::from_secs(1);

@@ -12,6 +12,7 @@ mod rejoin;
 mod restore;
 mod seed;
 mod source;
+mod stop;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -35,11 +36,11 @@ use crate::types::{MemberName, PgVersion, SystemId, Timeline};
 
 use super::Authority;
 use super::blocking_worker::BlockingWorker;
-use super::callbacks::Caller;
-use super::citus::CoordinatorNotifier;
+use super::instance::callbacks::Caller;
+use super::instance::plan::{Plan, StartAs};
+use super::instance::server::Server;
 use super::job::{Ended, Gate, Reporter};
-use super::plan::{Plan, StartAs};
-use super::server::Server;
+use super::tasks::citus::CoordinatorNotifier;
 
 /// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
 const STANDBY_START_LIMIT: Duration = Duration::from_secs(300);

@@ -13,7 +13,7 @@ impl Agent {
         let leads = self.lead.is_held();
         match &obs.postgres.position {
             Some(Position::Primary { .. }) if leads => {
-                if let Some(since) = self.leaderless_since.take() {
+                if let Some(since) = self.outage.leaderless_since.take() {
                     let took = now.since(since);
                     self.counters.failovers.observe(took);
                     let ms = took.as_millis();
@@ -23,17 +23,17 @@ impl Agent {
                 }
             }
             Some(Position::Standby { .. }) if !leads && self.memory.suspects().is_some() => {
-                let silence = self.leader_monitor.silence();
-                self.leaderless_since = silence.map(|silence| silence.since);
+                let silence = self.monitors.leader.silence();
+                self.outage.leaderless_since = silence.map(|silence| silence.since);
             }
             Some(Position::Standby { .. }) if leads || unlocked => {
                 // A standby leader stays one for as long as its cluster does.
                 if self.settings.standby_cluster.is_none() {
-                    self.leaderless_since.get_or_insert(began);
+                    self.outage.leaderless_since.get_or_insert(began);
                 }
             }
             _ if leads => {}
-            _ => self.leaderless_since = None,
+            _ => self.outage.leaderless_since = None,
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::postgres::process::hooks::Event;
 use crate::postgres::ready::Readiness;
 use crate::types::{Moment, PgState, Role, Timeline};
 
-use super::callbacks::Known;
+use super::instance::callbacks::Known;
 use super::job::Gate;
 use super::jobs::Work;
 use super::publish::state_during;
@@ -86,7 +86,7 @@ impl Agent {
             missing_slots: self.slots.missing().to_vec(),
             missing_wal,
             cut: self.instance.cut(),
-            received_at: self.received_at,
+            received_at: self.replication.received_at,
         }
     }
 
@@ -148,12 +148,12 @@ impl Agent {
                     Err(error) => {
                         self.counters.postgres_failures += 1;
                         let line = format!("the status query failed: {error}");
-                        if self.sample_error.as_ref() != Some(&line)
+                        if self.logged.sample_error.as_ref() != Some(&line)
                             && !matches!(self.job.running(), Some(Job::Bootstrap))
                         {
                             tracing::warn!("{line}");
                         }
-                        self.sample_error = Some(line);
+                        self.logged.sample_error = Some(line);
                         Process::Up
                     }
                 }
@@ -190,7 +190,7 @@ impl Agent {
                 .any(|old| old.pid == sender.pid && old.has_spoken_since(sender))
         });
         if spoke {
-            self.standbys_heard = self.standbys_heard.max(Some(before.at));
+            self.replication.standbys_heard = self.replication.standbys_heard.max(Some(before.at));
         }
     }
 
@@ -200,7 +200,7 @@ impl Agent {
             && now.in_recovery
             && now.received_effectively() > before.received_effectively()
         {
-            self.received_at = self.received_at.max(Some(before.at));
+            self.replication.received_at = self.replication.received_at.max(Some(before.at));
         }
     }
 
@@ -521,10 +521,10 @@ impl Agent {
             matches!(leader.state, Some(PgState::Stopping | PgState::Stopped))
         });
         if !stops {
-            self.leader_stops_since = None;
+            self.outage.leader_stops_since = None;
             return false;
         }
-        let since = *self.leader_stops_since.get_or_insert(now);
+        let since = *self.outage.leader_stops_since.get_or_insert(now);
         now.since(since) < LEADER_STOPS_FOR
     }
 
@@ -532,7 +532,7 @@ impl Agent {
     pub(super) async fn upkeep(&mut self, obs: &mut Observation) {
         self.scheduled_restart_due();
         self.watch_receiver();
-        if self.reload_requested {
+        if self.inbox.reload_requested {
             self.reload_local();
         }
         if self.job.running().is_none() {

@@ -38,11 +38,11 @@ impl Agent {
         if took > self.settings.loop_wait {
             self.counters.overruns += 1;
             let line = format!("Loop time exceeded: this turn took {} ms", took.as_millis());
-            if self.logged.turn.is_news(&line) {
+            if self.logged.problems.turn.is_news(&line) {
                 tracing::warn!("{line}");
             }
         } else {
-            self.logged.turn.forget();
+            self.logged.problems.turn.forget();
         }
         // A moment that has passed already must not make the loop spin.
         let soonest = now + Duration::from_millis(20);
@@ -80,25 +80,25 @@ impl Agent {
         }
         let now = clock::now();
         if *why == Why::CommitsWait {
-            if self.logged.standbys.is_news(&line) {
+            if self.logged.problems.standbys.is_news(&line) {
                 tracing::warn!("{line}");
             }
-            self.last_line = Some((line, now));
+            self.logged.last_line = Some((line, now));
             return;
         }
         // One that has just connected may not count yet.
         if has_standby(obs) {
-            self.logged.standbys.forget();
+            self.logged.problems.standbys.forget();
         }
         let every =
             (!self.loaded.config.log.deduplicate_heartbeat_logs).then_some(self.settings.loop_wait);
-        if !is_to_be_said(&line, self.last_line.as_ref(), now, every) {
+        if !is_to_be_said(&line, self.logged.last_line.as_ref(), now, every) {
             tracing::debug!("{line}");
             return;
         }
         // Whoever wants a line every `loop_wait` gets it.
         tracing::info!(heartbeat = every.is_some(), "{line}");
-        self.last_line = Some((line, now));
+        self.logged.last_line = Some((line, now));
     }
 
     /// The role that others see.
@@ -138,6 +138,7 @@ impl Agent {
             replication_state: standby.and_then(|(_, _, state)| state),
             timeline: local.position.as_ref().and_then(Position::timeline),
             scheduled_restart: self
+                .inbox
                 .scheduled_restart
                 .as_ref()
                 .map(ScheduledRestart::published),
@@ -180,13 +181,13 @@ impl Agent {
         let sent = clock::now();
         match self.patiently(budget, self.store.put_member(&value)).await {
             Ok(Write::Done(())) => {
-                self.logged.member.forget();
+                self.logged.problems.member.forget();
                 self.counters.dcs_times.observe(clock::now().since(sent));
                 self.announce_primary(obs.postgres.state, obs.postgres.role);
             }
             Ok(Write::Refused(refusal)) => {
                 let line = format!("the store refuses my member key: {refusal:?}");
-                if self.logged.member.is_news(&line) {
+                if self.logged.problems.member.is_news(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -202,7 +203,7 @@ impl Agent {
 
     fn member_is_unwritten(&mut self, line: &str) {
         self.counters.dcs_failures += 1;
-        if self.logged.member.is_news(line) {
+        if self.logged.problems.member.is_news(line) {
             tracing::warn!("{line}");
         }
         self.wake_by(clock::now() + WRITE_AGAIN);
@@ -336,10 +337,10 @@ impl Agent {
         next.role = self.published_role(local.role);
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
         next.postgres = status;
-        next.leader_watched = self.lifeline.is_held();
+        next.leader_watched = self.monitors.lifeline.is_held();
         next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
             true => Some("this kind of store has no sessions".to_owned()),
-            false => self.lifeline.trouble(),
+            false => self.monitors.lifeline.trouble(),
         };
         next.follows_nobody = local.follows == Some(Upstream::Nobody);
         next.system_id = self.instance.system_id();
@@ -359,7 +360,7 @@ impl Agent {
         next.configured_tags = configured_tags;
         next.effective_tags = effective_tags;
         next.pending_restart = self.instance.pending_restart();
-        next.scheduled_restart = self.scheduled_restart.clone();
+        next.scheduled_restart = self.inbox.scheduled_restart.clone();
         next.watchdog_failed = !obs.watchdog.usable;
         next.cannot_serve = self.memory.cannot_serve();
         next.explanation = crate::ha::explain::own(obs, why);

@@ -102,10 +102,10 @@ impl Agent {
             },
             () = postmaster => Wake::PostmasterExit,
             () = self.job.changed() => Wake::Job,
-            () = self.peer_heartbeat.fell_silent() => Wake::Silence,
-            () = self.leader_monitor.changed() => Wake::Alarm,
-            () = self.lifeline.changed() => Wake::Alarm,
-            Some(command) = self.commands.recv() => Wake::Command(command),
+            () = self.monitors.peers.fell_silent() => Wake::Silence,
+            () = self.monitors.leader.changed() => Wake::Alarm,
+            () = self.monitors.lifeline.changed() => Wake::Alarm,
+            Some(command) = self.inbox.commands.recv() => Wake::Command(command),
             changed = self.changes.changed() => {
                 if changed.is_err() {
                     // The store's watch task is gone for good; the timer still works.
@@ -199,7 +199,7 @@ impl Agent {
     ) -> Result<F::Output, Duration> {
         let began = clock::now();
         let alone = async {
-            self.peer_heartbeat.silence().await;
+            self.monitors.peers.silence().await;
             tokio::time::sleep(WHEN_ALONE).await;
         };
         tokio::select! {
@@ -231,7 +231,7 @@ impl Agent {
             }
         };
         self.counters.dcs_failures += 1;
-        if self.logged.store.is_news(&error) {
+        if self.logged.problems.store.is_news(&error) {
             if self.store_health.error.is_none() {
                 tracing::error!("Error communicating with DCS: {error}");
             } else {
@@ -256,7 +256,7 @@ impl Agent {
         self.store_health.refuses = false;
         if self.store_health.error.take().is_some() {
             tracing::info!(store = self.store.store(), "the store answers again");
-            self.logged.store.forget();
+            self.logged.problems.store.forget();
         }
     }
 
@@ -282,7 +282,7 @@ impl Agent {
     async fn turn(&mut self) -> Option<End> {
         let began = clock::now();
         self.counters.turns += 1;
-        self.pledge.note_ttl(self.settings.ttl);
+        self.failsafe.pledge.note_ttl(self.settings.ttl);
         self.job.collect();
         self.settle_job().await;
         let leading = self.lead.is_held();
@@ -291,10 +291,10 @@ impl Agent {
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
         // What a take-over rests on, and what ends a cut, is what the store says at this moment.
-        let alarmed = self.leader_monitor.silence().is_some()
+        let alarmed = self.monitors.leader.silence().is_some()
             || self.instance.cut().is_some()
             || self.knows_of_death();
-        let is_watched = !self.peer_heartbeat.is_silent() && !self.store_health.refuses;
+        let is_watched = !self.monitors.peers.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
         } else {
@@ -303,7 +303,7 @@ impl Agent {
         let before = self.last_cluster.clone();
         let store = self.load(freshness).await;
         if let StoreView::Fresh(cluster) = &store {
-            self.unreadable.look_at(cluster);
+            self.logged.unreadable.look_at(cluster);
             self.take_dynamic_configuration(cluster);
         }
         let mut obs = self.observation(store).await;
@@ -323,17 +323,19 @@ impl Agent {
             obs.lease = self.lead.view();
             obs.failsafe = self.failsafe_view(obs.now);
             obs.heard = self.heard();
-            obs.silence = self.leader_monitor.silence();
-            obs.death = self.lifeline.death();
+            obs.silence = self.monitors.leader.silence();
+            obs.death = self.monitors.lifeline.death();
             // Not only at the end: a turn may wait long for a store that does not answer.
             let members = self.members();
             let heartbeat_peers = ha::heartbeat_peers(&obs).into_iter();
             let heartbeat_peers =
                 heartbeat_peers.map(|(name, api_url)| (members.sought(&name), api_url));
-            self.peer_heartbeat.listen_to(heartbeat_peers.collect());
-            self.leader_monitor.listen_to(ha::watched(&obs), &members);
+            self.monitors.peers.listen_to(heartbeat_peers.collect());
+            self.monitors.leader.listen_to(ha::watched(&obs), &members);
             if let Some(cluster) = obs.cluster() {
-                self.lifeline.watch(ha::outlived(&obs), cluster, &members);
+                self.monitors
+                    .lifeline
+                    .watch(ha::outlived(&obs), cluster, &members);
             }
             let decision = ha::decide(&obs, &self.memory);
             self.memory = decision.memory;
@@ -396,7 +398,8 @@ impl Agent {
             peers: None,
             watchdog: self.lead.watchdog_view(),
             requests: self
-                .requests
+                .inbox
+                .pending
                 .iter()
                 .map(|pending| pending.request.clone())
                 .collect(),
@@ -406,8 +409,8 @@ impl Agent {
             agent_since: self.started,
             ailment: self.serving.ailment(),
             disk_hangs_since: self.disk_hangs_since(),
-            silence: self.leader_monitor.silence(),
-            death: self.lifeline.death(),
+            silence: self.monitors.leader.silence(),
+            death: self.monitors.lifeline.death(),
         }
     }
 
@@ -415,7 +418,7 @@ impl Agent {
     fn knows_of_death(&self) -> bool {
         let cluster = self.last_cluster.as_deref();
         let leader = cluster.and_then(|cluster| cluster.leader.as_ref());
-        let death = self.lifeline.death();
+        let death = self.monitors.lifeline.death();
         leader
             .zip(death)
             .is_some_and(|(leader, death)| leader.name == death.of)
@@ -424,8 +427,8 @@ impl Agent {
     fn heard(&self) -> Heard {
         Heard {
             store: self.store_health.answered,
-            members: self.peer_heartbeat.heard(),
-            standbys: self.standbys_heard,
+            members: self.monitors.peers.heard(),
+            standbys: self.replication.standbys_heard,
         }
     }
 }

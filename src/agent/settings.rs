@@ -14,9 +14,9 @@ use crate::postgres::directory::roles;
 use crate::postgres::ready;
 use crate::types::Role;
 
-use super::effective::Effective;
-use super::plan::Plan;
-use super::serving::Checks;
+use super::instance::effective::Effective;
+use super::instance::plan::Plan;
+use super::instance::serving::Checks;
 use super::{Addresses, Agent, FILES_LIMIT};
 
 /// Where the cached dynamic configuration lies in the data directory (spec/configuration.md §2.3).
@@ -123,7 +123,7 @@ impl Agent {
     /// SIGHUP, `POST /reload`: reads the local files again; faults leave the old configuration in force. What the configuration names
     /// may have changed without it (certificates, included files, addresses behind names): everything is applied anew in any case.
     pub(super) fn reload_local(&mut self) {
-        self.reload_requested = false;
+        self.inbox.reload_requested = false;
         match self.loaded.reload() {
             Ok(mut loaded) => {
                 let kept = loaded.config.keep_for_life(&self.loaded.config);
@@ -162,12 +162,12 @@ impl Agent {
         }
         self.loaded = loaded;
         let config = &self.loaded.config;
-        super::backups::configure(config);
+        super::tasks::backups::configure(config);
         let backup = config.backup.clone().map(Arc::new);
         self.task_settings
             .backup
             .send_if_modified(|old| std::mem::replace(old, backup.clone()) != backup);
-        let pooler = super::pooler::lookup_password(config);
+        let pooler = super::tasks::pooler::lookup_password(config);
         self.task_settings
             .pooler
             .send_if_modified(|old| std::mem::replace(old, pooler.clone()) != pooler);
@@ -276,7 +276,7 @@ impl Agent {
             synchronous: self.dynamic.synchronous_mode != SynchronousMode::Off,
             standby_names: self.instance.plan().standby_names.clone(),
             feedback: self.instance.plan().feedback,
-            citus: super::plan::Citus::of(&self.loaded.config),
+            citus: super::instance::plan::Citus::of(&self.loaded.config),
             backup: self.loaded.config.backup.clone(),
         };
         self.instance.set_plan(plan);

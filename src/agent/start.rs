@@ -28,18 +28,19 @@ use crate::postgres::{Settings, upgrade};
 use crate::router;
 use crate::types::{Role, WallTime};
 
-use super::effective::Effective;
-use super::failsafe::Pledge;
 use super::instance::Instance;
+use super::instance::effective::Effective;
+use super::instance::plan::Plan;
+use super::instance::server_files::ServerFiles;
+use super::instance::serving::{Checks, Serving};
 use super::job::JobSlot;
-use super::lead::Lead;
-use super::leftover::Leftover;
-use super::namesake::{self, Namesakes, Predecessor};
+use super::leadership::failsafe::Pledge;
+use super::leadership::lead::Lead;
+use super::leadership::leftover::Leftover;
+use super::leadership::namesake::{self, Namesakes, Predecessor};
 use super::peers::Peers;
-use super::plan::Plan;
-use super::server_files::ServerFiles;
-use super::serving::{Checks, Serving};
 use super::{Addresses, Agent, End};
+use super::{instance, leadership, tasks};
 
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
 ///
@@ -97,9 +98,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         () = signals.stop() => return Ok(End::Clean),
     };
     tracing::info!("{origin}");
-    super::backups::follow_archive(&mut loaded.config);
+    tasks::backups::follow_archive(&mut loaded.config);
     let config = loaded.config.clone();
-    super::backups::configure(&config);
+    tasks::backups::configure(&config);
 
     let initial =
         cached_dynamic(&config.postgresql.data_dir).unwrap_or_else(|| config.bootstrap.dcs.clone());
@@ -154,7 +155,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             *view = Arc::new(next);
         });
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = super::failsafe::spawn_responder(commands, pledge.clone(), view, store);
+        commands = leadership::failsafe::spawn_responder(commands, pledge.clone(), view, store);
     }
     let free = namesake::refuse_a_taken_name(&store, &client, identity, leftover, &pledge);
     let predecessor = tokio::select! {
@@ -169,7 +170,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         Predecessor::Known(None) | Predecessor::Unknown => None,
     };
 
-    let programs = super::programs::of_data(&effective.settings);
+    let programs = instance::programs::of_data(&effective.settings);
     let programs = tokio::select! {
         programs = programs => programs,
         () = signals.stop() => return Ok(End::Clean),
@@ -196,7 +197,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         synchronous: dynamic.synchronous_mode != config::dynamic::SynchronousMode::Off,
         standby_names: None,
         feedback: false,
-        citus: super::plan::Citus::of(&config),
+        citus: instance::plan::Citus::of(&config),
         backup: config.backup.clone(),
     };
     let instance = tokio::select! {
@@ -210,23 +211,18 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         super::settings::core_settings(&config, &dynamic, &effective, instance.rewindable());
     let checks = Checks::of(&dynamic, &config.postgresql.data_dir);
     let (live_settings, live_watch) = watch::channel(effective.settings.clone());
-    let live = super::live::start(live_watch);
+    let live = tasks::live::start(live_watch);
     let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
-    let (pooler, pooler_password) = watch::channel(super::pooler::lookup_password(&config));
-    let provided =
-        super::pooler::provide(pooler_password, view.subscribe(), live_settings.subscribe());
-    tokio::task::spawn_local(provided);
-    let settings_watch = live_settings.subscribe();
-    let ways = (view.subscribe(), live_settings.subscribe());
-    let upgrades = super::upgrade::start(ways.0, ways.1, sender.clone(), client.clone());
-    let view_of_backups = view.subscribe();
-    let backups = super::backups::start(
-        backup_config,
-        view_of_backups,
-        settings_watch,
-        sender,
-        client.clone(),
-    );
+    let (pooler, pooler_password) = watch::channel(tasks::pooler::lookup_password(&config));
+    let context = tasks::Context {
+        view: view.subscribe(),
+        settings: live_settings.subscribe(),
+        commands: sender,
+        client: client.clone(),
+    };
+    tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
+    let upgrades = tasks::upgrade::start(context.clone());
+    let backups = tasks::backups::start(context.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
         next.live = Some(live);
@@ -236,20 +232,20 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     });
     let watchdog = crate::watchdog::Watchdog::new(
         Box::new(crate::watchdog::Host),
-        super::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
+        leadership::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
         crate::init::watchdog_left_armed(),
     );
     let changes = store.changes();
     let leaving = Arc::clone(&store);
     if !gives_its_word {
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = super::failsafe::spawn_responder(commands, pledge.clone(), view, store);
+        commands = leadership::failsafe::spawn_responder(commands, pledge.clone(), view, store);
     }
-    let citus = config.citus.as_ref().map(|citus| {
-        let (views, settings) = (view.subscribe(), live_settings.subscribe());
-        super::citus::Citus::start(citus, &config.name, &store, &client, views, settings)
-    });
-    let leader_monitor = super::leader_monitor::LeaderMonitor::new(client.clone());
+    let citus = config
+        .citus
+        .as_ref()
+        .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
+    let leader_monitor = leadership::leader_monitor::LeaderMonitor::new(client.clone());
     let agent = Agent {
         me: config.name.clone(),
         addresses: Addresses::of(&config),
@@ -271,8 +267,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         store,
         changes,
         last_cluster: None,
-        remote: super::lineage::Remote::default(),
-        unreadable: super::unreadable::Named::default(),
+        remote: instance::lineage::Remote::default(),
         store_health: super::StoreHealth {
             heard: None,
             heard_wall: WallTime(0),
@@ -280,29 +275,31 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             error: None,
             refuses: false,
         },
-        logged: super::log_dedup::LoggedProblems::default(),
+        logged: super::Logged::default(),
         instance,
         role: Role::Uninitialized,
         job: JobSlot::new(),
         backoff: super::job::RetryBackoff::default(),
         job_plan: None,
-        peer_heartbeat: super::peer_heartbeat::PeerHeartbeat::new(client.clone()),
-        reconnection: super::reconnect::Reconnection::new(
+        reconnection: instance::reconnect::Reconnection::new(
             client.clone(),
             leader_monitor.forgotten(),
         ),
-        leader_monitor,
-        lifeline: super::lifeline::Lifeline::new(client.clone()),
+        monitors: super::Monitors {
+            peers: leadership::peer_heartbeat::PeerHeartbeat::new(client.clone()),
+            leader: leader_monitor,
+            lifeline: leadership::lifeline::Lifeline::new(client.clone()),
+        },
         peers: Peers::new(client),
         namesakes: Namesakes::new(instance_id, &predecessor),
-        pledge,
-        agreement: super::failsafe::Agreement::default(),
-        standbys_heard: None,
-        received_at: None,
-        following_looked: (None, None),
+        failsafe: super::Failsafe {
+            pledge,
+            agreement: leadership::failsafe::Agreement::default(),
+        },
+        replication: super::ReplicationTimes::default(),
         started: now,
         serving: Serving::start(own_api, checks),
-        disk: super::disk::Disk::default(),
+        disk: instance::disk::Disk::default(),
         lead: Lead::new(guard, watchdog),
         task_settings: super::TaskSettings {
             postgres: live_settings,
@@ -312,24 +309,23 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         },
         memory: crate::ha::Memory::default(),
         view,
-        commands,
-        requests: VecDeque::new(),
-        restarting: None,
-        scheduled_restart,
-        reload_requested: false,
+        inbox: super::Inbox {
+            commands,
+            pending: VecDeque::new(),
+            restarting: None,
+            scheduled_restart,
+            reload_requested: false,
+        },
         signals,
         stopping: false,
-        leader_stops_since: None,
+        outage: super::Outage::default(),
         timer: super::LoopTimer {
             next_turn: now,
             wake_at: None,
             rests: false,
         },
-        last_line: None,
-        leaderless_since: None,
-        sample_error: None,
         citus,
-        slots: super::slots::Slots::default(),
+        slots: instance::slots::Slots::default(),
         retention: crate::slots::Retention::default(),
         server_files,
         counters: Counters::default(),

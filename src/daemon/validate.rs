@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use crate::agent::effective::Effective;
+use crate::agent::instance::effective::Effective;
 use crate::config::{Config, DcsSection, Dynamic, Environment, HostPort, Loaded, env, value, yaml};
 use crate::dcs::{self, Identity};
 use crate::postgres::directory::{self, Contents, DirectoryError};

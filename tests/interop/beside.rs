@@ -262,7 +262,10 @@ fn settings(story: &mut Story) {
     );
     story.scene(
         "a setting that takes a restart",
-        configure_until(r#"{"postgresql": {"parameters": {"max_connections": 60}}}"#, "pending_restart"),
+        configure_until(
+            r#"{"postgresql": {"parameters": {"max_connections": 60}}}"#,
+            "pending_restart",
+        ),
     );
     story.scene("both are restarted", |side| {
         let said = [0, 1].map(|at| side.ask(at, "POST", "/restart", "{}"));
@@ -354,7 +357,10 @@ fn pauses(story: &mut Story) {
         side.cluster.await_healthy();
         vec![said]
     });
-    story.scene("another pause", configure_until(r#"{"pause": true}"#, "pause"));
+    story.scene(
+        "another pause",
+        configure_until(r#"{"pause": true}"#, "pause"),
+    );
     story.scene("a member's daemon ends meanwhile", |side| {
         let status = side.cluster.nodes[1].stop();
         vec![format!("{status}")]

@@ -207,9 +207,9 @@ fn programs_inherit_what_one_place_decides() {
 fn data_is_deleted_in_one_place() {
     let allowed = [
         // The socket directory of the server that recovers a restore.
-        ("src/agent/backups/in_place.rs", 2),
+        ("src/agent/tasks/backups/in_place.rs", 2),
         // Keys and certificates.
-        ("src/agent/backups/tls_identity.rs", 1),
+        ("src/agent/tasks/backups/tls_identity.rs", 1),
         // Dumps that have been imported.
         ("src/agent/jobs/import.rs", 2),
         // PgBouncer's configuration.

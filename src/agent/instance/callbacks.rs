@@ -11,11 +11,11 @@ use crate::types::Role;
 use super::plan::Plan;
 
 /// One call that is due: the event, and the role to tell.
-pub(super) type Due = Option<(Event, Role)>;
+pub(in crate::agent) type Due = Option<(Event, Role)>;
 
 /// What callbacks have been told so far.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(in crate::agent) struct Known {
     /// One has been called: from then on a change of the role has a callback of its own.
     called: bool,
     /// The role they know; before the first call the role as observed.
@@ -50,39 +50,39 @@ impl Known {
     }
 
     /// A job takes the server into its hands; this is how it was before.
-    pub(super) fn taken(&mut self, observed: Role) {
+    pub(in crate::agent) fn taken(&mut self, observed: Role) {
         if !self.called {
             self.role = observed;
         }
     }
 
     /// A job starts the server, which is down: `event` is due when it is done, or whenever the server runs at last.
-    pub(super) fn starting(&mut self, event: Event) {
+    pub(in crate::agent) fn starting(&mut self, event: Event) {
         self.pending = Some(event);
         self.is_new = false;
     }
 
     /// A new cluster is made here.
-    pub(super) fn created(&mut self) {
+    pub(in crate::agent) fn created(&mut self) {
         self.pending = Some(Event::OnStart);
         self.is_new = true;
     }
 
     /// The job that was to start the primary here has done so.
-    pub(super) fn started_primary(&mut self) -> Due {
+    pub(in crate::agent) fn started_primary(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnStart, Role::Primary)
     }
 
     /// The restart is done; the role is what it was.
-    pub(super) fn restarted(&mut self) -> Due {
+    pub(in crate::agent) fn restarted(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnRestart, self.role)
     }
 
     /// The server was told whom to follow, as `role`: `event` says how, unless its role is another one now. That is told even when its
     /// start did not complete.
-    pub(super) fn followed(&mut self, role: Role, event: Event, done: bool) -> Due {
+    pub(in crate::agent) fn followed(&mut self, role: Role, event: Event, done: bool) -> Due {
         if self.called && self.changes_to(role) {
             self.pending = None;
             return self.call(Event::OnRoleChange, role);
@@ -106,45 +106,45 @@ impl Known {
     }
 
     /// The server was told to leave recovery.
-    pub(super) fn promoted(&mut self) -> Due {
+    pub(in crate::agent) fn promoted(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnRoleChange, Role::Primary)
     }
 
     /// The server was stopped by us.
-    pub(super) fn stopped(&mut self) -> Due {
+    pub(in crate::agent) fn stopped(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnStop, self.role)
     }
 
     /// The leader key went to somebody else while the server here was shutting down (spec/postgres-management.md §4.2).
-    pub(super) fn gave_key_away(&mut self) {
+    pub(in crate::agent) fn gave_key_away(&mut self) {
         if self.role == Role::Primary {
             self.role = Role::Demoted;
         }
     }
 
     /// The leader's server could not be started, and the key is given up (spec/ha.md §5.5).
-    pub(super) fn failed_to_lead(&mut self) -> Due {
+    pub(in crate::agent) fn failed_to_lead(&mut self) -> Due {
         let led = matches!(self.role, Role::Primary | Role::StandbyLeader);
         (self.called && led).then_some(())?;
         self.call(Event::OnRoleChange, Role::Demoted)
     }
 
     /// The data directory is another one now, and no role is left from the one before.
-    pub(super) fn replaced(&mut self) {
+    pub(in crate::agent) fn replaced(&mut self) {
         self.role = Role::Uninitialized;
         self.is_new = false;
     }
 
     /// The configuration was reloaded.
-    pub(super) fn reloaded(&mut self, observed: Role) -> Due {
+    pub(in crate::agent) fn reloaded(&mut self, observed: Role) -> Due {
         self.taken(observed);
         self.call(Event::OnReload, self.role)
     }
 
     /// The server runs in this role and nobody works on it.
-    pub(super) fn runs_as(&mut self, observed: Role, leads: bool) -> Due {
+    pub(in crate::agent) fn runs_as(&mut self, observed: Role, leads: bool) -> Due {
         if let Some(event) = self.pending {
             if self.is_new && !leads {
                 return None;
@@ -166,14 +166,14 @@ impl Known {
 
 /// Calls what is due. Its clones are one: the loop and its jobs tell the same story.
 #[derive(Debug, Clone)]
-pub(super) struct Caller {
+pub(in crate::agent) struct Caller {
     known: Arc<Mutex<Known>>,
     callbacks: Arc<Callbacks>,
 }
 
 impl Caller {
     /// Nothing is told yet. Needs a running tokio.
-    pub(super) fn new() -> Self {
+    pub(in crate::agent) fn new() -> Self {
         Caller {
             known: Arc::new(Mutex::new(Known::new())),
             callbacks: Arc::new(Callbacks::new()),
@@ -181,7 +181,7 @@ impl Caller {
     }
 
     /// Takes in what happened, and runs the callback that is configured for it, if any.
-    pub(super) fn tell(&self, plan: &Plan, happened: impl FnOnce(&mut Known) -> Due) {
+    pub(in crate::agent) fn tell(&self, plan: &Plan, happened: impl FnOnce(&mut Known) -> Due) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
         let callbacks = &plan.effective.callbacks;
@@ -200,7 +200,7 @@ impl Caller {
     }
 
     /// For what is no event by itself.
-    pub(super) fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+    pub(in crate::agent) fn known(&self) -> std::sync::MutexGuard<'_, Known> {
         lock(&self.known)
     }
 }

@@ -8,8 +8,8 @@ use crate::postgres::files::write::FileError;
 use crate::postgres::{directory::cut, promote};
 use crate::types::Revision;
 
-use super::Agent;
-use super::instance::Instance;
+use super::Instance;
+use crate::agent::Agent;
 
 /// PostgreSQL ends its WAL receiver within some milliseconds, if the machine has the time.
 const LOOK_AGAIN: Duration = Duration::from_millis(3);
@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Instance {
     /// What keeps the standby here from receiving.
-    pub(super) fn cut(&self) -> Option<Cut> {
+    pub(in crate::agent) fn cut(&self) -> Option<Cut> {
         let from = self.files.cut?;
         let told = self.follows == Some(Upstream::Nobody);
         let standby = self
@@ -37,7 +37,7 @@ impl Instance {
 
 impl Agent {
     /// First the mark, then the files, then the WAL receiver: whoever is told of it counts on all three.
-    pub(super) async fn cut_off(&mut self, from: Revision, obs: &mut Observation) {
+    pub(in crate::agent) async fn cut_off(&mut self, from: Revision, obs: &mut Observation) {
         let outcome = self.turn_away(from).await;
         if outcome != Outcome::Done {
             tracing::warn!("PostgreSQL may still receive WAL; trying again");
@@ -78,7 +78,7 @@ impl Agent {
     }
 
     /// The mark goes; whom to receive from is decided anew.
-    pub(super) async fn end_cut(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn end_cut(&mut self, obs: &mut Observation) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let limit = self.budget(PATIENCE);
         let removing = self
@@ -92,7 +92,7 @@ impl Agent {
     }
 
     /// Whoever asks this member learns at once that it hears its leader no more, or was cut off from it, and whose WAL it has.
-    pub(super) fn tell_tie(&self) {
+    pub(in crate::agent) fn tell_tie(&self) {
         let (tie, suspects) = (self.memory.tie(), self.memory.suspects().cloned());
         let received = self.memory.received().cloned();
         self.view.send_if_modified(|view| {

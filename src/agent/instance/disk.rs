@@ -15,19 +15,19 @@ use crate::ha::observation::{Directory, Observation, Outcome};
 use crate::postgres::process;
 use crate::types::Moment;
 
-use super::blocking_worker::BlockingWorker;
 use super::callbacks::Known;
-use super::{Agent, FILES_LIMIT};
+use crate::agent::blocking_worker::BlockingWorker;
+use crate::agent::{Agent, FILES_LIMIT};
 
 /// The trial's file, in each place.
 const TRIAL: &str = ".howdah-trial";
 
 /// What goes on at the disk beside the loop's own reads and writes.
 #[derive(Debug, Default)]
-pub(super) struct Disk {
+pub(in crate::agent) struct Disk {
     trial: BlockingWorker,
     /// For looking at processes, whose working directory may be asked for.
-    pub(super) killing: BlockingWorker,
+    pub(in crate::agent) killing: BlockingWorker,
     last_trial: Option<Moment>,
 }
 
@@ -36,7 +36,7 @@ const BETWEEN_TRIALS: Duration = Duration::from_secs(3);
 
 impl Agent {
     /// Since when something that was written has not been flushed. Begins a trial where somebody waits for the disk.
-    pub(super) fn disk_hangs_since(&mut self) -> Option<Moment> {
+    pub(in crate::agent) fn disk_hangs_since(&mut self) -> Option<Moment> {
         self.settings.disk_timeout?;
         let now = clock::now();
         let is_due = |last| now.since(last) >= BETWEEN_TRIALS;
@@ -87,7 +87,7 @@ impl Agent {
     }
 
     /// Every process of PostgreSQL gets SIGKILL, and nobody waits for their end.
-    pub(super) async fn kill_postgres(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn kill_postgres(&mut self, obs: &mut Observation) {
         self.publish_not_leader();
         self.job.cancel();
         let outcome = if self.is_condemned().await {
@@ -105,7 +105,7 @@ impl Agent {
     }
 
     /// Kills what there is of PostgreSQL; `true`: no process of it runs anything of its own any more.
-    pub(super) async fn is_condemned(&self) -> bool {
+    pub(in crate::agent) async fn is_condemned(&self) -> bool {
         let settings = self.instance.plan().effective.settings.clone();
         let postmaster = self.instance.postmaster.clone();
         let killing = move || match &postmaster {

@@ -20,38 +20,38 @@ use super::server::Server;
 
 /// The data directory at one moment.
 #[derive(Debug, Clone)]
-pub(super) struct Files {
+pub(in crate::agent) struct Files {
     /// The disk has answered once.
-    pub(super) seen: bool,
-    pub(super) directory: Directory,
-    pub(super) control: Option<ControlData>,
+    pub(in crate::agent) seen: bool,
+    pub(in crate::agent) directory: Directory,
+    pub(in crate::agent) control: Option<ControlData>,
     /// Of which major version the data are.
-    pub(super) major: Option<PgVersion>,
+    pub(in crate::agent) major: Option<PgVersion>,
     /// The identifier of those from which an upgrade has made them.
-    pub(super) succeeds: Option<SystemId>,
+    pub(in crate::agent) succeeds: Option<SystemId>,
     /// No server has been started on them since.
-    pub(super) unused: bool,
+    pub(in crate::agent) unused: bool,
     /// The mark of a rewind that did not finish here.
-    pub(super) half_rewound: Option<String>,
+    pub(in crate::agent) half_rewound: Option<String>,
     /// The mark of a former primary that was started for reads.
-    pub(super) was_primary_on: Option<Timeline>,
+    pub(in crate::agent) was_primary_on: Option<Timeline>,
     /// Which timeline was opened last in the history of the data, and by whom.
-    pub(super) opener: Option<(Timeline, MemberName)>,
+    pub(in crate::agent) opener: Option<(Timeline, MemberName)>,
     /// Recovery is configured.
-    pub(super) standby: bool,
+    pub(in crate::agent) standby: bool,
     /// The standby was told to leave recovery, by this agent or an earlier one.
-    pub(super) promoting: bool,
+    pub(in crate::agent) promoting: bool,
     /// The revision of `sync` under which the standby was cut off.
-    pub(super) cut: Option<Revision>,
+    pub(in crate::agent) cut: Option<Revision>,
     /// Who works here.
-    pub(super) postmaster: Option<Postmaster>,
+    pub(in crate::agent) postmaster: Option<Postmaster>,
     /// How far that one is; `None`: it is still starting.
-    pub(super) readiness: Option<Readiness>,
+    pub(in crate::agent) readiness: Option<Readiness>,
 }
 
 impl Files {
     /// Before the first look has been answered.
-    pub(super) fn unseen() -> Files {
+    pub(in crate::agent) fn unseen() -> Files {
         Files {
             seen: false,
             directory: Directory::Inaccessible("its disk does not answer".to_owned()),
@@ -71,7 +71,7 @@ impl Files {
     }
 
     /// A base backup has yet to be recovered here.
-    pub(super) fn has_backup_label(&self) -> bool {
+    pub(in crate::agent) fn has_backup_label(&self) -> bool {
         match &self.directory {
             Directory::Present { control, .. } => control.is_some_and(|it| it.backup_label),
             Directory::Empty | Directory::Inaccessible(_) => false,
@@ -79,7 +79,7 @@ impl Files {
     }
 
     /// Looks; on a thread that may wait for the disk.
-    pub(super) fn look(
+    pub(in crate::agent) fn look(
         runtime: &Handle,
         settings: &Settings,
         me: &MemberName,

@@ -11,9 +11,9 @@ use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::observe::Receiver;
 use crate::types::Moment;
 
-use super::Agent;
-use super::instance::{Instance, setting_rows};
 use super::plan::address_of;
+use super::{Instance, setting_rows};
+use crate::agent::Agent;
 
 /// What comes back after it was set anew comes from where this agent cannot write, such as the command line.
 const AGAIN: Duration = Duration::from_secs(600);
@@ -66,10 +66,13 @@ impl Instance {
 
 impl Agent {
     /// Sees to it that a standby follows whom it was told to.
-    pub(super) async fn keep_following(&mut self, limit: Duration) {
+    pub(in crate::agent) async fn keep_following(&mut self, limit: Duration) {
         let now = clock::now();
         let since = |at: Option<Moment>| at.map(|at| now.since(at));
-        let (looked, restored) = self.following_looked;
+        let (looked, restored) = (
+            self.replication.settings_compared,
+            self.replication.settings_restored,
+        );
         // Before 12 the settings are in a file of their own, which nobody can change in a running server.
         let is_due = since(looked).is_none_or(|past| past >= self.settings.loop_wait)
             && since(restored).is_none_or(|past| past >= AGAIN)
@@ -79,14 +82,14 @@ impl Agent {
         if !is_due || self.instance.is_unsettled() || !self.instance.seems_astray() {
             return;
         }
-        self.following_looked.0 = Some(now);
+        self.replication.settings_compared = Some(now);
         match tokio::time::timeout(limit, self.instance.recovery_need()).await {
             Ok(Ok(Need::Nothing)) => {}
             Ok(Ok(Need::Reload | Need::Restart)) => {
                 tracing::warn!(
                     "the recovery settings of this standby (primary_conninfo and the like) are not those that it was given: setting them again"
                 );
-                self.following_looked.1 = Some(now);
+                self.replication.settings_restored = Some(now);
                 self.instance.follows = None;
                 self.wake_by(now);
             }

@@ -24,24 +24,24 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 /// A kept connection to a leader that lives has gone silent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Forgotten {
-    pub(super) leader: Sought,
-    pub(super) api_url: String,
+pub(in crate::agent) struct Forgotten {
+    pub(in crate::agent) leader: Sought,
+    pub(in crate::agent) api_url: String,
     /// When that was noticed.
-    pub(super) at: Moment,
+    pub(in crate::agent) at: Moment,
 }
 
 /// The standby's side of its replication connection.
-pub(super) struct Receiving<'a> {
-    pub(super) settings: &'a Settings,
-    pub(super) postmaster: &'a Postmaster,
+pub(in crate::agent) struct Receiving<'a> {
+    pub(in crate::agent) settings: &'a Settings,
+    pub(in crate::agent) postmaster: &'a Postmaster,
     /// The `application_name` under which it receives.
-    pub(super) name: &'a str,
+    pub(in crate::agent) name: &'a str,
 }
 
 impl Receiving<'_> {
     /// Ends both sides of the connection if nothing has arrived on it either; PostgreSQL opens another one.
-    pub(super) async fn replace(&self, client: &Client, forgotten: &Forgotten) {
+    pub(in crate::agent) async fn replace(&self, client: &Client, forgotten: &Forgotten) {
         match self.receives().await {
             Ok(false) => {}
             Ok(true) => return,

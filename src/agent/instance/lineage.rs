@@ -17,14 +17,14 @@ use crate::postgres::{Settings, comparison};
 use crate::types::{Lsn, Moment, Timeline};
 
 use super::plan::address_of;
-use super::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILES_LIMIT};
 
 /// How long the remote server of a standby cluster may take to say on which timeline it is.
 const REMOTE_LIMIT: Duration = Duration::from_secs(3);
 
 /// What is known of the remote server of a standby cluster. Its timelines are no business of this cluster's store.
 #[derive(Debug, Default)]
-pub(super) struct Remote {
+pub(in crate::agent) struct Remote {
     /// `None`: it does not say, or there is none and the archive is all.
     timeline: Option<Timeline>,
     asking: Option<JoinHandle<Option<Timeline>>>,
@@ -32,17 +32,20 @@ pub(super) struct Remote {
 }
 
 /// The timeline of the remote server, if it answers.
-pub(super) async fn remote_timeline(settings: &Settings, remote: &Upstream) -> Option<Timeline> {
+pub(in crate::agent) async fn remote_timeline(
+    settings: &Settings,
+    remote: &Upstream,
+) -> Option<Timeline> {
     let asking = comparison::timeline_of(settings, remote);
     tokio::time::timeout(REMOTE_LIMIT, asking).await.ok()?.ok()
 }
 
 /// Where the data of this member stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct DataPosition {
-    pub(super) timeline: Timeline,
+pub(in crate::agent) struct DataPosition {
+    pub(in crate::agent) timeline: Timeline,
     /// It has nothing beyond; `None`: not known, after a crash as a primary.
-    pub(super) reached: Option<Lsn>,
+    pub(in crate::agent) reached: Option<Lsn>,
 }
 
 /// The newest timeline that this member may follow by itself; `None`: any, as none is known yet. `led`: the timeline of whoever leads it.
@@ -68,7 +71,7 @@ fn newest(
 
 impl Agent {
     /// The newest timeline whose history this member may take from an archive.
-    pub(super) fn newest_history(&self) -> Option<Timeline> {
+    pub(in crate::agent) fn newest_history(&self) -> Option<Timeline> {
         let cluster = self.last_cluster.as_deref();
         let leader = cluster.and_then(Cluster::leader_member);
         let leader = leader.filter(|leader| leader.name != self.me);
@@ -120,7 +123,7 @@ impl Agent {
     }
 
     /// A running standby follows where the cluster goes, and nowhere else.
-    pub(super) async fn limit_histories(&mut self) {
+    pub(in crate::agent) async fn limit_histories(&mut self) {
         if !self.instance.restores() {
             return;
         }
@@ -138,7 +141,7 @@ impl Agent {
     }
 
     /// Writes down with the data who opened the timeline: this member may come back under another name, as a container that is made anew does.
-    pub(super) async fn note_opener(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn note_opener(&mut self, obs: &Observation) {
         let Some(Position::Primary { timeline, .. }) = obs.postgres.position else {
             return;
         };

@@ -4,11 +4,11 @@
 use crate::cluster::Cluster;
 use crate::slots;
 
-use super::Agent;
+use crate::agent::Agent;
 
 impl Agent {
     /// Sees to it that this member's slot is its own. It keeps another one for as long as it is known to the cluster.
-    pub(super) fn choose_slot(&mut self, cluster: &Cluster) {
+    pub(in crate::agent) fn choose_slot(&mut self, cluster: &Cluster) {
         let has_just_come = self.last_cluster.is_none();
         let present = self.instance.plan().slot.clone();
         if present != self.me.slot_name() {

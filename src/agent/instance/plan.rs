@@ -24,40 +24,40 @@ use super::refusals::{Refusals, without_refused};
 
 /// Everything jobs and observation need to know about this node's PostgreSQL.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Plan {
-    pub(super) me: MemberName,
+pub(in crate::agent) struct Plan {
+    pub(in crate::agent) me: MemberName,
     /// Its replication slot on other members.
-    pub(super) slot: String,
-    pub(super) scope: String,
-    pub(super) effective: Effective,
-    pub(super) standby_cluster: Option<dynamic::StandbyCluster>,
-    pub(super) bootstrap: Bootstrap,
+    pub(in crate::agent) slot: String,
+    pub(in crate::agent) scope: String,
+    pub(in crate::agent) effective: Effective,
+    pub(in crate::agent) standby_cluster: Option<dynamic::StandbyCluster>,
+    pub(in crate::agent) bootstrap: Bootstrap,
     /// The settings that the `postgres` program knows.
-    pub(super) known_names: Option<Arc<BTreeSet<String>>>,
+    pub(in crate::agent) known_names: Option<Arc<BTreeSet<String>>>,
     /// What of the configuration the server does not take.
-    pub(super) refused: Arc<Refusals>,
+    pub(in crate::agent) refused: Arc<Refusals>,
     /// Synchronous mode is on.
-    pub(super) synchronous: bool,
+    pub(in crate::agent) synchronous: bool,
     /// What the core decided about `synchronous_standby_names`; `None`: nothing since the agent started.
-    pub(super) standby_names: Option<StandbyNames>,
+    pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
-    pub(super) feedback: bool,
-    pub(super) citus: Option<Citus>,
+    pub(in crate::agent) feedback: bool,
+    pub(in crate::agent) citus: Option<Citus>,
     /// Where this cluster's backups are.
-    pub(super) backup: Option<Backup>,
+    pub(in crate::agent) backup: Option<Backup>,
 }
 
 /// What Citus asks of a server and of a new cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Citus {
-    pub(super) database: String,
+pub(in crate::agent) struct Citus {
+    pub(in crate::agent) database: String,
     /// In the coordinator's group: where the workers reach this node.
-    pub(super) coordinator: Option<(String, u16)>,
+    pub(in crate::agent) coordinator: Option<(String, u16)>,
 }
 
 impl Citus {
     /// `None`: not configured.
-    pub(super) fn of(config: &Config) -> Option<Citus> {
+    pub(in crate::agent) fn of(config: &Config) -> Option<Citus> {
         let citus = config.citus.as_ref()?;
         let address = &config.postgresql.connect_address;
         let coordinator = (citus.group == crate::citus::COORDINATOR)
@@ -71,7 +71,7 @@ impl Citus {
 
 /// How the server is about to run.
 #[derive(Debug, Clone)]
-pub(super) enum StartAs<'a> {
+pub(in crate::agent) enum StartAs<'a> {
     /// Out of recovery.
     Primary,
     /// As a standby of this server.
@@ -87,35 +87,35 @@ pub(super) enum StartAs<'a> {
 
 /// The recovery of a custom bootstrap.
 #[derive(Debug, Clone)]
-pub(super) struct Restored {
+pub(in crate::agent) struct Restored {
     /// The section's own recovery settings, if it has any.
-    pub(super) recovery_conf: Option<Parameters>,
+    pub(in crate::agent) recovery_conf: Option<Parameters>,
     /// The method's recovery settings stay.
-    pub(super) keep: bool,
+    pub(in crate::agent) keep: bool,
     /// What the local replication host resolves to.
-    pub(super) local_addresses: Vec<IpAddr>,
+    pub(in crate::agent) local_addresses: Vec<IpAddr>,
 }
 
 impl Restored {
     /// Nobody may connect before the end of recovery.
-    pub(super) fn without_hot_standby(&self, version: PgVersion) -> bool {
+    pub(in crate::agent) fn without_hot_standby(&self, version: PgVersion) -> bool {
         params::bootstrap_without_hot_standby(self.keep, self.recovery_conf.as_ref(), version)
     }
 }
 
 /// The files to write and how to start with them.
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
-    pub(super) wanted: Wanted,
-    pub(super) arguments: Vec<String>,
-    pub(super) output: Output,
-    pub(super) raised: PendingRestart,
-    pub(super) problems: Vec<String>,
+pub(in crate::agent) struct Layout {
+    pub(in crate::agent) wanted: Wanted,
+    pub(in crate::agent) arguments: Vec<String>,
+    pub(in crate::agent) output: Output,
+    pub(in crate::agent) raised: PendingRestart,
+    pub(in crate::agent) problems: Vec<String>,
 }
 
 impl Plan {
     /// The files and arguments for this way of running. `limits`: what pg_control demands of a standby.
-    pub(super) fn layout(
+    pub(in crate::agent) fn layout(
         &self,
         version: PgVersion,
         way: &StartAs<'_>,
@@ -230,7 +230,7 @@ impl Plan {
     }
 
     /// Recovery settings for following `upstream`, and the password file they need.
-    pub(super) fn recovery(
+    pub(in crate::agent) fn recovery(
         &self,
         major: PgVersion,
         upstream: &Upstream,
@@ -283,7 +283,7 @@ impl Plan {
     }
 
     /// The slot this node uses on that server.
-    pub(super) fn slot_on(&self, upstream: &Upstream) -> Option<String> {
+    pub(in crate::agent) fn slot_on(&self, upstream: &Upstream) -> Option<String> {
         match upstream {
             Upstream::Member { .. } => self.effective.use_slots.then(|| self.slot.clone()),
             Upstream::Remote { slot, .. } => slot.clone(),
@@ -293,7 +293,7 @@ impl Plan {
 }
 
 /// Where a server is; `None`: nowhere to connect to.
-pub(super) fn address_of(upstream: &Upstream) -> Option<conninfo::Upstream> {
+pub(in crate::agent) fn address_of(upstream: &Upstream) -> Option<conninfo::Upstream> {
     match upstream {
         Upstream::Member { conn_url, .. } => conninfo::Upstream::from_url(conn_url).ok(),
         Upstream::Remote {

@@ -10,10 +10,10 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::{Settings, directory};
 use crate::types::PgVersion;
 
-use super::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILES_LIMIT};
 
 /// Where the programs are that made the data here. `None`: the configured ones did, or there are no data, or no such programs.
-pub(super) async fn of_data(settings: &Settings) -> Option<PathBuf> {
+pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
     let made_by = directory::major_version(&settings.data_dir)?;
     let configured = inquire::programs_version(settings).await.ok().flatten();
     if configured.map(PgVersion::first_of_major) == Some(made_by) {
@@ -30,7 +30,7 @@ pub(super) async fn of_data(settings: &Settings) -> Option<PathBuf> {
 
 impl Agent {
     /// Data of another major version may have come: by an upgrade, or from a leader that has had one.
-    pub(super) async fn fit_programs(&mut self) {
+    pub(in crate::agent) async fn fit_programs(&mut self) {
         let Some(major) = self.instance.files.major else {
             return;
         };
@@ -45,12 +45,12 @@ impl Agent {
                 "the data are of PostgreSQL {}, and no programs of that version are found here",
                 major.major()
             );
-            if self.logged.programs.is_news(&line) {
+            if self.logged.problems.programs.is_news(&line) {
                 tracing::error!("{line}");
             }
             return;
         };
-        self.logged.programs.forget();
+        self.logged.problems.programs.forget();
         tracing::info!(
             "PostgreSQL {} goes on in {}",
             major.major(),
@@ -66,7 +66,7 @@ impl Agent {
 
     /// An upgrade that was made here and has not become the cluster's (`ha::upgrade`) is undone before anybody looks at its data. `true`: they
     /// are the old ones again.
-    pub(super) async fn undo_upgrade(&mut self, obs: &Observation) -> bool {
+    pub(in crate::agent) async fn undo_upgrade(&mut self, obs: &Observation) -> bool {
         let files = &self.instance.files;
         let StoreView::Fresh(cluster) = &obs.store else {
             return false;

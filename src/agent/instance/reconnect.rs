@@ -17,9 +17,9 @@ use crate::postgres::promote::{receivers, wake_startup};
 use crate::postgres::ready::{Address, Ping, ping_for_replication};
 use crate::types::MemberName;
 
-use super::Agent;
 use super::forgotten::{Forgotten, Receiving};
 use super::plan::address_of;
+use crate::agent::Agent;
 
 /// Between the first questions to the upstream.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -61,11 +61,14 @@ impl Standby {
 }
 
 /// The watching task's handle; the task ends with it.
-pub(super) struct Reconnection(watch::Sender<Option<Standby>>);
+pub(in crate::agent) struct Reconnection(watch::Sender<Option<Standby>>);
 
 impl Reconnection {
     /// Needs a `LocalSet`.
-    pub(super) fn new(client: Client, forgotten: watch::Receiver<Option<Forgotten>>) -> Self {
+    pub(in crate::agent) fn new(
+        client: Client,
+        forgotten: watch::Receiver<Option<Forgotten>>,
+    ) -> Self {
         let (standby, watched) = watch::channel(None);
         tokio::task::spawn_local(watch_over(watched, client, forgotten));
         Reconnection(standby)
@@ -82,7 +85,7 @@ impl Reconnection {
 
 impl Agent {
     /// Has the WAL receiver of a running standby watched.
-    pub(super) fn watch_receiver(&self) {
+    pub(in crate::agent) fn watch_receiver(&self) {
         self.reconnection.attend(self.receiving_standby());
     }
 

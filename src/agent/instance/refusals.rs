@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use crate::postgres::files::params::Parameters;
 
 /// By name, in lower case.
-pub(super) type Refusals = BTreeMap<String, Refusal>;
+pub(in crate::agent) type Refusals = BTreeMap<String, Refusal>;
 
 /// A configured value that the server does not take.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(in crate::agent) struct Refusal {
     /// As configured.
-    pub(super) value: String,
+    pub(in crate::agent) value: String,
     /// The server's words.
-    pub(super) why: String,
+    pub(in crate::agent) why: String,
 }
 
 /// The settings that can be used, and a line for each of the others.
-pub(super) fn without_refused(
+pub(in crate::agent) fn without_refused(
     configured: &Parameters,
     refusals: &Refusals,
 ) -> (Parameters, Vec<String>) {

@@ -12,27 +12,27 @@ use crate::postgres::process::pidfile::{self, Found};
 
 /// The last postmaster that was started or found here; the loop and its jobs share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Server(Arc<Mutex<Option<Postmaster>>>);
+pub(in crate::agent) struct Server(Arc<Mutex<Option<Postmaster>>>);
 
 impl Server {
     /// One that has just been started.
-    pub(super) fn started(&self, postmaster: &Postmaster) {
+    pub(in crate::agent) fn started(&self, postmaster: &Postmaster) {
         *lock(&self.0) = Some(postmaster.clone());
     }
 
     /// The last one that was started or found, running or not. Nobody but the jobs starts one here, so this needs no disk.
-    pub(super) fn last(&self) -> Option<Postmaster> {
+    pub(in crate::agent) fn last(&self) -> Option<Postmaster> {
         let known = lock(&self.0);
         known.clone()
     }
 
     /// Whether that one runs.
-    pub(super) fn runs(&self) -> bool {
+    pub(in crate::agent) fn runs(&self) -> bool {
         self.last().is_some_and(|last| last.is_alive())
     }
 
     /// The one that the lock file names, else the last one known, if it still runs.
-    pub(super) fn find(&self, settings: &Settings) -> Option<Postmaster> {
+    pub(in crate::agent) fn find(&self, settings: &Settings) -> Option<Postmaster> {
         match pidfile::find(settings) {
             Found::Postmaster(postmaster) => {
                 self.started(&postmaster);

@@ -16,7 +16,7 @@ use crate::postgres::files::write;
 
 use super::effective::Effective;
 use super::plan::StartAs;
-use super::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILES_LIMIT};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
 const ELSEWHERE: [(&str, &str); 3] = [
@@ -30,7 +30,7 @@ const FILES: [&str; 2] = ["hba_file", "ident_file"];
 
 /// What was read, and what was said of it.
 #[derive(Debug, Default)]
-pub(super) struct ServerFiles {
+pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
     said: BTreeSet<String>,
     is_stale: bool,
@@ -38,7 +38,7 @@ pub(super) struct ServerFiles {
 
 impl ServerFiles {
     /// Reads the files of this member.
-    pub(super) fn read(settings: &Settings, custom_conf: Option<&str>) -> ServerFiles {
+    pub(in crate::agent) fn read(settings: &Settings, custom_conf: Option<&str>) -> ServerFiles {
         ServerFiles {
             statements: statements(settings, custom_conf),
             ..ServerFiles::default()
@@ -46,7 +46,7 @@ impl ServerFiles {
     }
 
     /// Lays what this member takes over for itself over its configuration.
-    pub(super) fn lay_over(&self, effective: &mut Effective, bootstrap: &Bootstrap) {
+    pub(in crate::agent) fn lay_over(&self, effective: &mut Effective, bootstrap: &Bootstrap) {
         let parameters = &mut effective.parameters;
         if bootstrap.is_alone {
             for statement in &self.statements {
@@ -62,7 +62,7 @@ impl ServerFiles {
     }
 
     /// Scripts of a new cluster may write into the files.
-    pub(super) fn expect_changes(&mut self) {
+    pub(in crate::agent) fn expect_changes(&mut self) {
         self.is_stale = true;
     }
 }
@@ -107,14 +107,14 @@ fn is_same(written: &str, used: &str) -> bool {
 
 impl Agent {
     /// After a new cluster was made, see [`ServerFiles::expect_changes`].
-    pub(super) async fn read_changed_server_files(&mut self) {
+    pub(in crate::agent) async fn read_changed_server_files(&mut self) {
         if std::mem::take(&mut self.server_files.is_stale) {
             self.read_server_files().await;
         }
     }
 
     /// Before a server starts: what people have written since the last start.
-    pub(super) async fn read_server_files(&mut self) {
+    pub(in crate::agent) async fn read_server_files(&mut self) {
         let effective = &self.instance.plan().effective;
         let (settings, custom) = (effective.settings.clone(), effective.custom_conf.clone());
         let reading = move || {

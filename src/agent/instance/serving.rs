@@ -17,7 +17,7 @@ use crate::clock;
 use crate::config::dynamic::Dynamic;
 use crate::types::Moment;
 
-use super::blocking_worker::BlockingWorker;
+use crate::agent::blocking_worker::BlockingWorker;
 
 /// Between two looks, while something is wrong.
 const PERIOD: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ const API_MISSES: u32 = 3;
 
 /// What to look at.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Checks {
+pub(in crate::agent) struct Checks {
     on: bool,
     free_space: u64,
     data_dir: PathBuf,
@@ -43,7 +43,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    pub(super) fn of(dynamic: &Dynamic, data_dir: &Path) -> Checks {
+    pub(in crate::agent) fn of(dynamic: &Dynamic, data_dir: &Path) -> Checks {
         Checks {
             on: dynamic.candidate_checks,
             free_space: dynamic.candidate_free_space,
@@ -54,21 +54,21 @@ impl Checks {
 }
 
 /// The last result, and what the next look is for.
-pub(super) struct Serving {
+pub(in crate::agent) struct Serving {
     checks: watch::Sender<Checks>,
     ailment: watch::Receiver<Option<String>>,
 }
 
 impl Serving {
     /// Starts looking; needs a `LocalSet`. `api`: the address this node's API listens on now.
-    pub(super) fn start(api: watch::Receiver<SocketAddr>, checks: Checks) -> Serving {
+    pub(in crate::agent) fn start(api: watch::Receiver<SocketAddr>, checks: Checks) -> Serving {
         let (checks, wanted) = watch::channel(checks);
         let (found, ailment) = watch::channel(None);
         tokio::task::spawn_local(look_again_and_again(api, wanted, found));
         Serving { checks, ailment }
     }
 
-    pub(super) fn check(&self, checks: Checks) {
+    pub(in crate::agent) fn check(&self, checks: Checks) {
         self.checks.send_if_modified(|now| {
             let changed = *now != checks;
             *now = checks;
@@ -77,7 +77,7 @@ impl Serving {
     }
 
     /// What keeps this node from serving, in words.
-    pub(super) fn ailment(&self) -> Option<String> {
+    pub(in crate::agent) fn ailment(&self) -> Option<String> {
         self.ailment.borrow().clone()
     }
 }

@@ -28,9 +28,9 @@ use crate::slots::{
 };
 use crate::types::{Lsn, MemberName, PgVersion, Timeline};
 
-use super::Agent;
-use super::blocking_worker::BlockingWorker;
 use super::plan::address_of;
+use crate::agent::Agent;
+use crate::agent::blocking_worker::BlockingWorker;
 
 /// How long the statements about physical slots and drops of one turn may take together.
 const STATEMENTS_LIMIT: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const LOGICAL_LIMIT: Duration = Duration::from_secs(60);
 
 /// The work beside the loop, and what it has shown.
 #[derive(Default)]
-pub(super) struct Slots {
+pub(in crate::agent) struct Slots {
     statements: Option<JoinHandle<Option<Session>>>,
     /// Kept for the next turn's statements.
     session: Option<Session>,
@@ -84,12 +84,12 @@ struct CopyWork {
 
 impl Slots {
     /// Logical slots of the leader that this standby should have and has not.
-    pub(super) fn missing(&self) -> &[String] {
+    pub(in crate::agent) fn missing(&self) -> &[String] {
         &self.missing
     }
 
     /// A job is about to change what the server is: nothing else works on slots then.
-    pub(super) fn make_way(&mut self, job: &Job) {
+    pub(in crate::agent) fn make_way(&mut self, job: &Job) {
         if matches!(job, Job::CheckDivergence { .. }) {
             return;
         }
@@ -157,7 +157,7 @@ impl Slots {
 
 impl Agent {
     /// The permanent logical slots of the configuration; none in a standby cluster.
-    pub(super) fn logical_slots(&self) -> BTreeMap<String, LogicalSlot> {
+    pub(in crate::agent) fn logical_slots(&self) -> BTreeMap<String, LogicalSlot> {
         if self.dynamic.standby_cluster.is_some() {
             return BTreeMap::new();
         }
@@ -189,7 +189,7 @@ impl Agent {
     }
 
     /// `mine`: the timeline of the server that has the slots.
-    pub(super) fn slot_members(
+    pub(in crate::agent) fn slot_members(
         &self,
         cluster: &Cluster,
         mine: Option<Timeline>,
@@ -215,7 +215,7 @@ impl Agent {
                     position: member
                         .xlog_location
                         .filter(|_| slots::is_comparable(mine, member.timeline))
-                        .max(self.agreement.positions.get(&member.name).copied()),
+                        .max(self.failsafe.agreement.positions.get(&member.name).copied()),
                     nofailover: tags.never_leads(),
                 }
             })
@@ -223,14 +223,14 @@ impl Agent {
     }
 
     /// Compares the slots of a running server with those it should have, and starts what the difference takes (spec/ha.md §16.2).
-    pub(super) async fn keep_slots(&mut self, obs: &Observation) {
+    pub(in crate::agent) async fn keep_slots(&mut self, obs: &Observation) {
         let found = self.slots.collect().await;
         let missing_before = std::mem::take(&mut self.slots.missing);
-        let word = self.pledge.word(obs.now);
+        let word = self.failsafe.pledge.word(obs.now);
         // In failsafe mode with what was last known (spec/ha.md §5.13); then nothing is dropped.
         let last = self.last_cluster.clone();
         let known = obs.cluster().or_else(|| {
-            let agreed = self.agreement.until.is_some() || word.is_some();
+            let agreed = self.failsafe.agreement.until.is_some() || word.is_some();
             last.as_deref().filter(|_| agreed)
         });
         let Some(cluster) = known.filter(|cluster| cluster.config.is_some()) else {

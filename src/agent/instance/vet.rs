@@ -13,10 +13,10 @@ use crate::postgres::files::write::Recovery;
 use crate::postgres::process::binaries::ToolError;
 use crate::types::{PgVersion, Role};
 
-use super::Agent;
 use super::effective::Effective;
 use super::plan::{Plan, StartAs};
 use super::refusals::{Refusal, Refusals};
+use crate::agent::Agent;
 
 impl Plan {
     /// The configured value of a setting, whichever section has it.
@@ -31,7 +31,7 @@ impl Plan {
     }
 
     /// What somebody has configured of all that a server of this version would read.
-    pub(super) fn settings_to_vet(&self, version: PgVersion) -> Parameters {
+    pub(in crate::agent) fn settings_to_vet(&self, version: PgVersion) -> Parameters {
         let everything = Plan {
             refused: Arc::default(),
             ..self.clone()
@@ -57,7 +57,7 @@ impl Plan {
     }
 
     /// Which of these settings the server's program refuses.
-    pub(super) async fn vet(&self, settings: &Parameters) -> Result<Refusals, ToolError> {
+    pub(in crate::agent) async fn vet(&self, settings: &Parameters) -> Result<Refusals, ToolError> {
         let refused = vet::refused(&self.effective.settings, settings).await?;
         let refusals = refused.into_iter().filter_map(|(name, why)| {
             let value = self.configured(&name)?.to_owned();
@@ -69,7 +69,7 @@ impl Plan {
 
 impl Agent {
     /// What PostgreSQL here would refuse of this dynamic configuration, a line for each; the caller may run it beside the loop.
-    pub(super) fn objections(
+    pub(in crate::agent) fn objections(
         &self,
         document: &Map<String, Value>,
     ) -> impl Future<Output = Vec<String>> + use<> {
@@ -118,9 +118,9 @@ impl Agent {
     }
 }
 
-impl super::instance::Instance {
+impl super::Instance {
     /// Has the server's program look at settings that it has not seen. What it refuses is left out of the files from then on.
-    pub(super) async fn vet_settings(&mut self, limit: Duration) {
+    pub(in crate::agent) async fn vet_settings(&mut self, limit: Duration) {
         let plan = self.plan();
         let settings = plan.settings_to_vet(self.version());
         if self.vetted.as_ref() == Some(&settings) {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::{Ended, Reporter};
-use crate::agent::plan::{StartAs, address_of};
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::{Divergence, JobEnd, Upstream};
 use crate::postgres::clone::{self, CloneRequest};

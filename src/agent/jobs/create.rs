@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 
-use crate::agent::backups::reached;
+use crate::agent::instance::plan::{Restored, StartAs};
+use crate::agent::instance::server_files::ServerFiles;
 use crate::agent::job::Ended;
-use crate::agent::plan::{Restored, StartAs};
-use crate::agent::server_files::ServerFiles;
+use crate::agent::tasks::backups::reached;
 use crate::backup::timelines::Newest;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;

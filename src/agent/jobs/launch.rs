@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::lineage::remote_timeline;
+use crate::agent::instance::plan::{Layout, StartAs};
 use crate::agent::job::Ended;
-use crate::agent::lineage::remote_timeline;
-use crate::agent::plan::{Layout, StartAs};
 use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
-use crate::agent::plan::{StartAs, address_of};
 use crate::ha::observation::{JobEnd, Upstream};
 use crate::postgres::control;
 use crate::postgres::process::hooks::Event;

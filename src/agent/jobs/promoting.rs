@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::plan::StartAs;
 use crate::agent::job::{Ended, Reporter};
-use crate::agent::plan::StartAs;
 use crate::backup::options::is_fetch;
 use crate::citus::agenda::Phase;
 use crate::clock;

@@ -2,9 +2,9 @@
 
 use anyhow::{anyhow, bail};
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
-use crate::agent::plan::{StartAs, address_of};
 use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
 use crate::postgres::comparison::{self, Verdict};
 use crate::postgres::directory;

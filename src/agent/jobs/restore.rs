@@ -9,9 +9,9 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::agent::backups::program;
-use crate::agent::backups::source::{self, Found};
 use crate::agent::settings::DYNAMIC_CACHE;
+use crate::agent::tasks::backups::program;
+use crate::agent::tasks::backups::source::{self, Found};
 use crate::backup::inventory::Made;
 use crate::backup::options::{Address, Home};
 use crate::backup::restoring;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::agent::backups::{SEED, program, source};
-use crate::agent::plan::address_of;
+use crate::agent::instance::plan::address_of;
+use crate::agent::tasks::backups::{SEED, program, source};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Leader};
 use crate::ha::observation::Upstream;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 
-use crate::agent::plan::address_of;
+use crate::agent::instance::plan::address_of;
 use crate::ha::observation::Upstream;
 use crate::postgres::files::inquire;
 use crate::postgres::majors;

@@ -16,9 +16,9 @@ use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Hooks, Mode};
 use crate::postgres::wal::consumers::{self, Consumers};
 
-use super::callbacks::Known;
-use super::job::{Ended, Reporter};
-use super::jobs::{Sessions, Work};
+use super::{Sessions, Work};
+use crate::agent::instance::callbacks::Known;
+use crate::agent::job::{Ended, Reporter};
 
 impl Work {
     /// A stop is as long as its checkpoint; most of that can be done while clients are still served.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::callbacks::Known;
+use crate::agent::instance::callbacks::Known;
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::Upstream;
 use crate::postgres::directory::exchange::Occasion;

@@ -22,8 +22,8 @@ use crate::node::{
 };
 use crate::types::{Lsn, MemberName, Moment, Role};
 
-use super::Agent;
-use super::peers::Peers;
+use crate::agent::Agent;
+use crate::agent::peers::Peers;
 
 /// How long a member's own store may take to answer while a leader that the store refuses waits for this member's word. Asked it has been let
 /// in or turned away within milliseconds; one that hangs is no help against a leader.
@@ -35,7 +35,7 @@ const STORE_AGAIN: Duration = Duration::from_millis(200);
 
 /// The word this node has given, and its own attempts to get the key.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Pledge(Arc<Mutex<State>>);
+pub(in crate::agent) struct Pledge(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -48,10 +48,10 @@ struct State {
 
 /// To whom, until when, and what it said of its slots.
 #[derive(Debug, Clone)]
-pub(super) struct Word {
-    pub(super) promise: Promise,
+pub(in crate::agent) struct Word {
+    pub(in crate::agent) promise: Promise,
     /// Slot name → position.
-    pub(super) slots: BTreeMap<String, Lsn>,
+    pub(in crate::agent) slots: BTreeMap<String, Lsn>,
     /// For which leadership it was given.
     leadership: Option<String>,
 }
@@ -97,13 +97,13 @@ impl Pledge {
     }
 
     /// A ttl this node has seen in force.
-    pub(super) fn note_ttl(&self, ttl: Duration) {
+    pub(in crate::agent) fn note_ttl(&self, ttl: Duration) {
         let mut state = self.state();
         state.longest_ttl = state.longest_ttl.max(ttl);
     }
 
     /// Whether this node may try to get the key now; if so, no word is given until [`Pledge::lost`].
-    pub(super) fn may_try(&self, now: Moment) -> bool {
+    pub(in crate::agent) fn may_try(&self, now: Moment) -> bool {
         let mut state = self.state();
         let bound = state
             .word
@@ -114,12 +114,12 @@ impl Pledge {
     }
 
     /// This node has not got the key, or has it no longer.
-    pub(super) fn lost(&self) {
+    pub(in crate::agent) fn lost(&self) {
         self.state().races = false;
     }
 
     /// The word in force.
-    pub(super) fn word(&self, now: Moment) -> Option<Word> {
+    pub(in crate::agent) fn word(&self, now: Moment) -> Option<Word> {
         self.state()
             .word
             .clone()
@@ -128,7 +128,7 @@ impl Pledge {
 }
 
 /// Answers leaders that ask for this member's word, or give it back, and hands everything else on to the loop.
-pub(super) fn spawn_responder(
+pub(in crate::agent) fn spawn_responder(
     mut commands: CommandReceiver,
     pledge: Pledge,
     view: ViewReceiver,
@@ -305,13 +305,13 @@ fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
 
 /// What the members' word means to this leader.
 #[derive(Debug, Default)]
-pub(super) struct Agreement {
+pub(in crate::agent) struct Agreement {
     /// All agreed: their word holds until then.
-    pub(super) until: Option<Moment>,
+    pub(in crate::agent) until: Option<Moment>,
     /// Some member may be bound until then.
-    pub(super) bound_until: Option<Moment>,
+    pub(in crate::agent) bound_until: Option<Moment>,
     /// Positions they told.
-    pub(super) positions: BTreeMap<MemberName, Lsn>,
+    pub(in crate::agent) positions: BTreeMap<MemberName, Lsn>,
     /// The leadership for which they were asked; another one after every release.
     leadership: Option<String>,
     /// Who was asked for it, and where.
@@ -320,7 +320,7 @@ pub(super) struct Agreement {
 
 impl Agreement {
     /// The store has confirmed the lease, or the lease is gone: the members' word is not needed any more.
-    pub(super) fn end(&mut self) {
+    pub(in crate::agent) fn end(&mut self) {
         self.until = None;
         self.positions.clear();
     }
@@ -328,22 +328,30 @@ impl Agreement {
 
 impl Agent {
     /// Failsafe mode for the core.
-    pub(super) fn failsafe_view(&self, now: Moment) -> FailsafeView {
+    pub(in crate::agent) fn failsafe_view(&self, now: Moment) -> FailsafeView {
         FailsafeView {
-            promise: self.pledge.word(now).map(|word| word.promise),
-            agreed_until: self.agreement.until,
-            bound_until: self.agreement.bound_until.filter(|until| *until > now),
+            promise: self.failsafe.pledge.word(now).map(|word| word.promise),
+            agreed_until: self.failsafe.agreement.until,
+            bound_until: self
+                .failsafe
+                .agreement
+                .bound_until
+                .filter(|until| *until > now),
         }
     }
 
     /// Until when failsafe mode is active here, for people.
-    pub(super) fn failsafe_until(&self, now: Moment) -> Option<Moment> {
-        let word = self.pledge.word(now).map(|word| word.promise.until);
-        self.agreement.until.max(word)
+    pub(in crate::agent) fn failsafe_until(&self, now: Moment) -> Option<Moment> {
+        let word = self
+            .failsafe
+            .pledge
+            .word(now)
+            .map(|word| word.promise.until);
+        self.failsafe.agreement.until.max(word)
     }
 
     /// This leader depends on quick answers of the store, because it has to ask the members in time if there are none.
-    pub(super) fn may_need_failsafe(&self) -> bool {
+    pub(in crate::agent) fn may_need_failsafe(&self) -> bool {
         let listed = self
             .last_cluster
             .as_ref()
@@ -354,7 +362,7 @@ impl Agent {
 
     /// Asks all members, and a silent store once more meanwhile. If every one of them says yes, the lease holds for another ttl from
     /// when they were asked.
-    pub(super) async fn ask_failsafe(&mut self, whom: &[Asked], obs: &mut Observation) {
+    pub(in crate::agent) async fn ask_failsafe(&mut self, whom: &[Asked], obs: &mut Observation) {
         let sent = clock::now();
         let attempt = whom.iter().map(|asked| asked.patience).max();
         let attempt = attempt.unwrap_or_default();
@@ -362,7 +370,7 @@ impl Agent {
         let refused = matches!(obs.store, StoreView::Silent { refuses: true, .. });
         let body = self.failsafe_body(refused);
         let named = whom.iter().map(|it| (it.name.clone(), it.api_url.clone()));
-        self.agreement.asked.extend(named);
+        self.failsafe.agreement.asked.extend(named);
         let silent = matches!(obs.store, StoreView::Silent { .. });
         let store = Arc::clone(&self.store);
         let members = self.members();
@@ -374,8 +382,8 @@ impl Agent {
             cluster = comes_back(&store), if silent => Err(cluster),
         };
         let now = clock::now();
-        self.agreement.bound_until = Some(now + self.settings.ttl);
-        obs.failsafe.bound_until = self.agreement.bound_until;
+        self.failsafe.agreement.bound_until = Some(now + self.settings.ttl);
+        obs.failsafe.bound_until = self.failsafe.agreement.bound_until;
         let answers = match answers {
             Ok(answers) => answers,
             Err(cluster) => {
@@ -391,7 +399,7 @@ impl Agent {
             match answer {
                 Ok(position) => {
                     if let Some(lsn) = position {
-                        self.agreement.positions.insert(name, lsn);
+                        self.failsafe.agreement.positions.insert(name, lsn);
                     }
                 }
                 Err(refusal) => {
@@ -417,24 +425,24 @@ impl Agent {
             return;
         };
         let (sent, expires) = (held.sent.max(sent), held.expires.max(until));
-        if self.agreement.until.is_none() {
+        if self.failsafe.agreement.until.is_none() {
             tracing::warn!(
                 "failsafe mode: all members agree that this leader goes on without the store"
             );
         }
         self.lead.prolong(sent, expires);
-        self.agreement.until = Some(until);
+        self.failsafe.agreement.until = Some(until);
         self.confirm_lease();
     }
 
     /// Nothing writes here any more, and nothing will without the key: the members may try to get it at once. What is left of the lease goes
     /// first, so that nobody here can begin on it again.
-    pub(super) async fn free_members(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn free_members(&mut self, obs: &mut Observation) {
         if self.lead.end().is_some() {
             self.publish_not_leader();
         }
-        self.pledge.lost();
-        let agreement = std::mem::take(&mut self.agreement);
+        self.failsafe.pledge.lost();
+        let agreement = std::mem::take(&mut self.failsafe.agreement);
         obs.failsafe.bound_until = None;
         obs.failsafe.agreed_until = None;
         let Some(leadership) = agreement.leadership else {
@@ -447,7 +455,7 @@ impl Agent {
 
     /// `{"name", "conn_url", "api_url", "slots"}` (spec/rest-api.md §13), and what is new beyond Patroni.
     fn failsafe_body(&mut self, refused: bool) -> String {
-        let leadership = &mut self.agreement.leadership;
+        let leadership = &mut self.failsafe.agreement.leadership;
         let leadership =
             leadership.get_or_insert_with(|| format!("{:032x}", rand::random::<u128>()));
         let leadership = Some(leadership.clone());

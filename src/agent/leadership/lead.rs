@@ -13,7 +13,7 @@ use crate::watchdog::{Rules, Watchdog};
 
 use super::lease::{Authority, Held};
 
-pub(super) struct Lead {
+pub(in crate::agent) struct Lead {
     held: Option<Held>,
     authority: Authority,
     guard: Guard,
@@ -24,7 +24,7 @@ pub(super) struct Lead {
 
 impl Lead {
     /// Of an agent that has just been started.
-    pub(super) fn new(guard: Guard, watchdog: Watchdog) -> Lead {
+    pub(in crate::agent) fn new(guard: Guard, watchdog: Watchdog) -> Lead {
         Lead {
             held: None,
             authority: Authority::new(),
@@ -35,41 +35,41 @@ impl Lead {
     }
 
     /// The lease, while it is on record here. It may be over.
-    pub(super) fn held(&self) -> Option<&Held> {
+    pub(in crate::agent) fn held(&self) -> Option<&Held> {
         self.held.as_ref()
     }
 
-    pub(super) fn is_held(&self) -> bool {
+    pub(in crate::agent) fn is_held(&self) -> bool {
         self.held.is_some()
     }
 
     /// The core's view of the lease.
-    pub(super) fn view(&self) -> Option<LeaseView> {
+    pub(in crate::agent) fn view(&self) -> Option<LeaseView> {
         self.held.as_ref().map(Held::view)
     }
 
     /// For jobs, which look at the moment before their point of no return.
-    pub(super) fn authority(&self) -> &Authority {
+    pub(in crate::agent) fn authority(&self) -> &Authority {
         &self.authority
     }
 
     /// Init's, for what is no promise.
-    pub(super) fn guard(&self) -> &Guard {
+    pub(in crate::agent) fn guard(&self) -> &Guard {
         &self.guard
     }
 
-    pub(super) fn margins(&self, ttl: Duration) -> Margins {
+    pub(in crate::agent) fn margins(&self, ttl: Duration) -> Margins {
         let timeout = self.watchdog.armed().map(|(_, timeout)| timeout);
         margins(ttl, timeout)
     }
 
     /// The store has granted the key; it was asked at `sent`. [`Lead::confirm`] tells the others.
-    pub(super) fn begin(&mut self, lease: dcs::Lease, sent: Moment, term: Duration) {
+    pub(in crate::agent) fn begin(&mut self, lease: dcs::Lease, sent: Moment, term: Duration) {
         self.held = Some(Held::new(lease, sent, term));
     }
 
     /// The store or the members, asked at `sent`, have confirmed it until `expires`.
-    pub(super) fn prolong(&mut self, sent: Moment, expires: Moment) {
+    pub(in crate::agent) fn prolong(&mut self, sent: Moment, expires: Moment) {
         if let Some(held) = &mut self.held {
             held.sent = sent;
             held.expires = expires;
@@ -78,7 +78,7 @@ impl Lead {
     }
 
     /// Tells everyone who depends on the lease how long it holds. In a pause init is promised nothing.
-    pub(super) fn confirm(&mut self, ttl: Duration, pause: bool) {
+    pub(in crate::agent) fn confirm(&mut self, ttl: Duration, pause: bool) {
         let margins = self.margins(ttl);
         let Some(held) = &self.held else { return };
         self.authority.grant(held.expires_less(margins.stop));
@@ -91,28 +91,28 @@ impl Lead {
     }
 
     /// Nobody may begin anything on it any more, while it is still being given away.
-    pub(super) fn revoke(&self) {
+    pub(in crate::agent) fn revoke(&self) {
         self.authority.revoke();
     }
 
     /// The lease is not ours any more, or about to be somebody else's. Init and the device go on until nothing here can write.
-    pub(super) fn end(&mut self) -> Option<Held> {
+    pub(in crate::agent) fn end(&mut self) -> Option<Held> {
         self.authority.revoke();
         self.held.take()
     }
 
     /// It could not be given away. The next renewal confirms it.
-    pub(super) fn keep(&mut self, held: Held) {
+    pub(in crate::agent) fn keep(&mut self, held: Held) {
         self.held = Some(held);
     }
 
     /// Init has been promised something, and stops PostgreSQL after it.
-    pub(super) fn is_promised(&self) -> bool {
+    pub(in crate::agent) fn is_promised(&self) -> bool {
         self.is_promised
     }
 
     /// Nothing here accepts writes (any more), or the cluster is paused.
-    pub(super) fn disarm(&mut self) {
+    pub(in crate::agent) fn disarm(&mut self) {
         if std::mem::take(&mut self.is_promised)
             && let Err(error) = self.guard.release()
         {
@@ -126,7 +126,7 @@ impl Lead {
     }
 
     /// The settings in force for the device; `None`: off.
-    pub(super) fn configure_watchdog(&mut self, rules: Option<Rules>) {
+    pub(in crate::agent) fn configure_watchdog(&mut self, rules: Option<Rules>) {
         let was_armed = self.watchdog.armed().is_some();
         self.watchdog.configure(rules);
         if was_armed {
@@ -135,16 +135,16 @@ impl Lead {
     }
 
     /// A pipe in place of the device is armed if it has a reader by now.
-    pub(super) fn arm_watchdog_if_read(&mut self) -> bool {
+    pub(in crate::agent) fn arm_watchdog_if_read(&mut self) -> bool {
         self.watchdog.arm_if_read()
     }
 
-    pub(super) fn arm_watchdog(&mut self) {
+    pub(in crate::agent) fn arm_watchdog(&mut self) {
         self.watchdog.arm();
         self.tell_of_watchdog();
     }
 
-    pub(super) fn watchdog_view(&self) -> WatchdogView {
+    pub(in crate::agent) fn watchdog_view(&self) -> WatchdogView {
         WatchdogView {
             armed: !self.watchdog.is_wanted(),
             usable: self.watchdog.is_usable(),

@@ -17,7 +17,7 @@ use crate::ha::observation::Silence;
 use crate::peers::kept::Kept;
 use crate::peers::{Client, Members, Sought, address_of};
 
-use super::forgotten::Forgotten;
+use crate::agent::instance::forgotten::Forgotten;
 
 /// The leader gives a sign of life so often.
 const BEAT: Duration = Duration::from_millis(512);
@@ -51,7 +51,7 @@ impl Watched {
 }
 
 /// The listening task's handle; it ends with it.
-pub(super) struct LeaderMonitor {
+pub(in crate::agent) struct LeaderMonitor {
     whom: watch::Sender<Option<Watched>>,
     silence: watch::Receiver<Option<Silence>>,
     forgotten: watch::Receiver<Option<Forgotten>>,
@@ -64,7 +64,7 @@ struct Findings {
 }
 
 impl LeaderMonitor {
-    pub(super) fn new(client: Client) -> Self {
+    pub(in crate::agent) fn new(client: Client) -> Self {
         let (whom, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
         let (lost, forgotten) = watch::channel(None);
@@ -81,12 +81,12 @@ impl LeaderMonitor {
     }
 
     /// Tells when a kept connection falls silent while the leader answers on a new one.
-    pub(super) fn forgotten(&self) -> watch::Receiver<Option<Forgotten>> {
+    pub(in crate::agent) fn forgotten(&self) -> watch::Receiver<Option<Forgotten>> {
         self.forgotten.clone()
     }
 
     /// Whom to listen to from now on; nobody: rest.
-    pub(super) fn listen_to(&self, leader: Option<&Member>, members: &Members) {
+    pub(in crate::agent) fn listen_to(&self, leader: Option<&Member>, members: &Members) {
         let whom = leader.and_then(|leader| Watched::of(leader, members));
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
@@ -96,12 +96,12 @@ impl LeaderMonitor {
     }
 
     /// The leader says nothing.
-    pub(super) fn silence(&self) -> Option<Silence> {
+    pub(in crate::agent) fn silence(&self) -> Option<Silence> {
         self.silence.borrow().clone()
     }
 
     /// Resolves when it falls silent, or speaks again.
-    pub(super) async fn changed(&mut self) {
+    pub(in crate::agent) async fn changed(&mut self) {
         if self.silence.changed().await.is_err() {
             std::future::pending::<()>().await;
         }

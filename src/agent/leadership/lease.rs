@@ -14,18 +14,18 @@ use crate::types::Moment;
 
 /// The lease with the time until which it counts.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(in crate::agent) struct Held {
     /// The store's grant.
-    pub(super) lease: dcs::Lease,
+    pub(in crate::agent) lease: dcs::Lease,
     /// When the last confirmed acquire or renewal was sent.
-    pub(super) sent: Moment,
+    pub(in crate::agent) sent: Moment,
     /// `sent` and the lease's term as it was at that time ([`crate::ha::lease_term`]).
-    pub(super) expires: Moment,
+    pub(in crate::agent) expires: Moment,
 }
 
 impl Held {
     /// A grant that was asked for at `sent`.
-    pub(super) fn new(lease: dcs::Lease, sent: Moment, term: Duration) -> Self {
+    pub(in crate::agent) fn new(lease: dcs::Lease, sent: Moment, term: Duration) -> Self {
         Held {
             lease,
             sent,
@@ -34,12 +34,12 @@ impl Held {
     }
 
     /// The moment `margin` before its end.
-    pub(super) fn expires_less(&self, margin: Duration) -> Moment {
+    pub(in crate::agent) fn expires_less(&self, margin: Duration) -> Moment {
         crate::lease::before(self.expires, margin)
     }
 
     /// The core's view of it.
-    pub(super) fn view(&self) -> LeaseView {
+    pub(in crate::agent) fn view(&self) -> LeaseView {
         LeaseView {
             sent: self.sent,
             expires: self.expires,
@@ -59,12 +59,12 @@ impl Authority {
     }
 
     /// Holds until `deadline`.
-    pub(super) fn grant(&self, deadline: Moment) {
+    pub(in crate::agent) fn grant(&self, deadline: Moment) {
         let nanos = u64::try_from(deadline.0.as_nanos()).unwrap_or(u64::MAX);
         self.0.store(nanos, Ordering::SeqCst);
     }
 
-    pub(super) fn revoke(&self) {
+    pub(in crate::agent) fn revoke(&self) {
         self.0.store(0, Ordering::SeqCst);
     }
 

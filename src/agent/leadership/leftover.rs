@@ -18,7 +18,7 @@ use crate::postgres::{
 use crate::types::Moment;
 
 /// What may have been left.
-pub(super) struct Leftover<'a> {
+pub(in crate::agent) struct Leftover<'a> {
     settings: &'a Settings,
     limit: Duration,
     guarded: bool,
@@ -30,10 +30,14 @@ pub(super) struct Leftover<'a> {
 
 impl<'a> Leftover<'a> {
     /// `None`: whatever runs here is left alone. A server that has not been in a cluster yet has no lease to lose.
-    pub(super) fn of(guard: &Guard, dynamic: &Dynamic, settings: &'a Settings) -> Option<Self> {
+    pub(in crate::agent) fn of(
+        guard: &Guard,
+        dynamic: &Dynamic,
+        settings: &'a Settings,
+    ) -> Option<Self> {
         let was_in_a_cluster = settings
             .data_dir
-            .join(super::settings::DYNAMIC_CACHE)
+            .join(crate::agent::settings::DYNAMIC_CACHE)
             .exists();
         (was_in_a_cluster && !dynamic.pause).then(|| Leftover {
             settings,
@@ -46,7 +50,7 @@ impl<'a> Leftover<'a> {
 
     /// Stops a primary, if one runs and nobody else does it: how much of its lease is left is not known. `true`: nothing here takes writes,
     /// and nothing is gained by waiting. A server that was found down may go on where it stands if the store answers before its lease is over.
-    pub(super) async fn settle(&mut self) -> bool {
+    pub(in crate::agent) async fn settle(&mut self) -> bool {
         if let Some(postmaster) = self.primary() {
             self.was_primary = true;
             if self.guarded {
@@ -65,7 +69,7 @@ impl<'a> Leftover<'a> {
     }
 
     /// Whether a server runs here that may take writes. Until the agent's first turn nobody starts one.
-    pub(super) fn runs_a_primary(&self) -> bool {
+    pub(in crate::agent) fn runs_a_primary(&self) -> bool {
         self.primary().is_some()
     }
 

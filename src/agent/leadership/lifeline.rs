@@ -47,13 +47,13 @@ struct Findings {
 }
 
 /// The listening task's handle; it ends with it.
-pub(super) struct Lifeline {
+pub(in crate::agent) struct Lifeline {
     whom: watch::Sender<Option<Watched>>,
     findings: watch::Receiver<Findings>,
 }
 
 impl Lifeline {
-    pub(super) fn new(client: Client) -> Self {
+    pub(in crate::agent) fn new(client: Client) -> Self {
         let (whom, watched) = watch::channel(None);
         let (told, findings) = watch::channel(Findings::default());
         tokio::spawn(listen(client, watched, told));
@@ -61,7 +61,12 @@ impl Lifeline {
     }
 
     /// Whose container to watch from now on; nobody's: rest.
-    pub(super) fn watch(&self, leader: Option<&Leader>, cluster: &Cluster, members: &Members) {
+    pub(in crate::agent) fn watch(
+        &self,
+        leader: Option<&Leader>,
+        cluster: &Cluster,
+        members: &Members,
+    ) {
         let whom = leader.and_then(|leader| Watched::of(leader, cluster, members));
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
@@ -71,24 +76,24 @@ impl Lifeline {
     }
 
     /// The last container that has ended while it was watched. That stays true.
-    pub(super) fn death(&self) -> Option<Death> {
+    pub(in crate::agent) fn death(&self) -> Option<Death> {
         self.findings.borrow().death.clone()
     }
 
     /// Whether the end of the present leader's container would be noticed at once.
-    pub(super) fn is_held(&self) -> bool {
+    pub(in crate::agent) fn is_held(&self) -> bool {
         let wanted = self.whom.borrow();
         wanted.is_some() && self.findings.borrow().watched == *wanted
     }
 
     /// Why the present leader's container cannot be watched, once that has been tried.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(in crate::agent) fn trouble(&self) -> Option<String> {
         let (leader, trouble) = self.findings.borrow().trouble.clone()?;
         (*self.whom.borrow() == Some(leader) && !self.is_held()).then_some(trouble)
     }
 
     /// Resolves when the container of a leader has ended, or its end can be noticed.
-    pub(super) async fn changed(&mut self) {
+    pub(in crate::agent) async fn changed(&mut self) {
         if self.findings.changed().await.is_err() {
             std::future::pending::<()>().await;
         }

@@ -15,7 +15,7 @@ use crate::types::Moment;
 
 use super::failsafe::Pledge;
 use super::leftover::Leftover;
-use super::{Agent, End};
+use crate::agent::{Agent, End};
 
 /// How long a namesake may take to answer at the start, when nothing else waits.
 const AT_START: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const IN_A_TURN: Duration = Duration::from_secs(1);
 
 /// What the member of this name had published before this process.
 #[derive(Debug)]
-pub(super) enum Predecessor {
+pub(in crate::agent) enum Predecessor {
     /// This, if anything.
     Known(Option<Box<Member>>),
     /// The store has not said.
@@ -36,7 +36,7 @@ pub(super) enum Predecessor {
 ///
 /// # Errors
 /// The member of this name answers, and is another process.
-pub(super) async fn refuse_a_taken_name(
+pub(in crate::agent) async fn refuse_a_taken_name(
     store: &Store,
     client: &Client,
     me: Identity<'_>,
@@ -80,7 +80,7 @@ pub(super) async fn refuse_a_taken_name(
 }
 
 /// The scheduled restart that this member has published: it outlives the agent that took it (spec/ha.md §24).
-pub(super) fn published_restart(member: &Member) -> Option<ScheduledRestart> {
+pub(in crate::agent) fn published_restart(member: &Member) -> Option<ScheduledRestart> {
     let document = member.scheduled_restart.clone()?;
     let restart = ScheduledRestart::read(document.clone());
     if restart.is_none() {
@@ -116,7 +116,7 @@ impl Writer {
 }
 
 /// What is known of other processes under this name.
-pub(super) struct Namesakes {
+pub(in crate::agent) struct Namesakes {
     /// This process, as its member document names it.
     me: String,
     /// Who was asked last, and when: somebody silent must not hold up every turn.
@@ -129,7 +129,7 @@ pub(super) struct Namesakes {
 
 impl Namesakes {
     /// `predecessor`: its document was there at the start, and its writer does not live.
-    pub(super) fn new(me: String, predecessor: &Predecessor) -> Self {
+    pub(in crate::agent) fn new(me: String, predecessor: &Predecessor) -> Self {
         let known = match predecessor {
             Predecessor::Known(member) => member.as_deref(),
             Predecessor::Unknown => None,
@@ -142,17 +142,17 @@ impl Namesakes {
         }
     }
 
-    pub(super) fn me(&self) -> &str {
+    pub(in crate::agent) fn me(&self) -> &str {
         &self.me
     }
 
     /// This process ends, and leaves the member document to the other one, which would take fright at it.
-    pub(super) fn gives_way(&self) -> bool {
+    pub(in crate::agent) fn gives_way(&self) -> bool {
         self.gives_way.is_some()
     }
 
     /// The end of the loop, with its cause as the last line of the log.
-    pub(super) fn end(&self, end: End) -> End {
+    pub(in crate::agent) fn end(&self, end: End) -> End {
         match &self.gives_way {
             Some(why) => {
                 crate::telemetry::critical(why);
@@ -176,12 +176,12 @@ impl Namesakes {
 impl Agent {
     /// Looks whether another process has written my member document, and who of the two ends: the one without data, else the one that
     /// does not lead.
-    pub(super) async fn meet_namesake(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn meet_namesake(&mut self, obs: &mut Observation) {
         let is_first = obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_unasked);
         if is_first {
             let member = obs.cluster().and_then(|it| it.members.get(&self.me));
             let restart = member.and_then(published_restart);
-            self.scheduled_restart = self.scheduled_restart.take().or(restart);
+            self.inbox.scheduled_restart = self.inbox.scheduled_restart.take().or(restart);
         }
         if self.stopping || self.stranger(obs).is_none() {
             return;

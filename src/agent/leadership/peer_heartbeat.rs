@@ -33,13 +33,13 @@ struct Round {
 }
 
 /// The listening task's handle; it ends with it.
-pub(super) struct PeerHeartbeat {
+pub(in crate::agent) struct PeerHeartbeat {
     whom: watch::Sender<Vec<(Sought, String)>>,
     round: watch::Receiver<Round>,
 }
 
 impl PeerHeartbeat {
-    pub(super) fn new(client: Client) -> Self {
+    pub(in crate::agent) fn new(client: Client) -> Self {
         let (whom, asked) = watch::channel(Vec::new());
         let (sender, round) = watch::channel(Round::default());
         tokio::spawn(listen(client, asked, sender));
@@ -47,7 +47,7 @@ impl PeerHeartbeat {
     }
 
     /// Whom to listen to from now on; nobody: rest.
-    pub(super) fn listen_to(&self, whom: Vec<(Sought, String)>) {
+    pub(in crate::agent) fn listen_to(&self, whom: Vec<(Sought, String)>) {
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
             *now = whom;
@@ -56,17 +56,17 @@ impl PeerHeartbeat {
     }
 
     /// When somebody was last heard.
-    pub(super) fn heard(&self) -> Option<Moment> {
+    pub(in crate::agent) fn heard(&self) -> Option<Moment> {
         self.round.borrow().heard
     }
 
     /// Nobody answers.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(in crate::agent) fn is_silent(&self) -> bool {
         self.round.borrow().silent
     }
 
     /// Resolves when silence begins.
-    pub(super) async fn fell_silent(&mut self) {
+    pub(in crate::agent) async fn fell_silent(&mut self) {
         loop {
             if self.round.changed().await.is_err() {
                 return std::future::pending().await;
@@ -78,7 +78,7 @@ impl PeerHeartbeat {
     }
 
     /// Resolves while there is silence.
-    pub(super) async fn silence(&self) {
+    pub(in crate::agent) async fn silence(&self) {
         let mut round = self.round.clone();
         if round.wait_for(|round| round.silent).await.is_err() {
             std::future::pending::<()>().await;

@@ -11,13 +11,13 @@ use crate::ha::observation::Observation;
 use crate::lease;
 use crate::watchdog::{Kind, Rules};
 
-use super::Agent;
+use crate::agent::Agent;
 
 /// How long a pipe in place of a device may take to find its reader.
 const FOR_A_READER: Duration = Duration::from_secs(1);
 
 /// What the settings make of the device; `None`: off.
-pub(super) fn rules(
+pub(in crate::agent) fn rules(
     watchdog: &config::Watchdog,
     ttl: Duration,
     loop_wait: Duration,
@@ -39,7 +39,7 @@ pub(super) fn rules(
 
 impl Agent {
     /// The settings in force for the device, and what follows from it.
-    pub(super) fn configure_watchdog(&mut self) {
+    pub(in crate::agent) fn configure_watchdog(&mut self) {
         let (ttl, loop_wait) = (self.settings.ttl, self.settings.loop_wait);
         let rules = rules(&self.loaded.config.watchdog, ttl, loop_wait);
         self.lead.configure_watchdog(rules);
@@ -47,7 +47,7 @@ impl Agent {
     }
 
     /// Arms the device; only right after the lease was confirmed.
-    pub(super) async fn arm_watchdog(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn arm_watchdog(&mut self, obs: &mut Observation) {
         let until = clock::now() + self.budget(FOR_A_READER);
         while !self.lead.arm_watchdog_if_read() && clock::now() < until {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -61,7 +61,7 @@ impl Agent {
     }
 
     /// Nothing here accepts writes (any more), or the cluster is paused: neither init nor the device has anything to guard.
-    pub(super) fn disarm(&mut self) {
+    pub(in crate::agent) fn disarm(&mut self) {
         self.lead.disarm();
         self.settings.stop_margin = self.lead.margins(self.settings.ttl).stop;
     }

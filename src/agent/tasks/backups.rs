@@ -7,10 +7,10 @@ mod delegate;
 mod histories;
 mod in_place;
 mod place;
-pub(super) mod program;
-pub(super) mod reached;
+pub(in crate::agent) mod program;
+pub(in crate::agent) mod reached;
 mod scratch;
-pub(super) mod source;
+pub(in crate::agent) mod source;
 mod standby;
 mod tls_identity;
 mod trial;
@@ -30,8 +30,7 @@ use crate::backup::report::{self, BackupRequest, Backups, Report, Taken};
 use crate::backup::restoring::RestoreSpec;
 use crate::config::backup::Source;
 use crate::config::{Backup, Config};
-use crate::node::{CommandSender, NodeView, ViewReceiver};
-use crate::peers::Client;
+use crate::node::{NodeView, ViewReceiver};
 use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::sql::{SqlError, Target};
@@ -39,7 +38,8 @@ use crate::postgres::upgrade::marks;
 use crate::types::{Moment, PgState, SystemId, WallTime};
 use crate::{causes, clock};
 
-use super::log_dedup::LogDedup;
+use super::{Context, update_report};
+use crate::agent::log_dedup::LogDedup;
 use away::Away;
 use delegate::Delegate;
 use histories::Histories;
@@ -53,7 +53,7 @@ const GLANCE: Duration = Duration::from_secs(15);
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 
 /// Writes what pgBackRest has to know, before a server runs that archives. `None`: there are no backups, and no secrets of theirs stay.
-pub(super) fn configure(config: &Config) {
+pub(in crate::agent) fn configure(config: &Config) {
     let data_dir = &config.postgresql.data_dir;
     let written = match &config.backup {
         Some(backup) => program::configure(backup, data_dir, options::Archive::Kept),
@@ -75,7 +75,7 @@ pub(super) fn configure(config: &Config) {
 }
 
 /// A new cluster that is to follow the archive of another one: what that takes in its first configuration, and what pgBackRest has to know.
-pub(super) fn follow_archive(config: &mut Config) {
+pub(in crate::agent) fn follow_archive(config: &mut Config) {
     let data_dir = &config.postgresql.data_dir;
     let restore = config.bootstrap.restore.as_ref();
     let Some(restore) = restore.filter(|restore| restore.follow) else {
@@ -98,17 +98,19 @@ pub(super) fn follow_archive(config: &mut Config) {
 }
 
 /// The method that makes a replica of a backup.
-pub(super) const SEED: &str = "backup";
+pub(in crate::agent) const SEED: &str = "backup";
 
-/// Starts the task; it ends with the agent. `backup_config`: the configuration, which may change.
-/// `commands`: the way to the loop, which alone stops and starts the server.
-pub(super) fn start(
+/// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
+pub(in crate::agent) fn start(
+    context: Context,
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
-    view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    commands: CommandSender,
-    client: Client,
 ) -> Backups {
+    let Context {
+        view,
+        settings,
+        client,
+        ..
+    } = context.clone();
     let (report, reports) = watch::channel(Arc::default());
     let watching = place::watch(
         backup_config.clone(),
@@ -127,21 +129,19 @@ pub(super) fn start(
     let replica_worker = standby::ReplicaBackupWorker {
         backup_config: backup_config.clone(),
         view: view.clone(),
-        settings: settings.clone(),
+        settings,
         tls_identity: tls_identity.clone(),
     };
     tokio::task::spawn_local(replica_worker.run(replica_requests));
     let delegate = Delegate {
-        view: view.clone(),
+        view,
         client,
         tls_identity: tls_identity.clone(),
     };
     let (sender, requests) = mpsc::channel(16);
     let worker = BackupWorker {
         backup_config,
-        view,
-        settings,
-        commands,
+        context,
         delegate,
         report,
         requests,
@@ -164,9 +164,7 @@ pub(super) fn start(
 
 struct BackupWorker {
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
-    view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    commands: CommandSender,
+    context: Context,
     delegate: Delegate,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<BackupRequest>,
@@ -240,7 +238,7 @@ enum BackupError {
 impl BackupWorker {
     async fn run(mut self) {
         // An agent that was killed could not.
-        let settings = self.settings.borrow().clone();
+        let settings = self.context.settings();
         in_place::clear(&settings).await;
         loop {
             let backup_config = self.backup_config.borrow_and_update().clone();
@@ -251,7 +249,7 @@ impl BackupWorker {
                 }
                 continue;
             };
-            let settings = self.settings.borrow_and_update().clone();
+            let settings = self.context.settings.borrow_and_update().clone();
             let done = self.round(&backup, &settings).await;
             let pause = self.judge(&backup, done);
             if !self.rest(pause).await {
@@ -271,7 +269,7 @@ impl BackupWorker {
             };
             let _gone = reply.send(taken).is_err();
         }
-        self.tell(|report| report.trouble.clone_from(&trouble));
+        update_report(&self.report, |report| report.trouble.clone_from(&trouble));
         let Some(trouble) = trouble else {
             self.failed = 0;
             self.said.forget();
@@ -294,7 +292,7 @@ impl BackupWorker {
     /// Waits for a time, an order, another configuration, or for this member to begin or cease to lead. `false`: the agent has ended.
     async fn rest(&mut self, pause: Duration) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
-        let was_on_duty = is_on_duty(&self.view.borrow_and_update(), clock::now());
+        let was_on_duty = is_on_duty(&self.context.view.borrow_and_update(), clock::now());
         let mut glance = clock::beat(Duration::ZERO);
         loop {
             tokio::select! {
@@ -313,16 +311,16 @@ impl BackupWorker {
                     }
                 }
                 changed = self.backup_config.changed() => return changed.is_ok(),
-                changed = self.view.changed() => {
+                changed = self.context.view.changed() => {
                     if changed.is_err() {
                         return false;
                     }
-                    if is_on_duty(&self.view.borrow_and_update(), clock::now()) != was_on_duty {
+                    if is_on_duty(&self.context.view.borrow_and_update(), clock::now()) != was_on_duty {
                         return true;
                     }
                 }
                 () = tokio::time::sleep_until(glance), if was_on_duty => {
-                    let settings = self.settings.borrow().clone();
+                    let settings = self.context.settings();
                     self.glance(&settings).await;
                     glance = clock::beat(GLANCE);
                 }
@@ -353,17 +351,7 @@ impl BackupWorker {
             Some(_) => self.waits.forget(),
             None => {}
         }
-        self.tell(|report| report.archive = archive);
-    }
-
-    fn tell(&self, change: impl FnOnce(&mut Report)) {
-        self.report.send_if_modified(|report| {
-            let mut next = (**report).clone();
-            change(&mut next);
-            let is_news = next != **report;
-            *report = Arc::new(next);
-            is_news
-        });
+        update_report(&self.report, |report| report.archive = archive);
     }
 
     /// Somebody wants to know what there is.
@@ -372,7 +360,7 @@ impl BackupWorker {
         // While the question waited the answer may have come.
         let is_fresh = self.report.borrow().is_fresh(clock::wall());
         if let (Some(backup), false) = (backup_config, is_fresh) {
-            let settings = self.settings.borrow().clone();
+            let settings = self.context.settings();
             if let Err(error) = self.read(&backup, &settings).await {
                 tracing::debug!("no news of the backups: {error}");
             }
@@ -403,7 +391,7 @@ impl BackupWorker {
         let next = (inventory.repositories.iter())
             .filter_map(|it| planning::next(backup, it, &local(now)))
             .min_by_key(|next| next.at);
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
             report.inventory = Some(inventory.clone());
@@ -415,12 +403,12 @@ impl BackupWorker {
 
     /// Looks at what there is, and does what is due if this member leads; whether it does.
     async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, BackupError> {
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
         });
         let mut inventory = self.read(backup, settings).await?;
-        let ours = self.view.borrow().system_id.clone();
+        let ours = self.context.view.borrow().system_id.clone();
         if let Some(ours) = ours {
             let data_dir = &settings.data_dir;
             self.away
@@ -429,15 +417,15 @@ impl BackupWorker {
         }
         self.consider_trial(backup, settings, &inventory).await;
         let system_id = {
-            let view = self.view.borrow();
+            let view = self.context.view.borrow();
             let on_duty = is_on_duty(&view, clock::now());
             view.system_id.clone().filter(|_| on_duty)
         };
         let Some(system_id) = system_id else {
-            self.tell(|report| report.archive = None);
+            update_report(&self.report, |report| report.archive = None);
             return Ok(false);
         };
-        let duty = relieved(self.view.clone());
+        let duty = relieved(self.context.view.clone());
         let leading = self.lead(backup, settings, inventory, system_id);
         let done = tokio::select! {
             done = leading => done.map(|restored| (true, restored)),
@@ -446,7 +434,7 @@ impl BackupWorker {
                 Ok((false, None))
             }
         };
-        self.tell(|report| report.running = None);
+        update_report(&self.report, |report| report.running = None);
         let (on_duty, restored) = done?;
         match restored {
             // The server is stopped for it, which ends every duty.
@@ -465,7 +453,7 @@ impl BackupWorker {
             return;
         };
         tracing::info!(backup = last.label, "backups: trying a restore");
-        let mut changed = std::pin::pin!(changes_part(self.view.clone()));
+        let mut changed = std::pin::pin!(changes_part(self.context.view.clone()));
         let busy = "a restore is being tried here; ask again when it is over";
         let busy = Taken::Trouble(busy.to_owned());
         let trying = self.attend(try_restore(backup, settings, last), &busy);
@@ -531,7 +519,7 @@ impl BackupWorker {
 
     /// When this member tries a restore, if that is its part.
     fn next_trial(&self, backup: &Backup) -> Option<WallTime> {
-        if !is_tester(&self.view.borrow(), clock::now()) {
+        if !is_tester(&self.context.view.borrow(), clock::now()) {
             return None;
         }
         let report = self.report.borrow();
@@ -597,7 +585,7 @@ impl BackupWorker {
             match self.make(backup, settings, there, kind, is_alone).await {
                 Ok(None) => {}
                 Ok(Some((restore_spec, reply))) => {
-                    self.tell(|report| report.running = None);
+                    update_report(&self.report, |report| report.running = None);
                     return Ok(self.restore(backup, settings, &restore_spec, reply).await);
                 }
                 Err(error) if is_alone => return Err(error),
@@ -698,7 +686,7 @@ impl BackupWorker {
         is_alone: bool,
     ) -> Result<Option<(RestoreSpec, oneshot::Sender<Taken>)>, BackupError> {
         let began = clock::now();
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             report.running = Some((kind, clock::wall()));
             report.trouble = None;
         });
@@ -750,7 +738,7 @@ impl BackupWorker {
             }
         };
         if let Err(error) = made {
-            self.tell(|report| report.failures += 1);
+            update_report(&self.report, |report| report.failures += 1);
             return Err(error.into());
         }
         let took = clock::now().since(began).as_secs();

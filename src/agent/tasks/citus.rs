@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::citus::agenda::{Agenda, Event, Next, Phase};
 use crate::citus::{self, Address, COORDINATOR, Change, Row};
@@ -17,13 +17,13 @@ use crate::config;
 use crate::dcs::Store;
 use crate::ha::decision::{Job, StopPurpose};
 use crate::ha::observation;
-use crate::node::{CitusEvent, ViewReceiver};
+use crate::node::CitusEvent;
 use crate::peers::{Client, Members};
-use crate::postgres::Settings;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::{MemberName, Moment, PgState, Role};
 
-use super::Agent;
+use super::Context;
+use crate::agent::Agent;
 
 /// How long the coordinator may take to answer what does not wait for it (spec/rest-api.md §15).
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ const MARGIN: Duration = Duration::from_secs(5);
 const LONGEST: Duration = Duration::from_secs(600);
 
 /// This node's part in a Citus cluster.
-pub(super) struct Citus {
+pub(in crate::agent) struct Citus {
     group: u32,
     me: MemberName,
     store: Store,
@@ -56,22 +56,20 @@ type Asked = (Event, Option<oneshot::Sender<()>>);
 
 impl Citus {
     /// Starts what the configuration asks for; on a node of the coordinator's group that is the task for the table.
-    pub(super) fn start(
+    pub(in crate::agent) fn start(
         configured: &config::Citus,
         me: &MemberName,
         store: &Store,
-        client: &Client,
-        view: ViewReceiver,
-        settings: watch::Receiver<Settings>,
+        context: Context,
     ) -> Citus {
-        let scope = view.borrow().scope.clone();
+        let client = context.client.clone();
+        let scope = context.view.borrow().scope.clone();
         let coordinator_task = (configured.group == COORDINATOR).then(|| {
             let (sender, events) = mpsc::channel(64);
             let coordinator_task = CoordinatorTask {
                 database: configured.database.clone(),
                 store: Arc::clone(store),
-                view,
-                settings,
+                context,
                 agenda: Agenda::default(),
                 session: None,
                 complaint: None,
@@ -83,7 +81,7 @@ impl Citus {
             group: configured.group,
             me: me.clone(),
             store: Arc::clone(store),
-            client: client.clone(),
+            client,
             scope,
             coordinator_task,
             announced: false,
@@ -92,7 +90,10 @@ impl Citus {
     }
 
     /// What tells the coordinator of this node; the coordinator itself tells nobody.
-    pub(super) fn notifier(&self, settings: &observation::Settings) -> Option<CoordinatorNotifier> {
+    pub(in crate::agent) fn notifier(
+        &self,
+        settings: &observation::Settings,
+    ) -> Option<CoordinatorNotifier> {
         (self.group != COORDINATOR).then(|| CoordinatorNotifier {
             group: self.group,
             me: self.me.clone(),
@@ -107,7 +108,7 @@ impl Citus {
 
     /// `POST /citus`. What holds traffic is answered when it does, everything else at once; so is everything that this node can do
     /// nothing about.
-    pub(super) fn take(&self, event: CitusEvent, reply: oneshot::Sender<()>) {
+    pub(in crate::agent) fn take(&self, event: CitusEvent, reply: oneshot::Sender<()>) {
         let (Some(coordinator_task), Some(phase)) =
             (&self.coordinator_task, Phase::by_name(&event.kind))
         else {
@@ -147,7 +148,7 @@ impl Agent {
     }
 
     /// What this job of a leader tells the coordinator with; `None`: it has nothing to tell.
-    pub(super) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
+    pub(in crate::agent) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
         let primary = matches!(self.role, Role::Primary | Role::Promoted);
         let tells = match job {
             Job::Promote => true,
@@ -170,7 +171,7 @@ impl Agent {
     }
 
     /// The store has been told this state of this node: a primary that runs, and that no job is about to stop, is news to the coordinator.
-    pub(super) fn announce_primary(&mut self, state: PgState, role: Role) {
+    pub(in crate::agent) fn announce_primary(&mut self, state: PgState, role: Role) {
         let notifier = self.notifier();
         let idle = self.job.running().is_none();
         let Some(citus) = &mut self.citus else { return };
@@ -185,7 +186,7 @@ impl Agent {
 
 /// Tells the coordinator's leader what happens to this one.
 #[derive(Clone)]
-pub(super) struct CoordinatorNotifier {
+pub(in crate::agent) struct CoordinatorNotifier {
     group: u32,
     me: MemberName,
     store: Store,
@@ -198,7 +199,7 @@ pub(super) struct CoordinatorNotifier {
 
 impl CoordinatorNotifier {
     /// Tells it. Before a primary stops that takes until the traffic waits, for which queries that are running are given `retry_timeout`.
-    pub(super) async fn tell(&self, phase: Phase) {
+    pub(in crate::agent) async fn tell(&self, phase: Phase) {
         let patience = match phase {
             Phase::BeforeDemote => self.ttl.min(self.retry_timeout + ATTEMPT),
             Phase::BeforePromote | Phase::AfterPromote => ATTEMPT,
@@ -256,8 +257,7 @@ impl CoordinatorNotifier {
 struct CoordinatorTask {
     database: String,
     store: Store,
-    view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
+    context: Context,
     agenda: Agenda<Option<oneshot::Sender<()>>>,
     /// An open transaction is this session's.
     session: Option<Session>,
@@ -277,7 +277,7 @@ impl CoordinatorTask {
                 settle_at = now;
                 tokio::select! {
                     event = events.recv() => if event.is_none() { return },
-                    changed = self.view.changed() => if changed.is_err() { return },
+                    changed = self.context.view.changed() => if changed.is_err() { return },
                 }
                 continue;
             }
@@ -307,7 +307,7 @@ impl CoordinatorTask {
             if now >= settle_at {
                 let done = self.settle(&events).await;
                 self.complain(done, "the periodic comparison");
-                settle_at = clock::now() + self.view.borrow().settings.loop_wait;
+                settle_at = clock::now() + self.context.view.borrow().settings.loop_wait;
                 continue;
             }
             let wake = until.map_or(settle_at, |until| until.min(settle_at));
@@ -316,7 +316,7 @@ impl CoordinatorTask {
                     Some((event, ticket)) => self.agenda.add(event, ticket, clock::now()),
                     None => return,
                 },
-                changed = self.view.changed() => if changed.is_err() { return },
+                changed = self.context.view.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(now.until(wake)) => {}
             }
         }
@@ -324,7 +324,7 @@ impl CoordinatorTask {
 
     /// The coordinator's leader, with a PostgreSQL that takes writes.
     fn is_on_duty(&self, now: Moment) -> bool {
-        let view = self.view.borrow();
+        let view = self.context.view.borrow();
         view.takes_writes(now) && !view.settings.standby_cluster
     }
 
@@ -529,9 +529,11 @@ impl CoordinatorTask {
     /// Makes the session, anew when it is gone or its settings have changed. Never within a transaction.
     async fn connect(&mut self) -> Result<(), UpdateError> {
         let stale = |session: &Session| session.is_closed();
-        if self.session.as_ref().is_none_or(stale) || self.settings.has_changed().unwrap_or(false) {
+        if self.session.as_ref().is_none_or(stale)
+            || self.context.settings.has_changed().unwrap_or(false)
+        {
             self.session = None;
-            let settings = self.settings.borrow_and_update().clone();
+            let settings = self.context.settings.borrow_and_update().clone();
             let target = Target::local(&settings)
                 .named("Patroni citus")
                 .database(&self.database)

@@ -16,7 +16,7 @@ const WAITING: usize = 64;
 const LIMIT: Duration = Duration::from_secs(1);
 
 /// Starts the task; it ends with the last copy of the handle.
-pub(super) fn start(settings: watch::Receiver<Settings>) -> LiveStatus {
+pub(in crate::agent) fn start(settings: watch::Receiver<Settings>) -> LiveStatus {
     let (sender, requests) = mpsc::channel(WAITING);
     tokio::task::spawn_local(serve(settings, requests));
     LiveStatus(sender)

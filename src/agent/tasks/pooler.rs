@@ -6,15 +6,15 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::config::{Config, Secret};
-use crate::node::ViewReceiver;
-use crate::postgres::Settings;
 use crate::postgres::pooler::{ROLE, provide_role};
+
+use super::Context;
 
 /// Before a server that has refused is asked again.
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// The role's password; `None`: no pooler is known of here.
-pub(super) fn lookup_password(config: &Config) -> Option<Secret> {
+pub(in crate::agent) fn lookup_password(config: &Config) -> Option<Secret> {
     let pooler = &config.pooler;
     let replication = &config.postgresql.authentication.replication;
     let password = pooler.password(replication.password.as_ref());
@@ -23,11 +23,11 @@ pub(super) fn lookup_password(config: &Config) -> Option<Secret> {
 }
 
 /// Goes on until the agent ends.
-pub(super) async fn provide(
+pub(in crate::agent) async fn provide(
     mut passwords: watch::Receiver<Option<Secret>>,
-    mut view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
+    context: Context,
 ) {
+    let mut view = context.view.clone();
     let mut complaint = None;
     loop {
         // The role is in the data: whoever takes over looks again, and finds it.
@@ -40,7 +40,7 @@ pub(super) async fn provide(
         }
         let pooler_password = passwords.borrow_and_update().clone();
         if let Some(password) = pooler_password {
-            let current = settings.borrow().clone();
+            let current = context.settings();
             let provided = provide_role(&current, &password);
             match provided.await {
                 Ok(true) => tracing::info!("poolers look users up as the role {ROLE}"),

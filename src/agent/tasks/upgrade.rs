@@ -16,7 +16,6 @@ use tokio::task::spawn_blocking;
 use crate::clock;
 use crate::ha::decision::Data;
 use crate::node::{Command, CommandSender, RestartOutcome, ViewReceiver};
-use crate::peers::Client;
 use crate::postgres::majors;
 use crate::postgres::sql::Target;
 use crate::postgres::upgrade::{self, Prepared};
@@ -25,6 +24,7 @@ use crate::postgres::{Settings, directory};
 use crate::types::{Moment, PgVersion};
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
+use super::{Context, update_report};
 use rebuild::rebuild_indexes;
 
 /// What was seen of the programs counts for so long.
@@ -34,22 +34,18 @@ const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
 /// For the new server to take writes once the data are there. Longer than any start may take by itself.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// Starts the task; it ends with the agent. `commands`: the way to the loop, which alone stops and starts the server.
-pub(super) fn start(
-    view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    commands: CommandSender,
-    client: Client,
-) -> Upgrades {
+/// Starts the task, which ends with the agent.
+pub(in crate::agent) fn start(context: Context) -> Upgrades {
     let (report, reports) = watch::channel(Arc::default());
-    let watching = collations::watch(view.clone(), settings.clone(), report.clone());
+    let watching = collations::watch(
+        context.view.clone(),
+        context.settings.clone(),
+        report.clone(),
+    );
     tokio::task::spawn_local(watching);
     let (sender, requests) = mpsc::channel(16);
     let worker = UpgradeWorker {
-        view,
-        settings,
-        commands,
-        client,
+        context,
         report,
         requests,
         looked: None,
@@ -62,10 +58,7 @@ pub(super) fn start(
 }
 
 struct UpgradeWorker {
-    view: ViewReceiver,
-    settings: watch::Receiver<Settings>,
-    commands: CommandSender,
-    client: Client,
+    context: Context,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<UpgradeRequest>,
     /// When it last looked which programs there are.
@@ -89,18 +82,6 @@ impl UpgradeWorker {
         }
     }
 
-    fn settings(&self) -> Settings {
-        self.settings.borrow().clone()
-    }
-
-    fn tell(&self, change: impl FnOnce(&mut Report)) {
-        self.report.send_modify(|report| {
-            let mut next = (**report).clone();
-            change(&mut next);
-            *report = Arc::new(next);
-        });
-    }
-
     /// Which programs there are. Anybody may ask, so it does not look each time.
     async fn look(&mut self) {
         let now = clock::now();
@@ -108,12 +89,14 @@ impl UpgradeWorker {
             return;
         }
         self.looked = Some(now);
-        let found = majors::all(&self.settings()).await;
-        self.tell(|report| report.majors = found.into_keys().collect());
+        let found = majors::all(&self.context.settings()).await;
+        update_report(&self.report, |report| {
+            report.majors = found.into_keys().collect()
+        });
     }
 
     async fn take(&mut self, to: PgVersion, check: bool, reply: oneshot::Sender<Vec<Finding>>) {
-        let settings = self.settings();
+        let settings = self.context.settings();
         let examining = self.examine(&settings, to);
         let findings = examining.await;
         let blocked = findings.iter().any(|finding| finding.blocks);
@@ -123,7 +106,7 @@ impl UpgradeWorker {
             self.abandon(&settings).await;
             return;
         }
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             report.last = Some(Upgrade {
                 to,
                 since: clock::wall(),
@@ -134,8 +117,8 @@ impl UpgradeWorker {
             "the cluster is upgraded to PostgreSQL {}: nobody can write for a moment",
             to.major()
         );
-        let (view, settings_now) = (self.view.clone(), self.settings.clone());
-        let upgrading = upgrade_now(view, settings_now, self.commands.clone(), to);
+        let (view, settings_now) = (self.context.view.clone(), self.context.settings.clone());
+        let upgrading = upgrade_now(view, settings_now, self.context.commands.clone(), to);
         let end = self.attend(upgrading, "an upgrade is under way").await;
         match &end {
             Ok(without) => tracing::warn!(
@@ -146,7 +129,7 @@ impl UpgradeWorker {
             Err(reason) => tracing::error!("no upgrade: {reason}"),
         }
         let is_done = end.is_ok();
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             if let Some(last) = &mut report.last {
                 last.end = Some(end);
             }
@@ -188,7 +171,7 @@ impl UpgradeWorker {
     }
 
     async fn tidy(&self) {
-        let data_dir = self.settings().data_dir;
+        let data_dir = self.context.settings().data_dir;
         let tidying = beside(async move || upgrade::tidy(&data_dir));
         if let Err(error) = tidying.await.and_then(|done| Ok(done?)) {
             tracing::warn!("what an upgrade has replaced stays: {error}");

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
+use crate::agent::tasks::update_report;
 use crate::backup::options::{Address, Home};
 use crate::backup::report::{Restoration, Taken};
 use crate::backup::restoring::{self, RestoreSpec};
@@ -98,7 +99,7 @@ impl BackupWorker {
         restore_spec: &RestoreSpec,
         reply: oneshot::Sender<Taken>,
     ) -> Option<Restored> {
-        let paused = self.view.borrow().settings.pause;
+        let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
             true => Err(Obstacle::Paused),
             false => examine(backup, settings, restore_spec).await,
@@ -119,7 +120,7 @@ impl BackupWorker {
             backup = task.found.backup.label,
             "the cluster is to go back to {target}: restoring beside the data, clients go on meanwhile"
         );
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             report.restore = Some(Restoration {
                 target,
                 since: clock::wall(),
@@ -130,7 +131,7 @@ impl BackupWorker {
         let busy = Taken::Trouble("the cluster is being restored".to_owned());
         match self.attend(prepare(backup, settings, &task), &busy).await {
             Ok(disabled) => {
-                self.tell(|report| {
+                update_report(&self.report, |report| {
                     if let Some(restore) = &mut report.restore {
                         restore.disabled = disabled;
                     }
@@ -157,7 +158,7 @@ impl BackupWorker {
                 "the last moments before the restore may not be restorable by time: {error}"
             );
         }
-        let commands = self.commands.clone();
+        let commands = self.context.commands.clone();
         let (reply, outcome) = oneshot::channel();
         let asking = async {
             let data = Data::Restored;
@@ -213,7 +214,7 @@ impl BackupWorker {
     }
 
     fn end_restore(&self, end: Result<std::path::PathBuf, String>) {
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             if let Some(restore) = &mut report.restore {
                 restore.end = Some(end);
             }

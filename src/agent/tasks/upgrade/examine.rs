@@ -58,7 +58,11 @@ impl UpgradeWorker {
         }
         if let Some(cluster) = view.current_cluster(clock::now()) {
             let limit = view.settings.maximum_lag_on_failover;
-            let members = Members::new(self.client.clone(), &view.scope, cluster.system_ids());
+            let members = Members::new(
+                self.context.client.clone(),
+                &view.scope,
+                cluster.system_ids(),
+            );
             for member in cluster.members.values().filter(|it| it.name != view.name) {
                 findings.extend(match trouble(member, cluster, limit) {
                     Some(text) => Some(blocks(text)),
@@ -85,10 +89,10 @@ impl UpgradeWorker {
             let mut members = cluster.iter().flat_map(|cluster| cluster.members.values());
             of_cluster(view).is_empty() && members.all(follows)
         };
-        let mut view = self.view.clone();
+        let mut view = self.context.view.clone();
         let settled = view.wait_for(|view| is_in_order(view));
         let _late = tokio::time::timeout(SETTLE_LIMIT, settled).await.is_err();
-        self.view.borrow().clone()
+        self.context.view.borrow().clone()
     }
 }
 

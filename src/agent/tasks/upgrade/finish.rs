@@ -19,7 +19,7 @@ const OUTDATED: &str = "SELECT name::text FROM pg_catalog.pg_available_extension
 
 impl UpgradeWorker {
     pub(super) async fn finish(&self) {
-        let settings = self.settings();
+        let settings = self.context.settings();
         self.tidy().await;
         for (what, done) in [
             ("extensions", update_extensions(&settings).await),

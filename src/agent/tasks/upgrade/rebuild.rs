@@ -2,6 +2,7 @@
 
 use tokio::sync::oneshot;
 
+use crate::agent::tasks::update_report;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::collations::{self, RebuildError, Stale};
@@ -10,8 +11,8 @@ use super::UpgradeWorker;
 
 impl UpgradeWorker {
     pub(super) async fn rebuild(&mut self, reply: oneshot::Sender<Result<Vec<String>, String>>) {
-        let settings = self.settings();
-        let is_leader = self.view.borrow().takes_writes(clock::now());
+        let settings = self.context.settings();
+        let is_leader = self.context.view.borrow().takes_writes(clock::now());
         let found = match is_leader {
             true => collations::survey(&settings)
                 .await
@@ -27,7 +28,7 @@ impl UpgradeWorker {
         if !begins {
             return;
         }
-        self.tell(|report| report.rebuilt = Some(None));
+        update_report(&self.report, |report| report.rebuilt = Some(None));
         let rebuilding = rebuild_indexes(&settings);
         let end = self.attend(rebuilding, "indexes are being rebuilt").await;
         let end = end.map_err(|error| error.to_string());
@@ -35,7 +36,7 @@ impl UpgradeWorker {
             Ok(()) => tracing::info!("text is sorted by the rules of this system everywhere"),
             Err(reason) => tracing::error!("not all indexes are rebuilt: {reason}"),
         }
-        self.tell(|report| {
+        update_report(&self.report, |report| {
             if end.is_ok() {
                 report.collations.clear();
             }

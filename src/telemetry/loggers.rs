@@ -1,0 +1,90 @@
+//! The names of loggers, which users write in `log.loggers` and read in a line's `name` field.
+//!
+//! A logger is named after its module, except where it was released under another name.
+
+/// Released names and their modules, both without the leading `howdah::`.
+const RELEASED: &[(&str, &str)] = &[
+    ("agent::backups", "agent::tasks::backups"),
+    ("agent::callbacks", "agent::instance::callbacks"),
+    ("agent::citus", "agent::tasks::citus"),
+    ("agent::contact", "agent::leadership::peer_heartbeat"),
+    ("agent::cut", "agent::instance::cut"),
+    ("agent::disk", "agent::instance::disk"),
+    ("agent::effective", "agent::instance::effective"),
+    ("agent::failsafe", "agent::leadership::failsafe"),
+    ("agent::files", "agent::instance::files"),
+    ("agent::following", "agent::instance::following"),
+    ("agent::lane", "agent::blocking_worker"),
+    ("agent::lead", "agent::leadership::lead"),
+    ("agent::lease", "agent::leadership::lease"),
+    ("agent::leftover", "agent::leadership::leftover"),
+    ("agent::lineage", "agent::instance::lineage"),
+    ("agent::live", "agent::tasks::live"),
+    ("agent::namesake", "agent::leadership::namesake"),
+    ("agent::own_slot", "agent::instance::own_slot"),
+    ("agent::plan", "agent::instance::plan"),
+    ("agent::programs", "agent::instance::programs"),
+    ("agent::refusals", "agent::instance::refusals"),
+    ("agent::said", "agent::log_dedup"),
+    ("agent::sentry", "agent::leadership::leader_monitor"),
+    ("agent::server", "agent::instance::server"),
+    ("agent::serving", "agent::instance::serving"),
+    ("agent::slots", "agent::instance::slots"),
+    ("agent::upgrade", "agent::tasks::upgrade"),
+    ("agent::vet", "agent::instance::vet"),
+    ("agent::watchdog", "agent::leadership::watchdog"),
+    ("agent::work", "agent::jobs"),
+    ("api::door", "api::listen_socket"),
+    ("api::lobby", "api::pending"),
+    ("router::picture", "router::routing"),
+];
+
+/// The module that a configured logger name stands for.
+pub(super) fn module_path(name: &str) -> String {
+    translate(name, RELEASED.iter().copied())
+}
+
+/// The logger name that the lines of a module show.
+pub(super) fn name(module_path: &str) -> String {
+    translate(
+        module_path,
+        RELEASED.iter().map(|&(name, module)| (module, name)),
+    )
+}
+
+fn translate<'a>(path: &str, mut pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    let translated = pairs.find_map(|(from, to)| {
+        let rest = path.strip_prefix("howdah::")?.strip_prefix(from)?;
+        (rest.is_empty() || rest.starts_with("::")).then(|| format!("howdah::{to}{rest}"))
+    });
+    translated.unwrap_or_else(|| path.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_name_works_in_both_directions() {
+        for (logger, module) in [
+            (
+                "howdah::agent::work::restore",
+                "howdah::agent::jobs::restore",
+            ),
+            ("howdah::agent::lead", "howdah::agent::leadership::lead"),
+            ("howdah::agent::leadership", "howdah::agent::leadership"),
+            ("howdah::dcs", "howdah::dcs"),
+        ] {
+            assert_eq!(module_path(logger), module);
+            assert_eq!(name(module), logger);
+        }
+    }
+
+    #[test]
+    fn every_released_name_leads_to_a_module() {
+        for (_, module) in RELEASED {
+            let file = format!("src/{}.rs", module.replace("::", "/"));
+            assert!(std::path::Path::new(&file).exists(), "{file}");
+        }
+    }
+}

@@ -213,9 +213,9 @@ struct Addresses {
 impl Addresses {
     fn of(config: &config::Config) -> Addresses {
         Addresses {
-            conn_url: config.postgresql.conn_url(),
+            conn_url: config.conn_url(),
             api_url: config.api_url(),
-            proxy_url: config.postgresql.proxy_url(),
+            proxy_url: config.proxy_url(),
         }
     }
 }

@@ -22,6 +22,7 @@ pub mod sample;
 pub mod secrets;
 pub mod sections;
 pub mod server_files;
+pub mod store_table;
 mod stores;
 pub mod superusers;
 pub mod text;
@@ -328,22 +329,56 @@ impl Config {
             &mut new.config_dir,
             &old.config_dir,
         );
-        let (base, old_base) = (&mut new.config_base_name, &old.config_base_name);
-        keep(all, "postgresql.config_base_name", base, old_base);
-        keep(all, "postgresql.bin_dir", &mut new.bin_dir, &old.bin_dir);
         new.programs.clone_from(&old.programs);
-        keep(all, "postgresql.database", &mut new.database, &old.database);
-        // These are also read from the section as it was written, which is laid over the dynamic configuration's.
-        let before = in_force.local.0.get("postgresql");
-        if let Some(Value::Object(written)) = self.local.0.get_mut("postgresql") {
-            for name in ["config_base_name", "bin_dir", "database"] {
-                match before.and_then(|section| section.get(name)) {
-                    Some(value) => written.insert(name.to_owned(), value.clone()),
-                    None => written.remove(name),
-                };
+        new.host_bin_dir.clone_from(&old.host_bin_dir);
+        for key in [
+            "postgresql.config_base_name",
+            "postgresql.bin_dir",
+            "postgresql.database",
+        ] {
+            let name = key.trim_start_matches("postgresql.");
+            let before = in_force.local_postgresql(name);
+            if self.local_postgresql(name) == before {
+                continue;
+            }
+            kept.push(key);
+            match (before, self.local.0.get_mut("postgresql")) {
+                (Some(value), _) => env::put(&mut self.local.0, key, value.clone()),
+                (None, Some(Value::Object(section))) => drop(section.remove(name)),
+                (None, _) => {}
             }
         }
         kept
+    }
+
+    /// `conn_url` of the member key (spec/configuration.md §3.3).
+    #[must_use]
+    pub fn conn_url(&self) -> String {
+        self.postgres_url(&self.postgresql.connect_address)
+    }
+
+    /// `proxy_url` of the member key.
+    #[must_use]
+    pub fn proxy_url(&self) -> Option<String> {
+        Some(self.postgres_url(self.postgresql.proxy_address.as_ref()?))
+    }
+
+    fn postgres_url(&self, address: &HostPort) -> String {
+        format!("postgres://{address}/{}", self.local_database())
+    }
+
+    /// A key of the local `postgresql` section, as it was written.
+    pub(crate) fn local_postgresql(&self, name: &str) -> Option<&Value> {
+        self.local.0.get("postgresql")?.get(name)
+    }
+
+    /// The database for administrative connections, for processes that do not read the dynamic configuration.
+    #[must_use]
+    pub fn local_database(&self) -> String {
+        let given = self
+            .local_postgresql("database")
+            .filter(|it| value::is_truthy(it));
+        given.map_or_else(|| "postgres".to_owned(), value::text)
     }
 
     /// Reads and checks the whole configuration; changes nothing anywhere.

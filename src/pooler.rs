@@ -100,7 +100,7 @@ impl Pooler {
                 "PATRONI_POOLER_PASSWORD is not set, and there is no password of the replication user to make one of"
             );
         };
-        let (database, wait) = (&config.postgresql.database, config.router.wait);
+        let (database, wait) = (&config.local_database(), config.router.wait);
         let settings = Settings::new(&config.pooler, database, wait, password);
         settings.context("pooler.listen is not set")
     }

@@ -86,7 +86,7 @@ pub fn fingerprint(config: &Config) -> Option<String> {
                 .ok()
         })
         .collect();
-    let pooler = format!("{pooler:?} {files:?} {}", config.postgresql.database);
+    let pooler = format!("{pooler:?} {files:?} {}", config.local_database());
     Some(format!("{} {}", hash(own), hash((pooler, password))))
 }
 

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use super::variables::{self, Kind, PARAMETER_PREFIX, STORE_SECTIONS, Variable};
+use super::store_table::STORE_SECTIONS;
+use super::variables::{self, Kind, PARAMETER_PREFIX, Variable};
 use super::{Fault, foreign, names, text, value, yaml};
 
 /// What configuration may ask of its surroundings; tests use [`FakeEnvironment`].

@@ -11,7 +11,8 @@ use figment::value::{Dict, Map as FigmentMap};
 use figment::{Figment, Metadata, Profile, Provider};
 use serde_json::{Map, Value};
 
-use super::variables::{self, STORE_SECTIONS};
+use super::store_table::STORE_SECTIONS;
+use super::variables;
 use super::{Fault, env, text, yaml};
 
 /// One source of settings.

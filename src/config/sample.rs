@@ -24,7 +24,7 @@ const ORDER: [&[&str]; 3] = [
         "ctl",
         "citus",
     ],
-    &super::variables::STORE_SECTIONS,
+    super::store_table::STORE_SECTIONS,
     &["bootstrap", "postgresql", "watchdog", "tags"],
 ];
 

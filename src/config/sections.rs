@@ -253,16 +253,10 @@ pub struct LocalPostgres {
     pub data_dir: PathBuf,
     /// Directory of the configuration files.
     pub config_dir: PathBuf,
-    /// `postgresql` of `postgresql.conf`.
-    pub config_base_name: String,
-    /// Directory of the binaries; `None` = `PATH`.
-    pub bin_dir: Option<PathBuf>,
+    /// Where this host has the binaries, for when no configuration sets `bin_dir`. `None` means `PATH`.
+    pub host_bin_dir: Option<PathBuf>,
     /// The directory of the binaries for data of another major version than `bin_dir` serves. It is not configured: the agent finds it.
     pub programs: Option<PathBuf>,
-    /// Renamed binaries.
-    pub bin_name: BTreeMap<String, String>,
-    /// Database of administrative connections.
-    pub database: String,
     pub pgpass: PathBuf,
     /// Users.
     pub authentication: Authentication,
@@ -271,29 +265,6 @@ pub struct LocalPostgres {
 }
 
 impl LocalPostgres {
-    /// The path of a binary: renamed by `bin_name`, in `bin_dir` or left to `PATH`.
-    #[must_use]
-    pub fn binary(&self, name: &str) -> PathBuf {
-        let name = self.bin_name.get(name).map_or(name, String::as_str);
-        self.bin_dir
-            .as_ref()
-            .map_or_else(|| PathBuf::from(name), |dir| dir.join(name))
-    }
-
-    /// `conn_url` of the member key (§3.3).
-    #[must_use]
-    pub fn conn_url(&self) -> String {
-        format!("postgres://{}/{}", self.connect_address, self.database)
-    }
-
-    /// `proxy_url` of the member key.
-    #[must_use]
-    pub fn proxy_url(&self) -> Option<String> {
-        self.proxy_address
-            .as_ref()
-            .map(|address| format!("postgres://{address}/{}", self.database))
-    }
-
     /// The directory that holds the data directory; the embedded store and generated passwords live there too.
     #[must_use]
     pub fn parent_dir(&self) -> PathBuf {
@@ -447,7 +418,7 @@ fn is_container_id(name: &str) -> bool {
 
 /// Whether no store is named that others could share.
 fn stands_alone(reader: &Reader<'_>) -> bool {
-    let mut stores = variables::STORE_SECTIONS.iter();
+    let mut stores = super::store_table::STORE_SECTIONS.iter();
     !stores.any(|store| *store != "raft" && reader.is_given(store))
         && !reader
             .get("raft.partner_addrs")
@@ -1178,6 +1149,11 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
             reader.fault(&key, format!("{key} is not a dictionary"));
         }
     }
+    // These are only checked here. They get their types once the dynamic configuration is known.
+    reader.text("postgresql.config_base_name");
+    reader.path("postgresql.bin_dir");
+    reader.text_map("postgresql.bin_name");
+    reader.text("postgresql.database");
     for option in ["use_unix_socket", "use_unix_socket_repl", "use_pg_rewind"] {
         reader.boolean(&format!("postgresql.{option}"));
     }
@@ -1188,25 +1164,8 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
         config_dir: reader
             .path("postgresql.config_dir")
             .map_or_else(|| data_dir.clone(), absolute),
-        config_base_name: reader
-            .text("postgresql.config_base_name")
-            .unwrap_or_else(|| "postgresql".to_owned()),
-        // A file that leaves `bin_dir` empty means PATH, as with Patroni.
-        bin_dir: if reader
-            .layers
-            .local
-            .get("postgresql")
-            .is_some_and(|p| p.get("bin_dir").is_some())
-        {
-            reader.path("postgresql.bin_dir")
-        } else {
-            host.bin_dir.clone()
-        },
+        host_bin_dir: host.bin_dir.clone(),
         programs: None,
-        bin_name: reader.text_map("postgresql.bin_name").unwrap_or_default(),
-        database: reader
-            .text("postgresql.database")
-            .unwrap_or_else(|| "postgres".to_owned()),
         pgpass: reader
             .path("postgresql.pgpass")
             .unwrap_or_else(|| own_password_file(host.home.as_deref(), &data_dir)),

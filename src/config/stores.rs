@@ -1,6 +1,6 @@
 //! The store sections (spec/configuration.md §3.7): which one is used, and all its keys.
 //!
-//! Every section parses even where this build has no backend for it; the store's registry refuses later.
+//! Every section parses even where this build has no backend for it; `dcs::open` refuses it later.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::reader::Reader;
-use super::variables::STORE_SECTIONS;
+use super::store_table::{STORE_SECTIONS, STORES, StoreKind};
 use super::{Fault, HostPort, Secret, Source, value};
 use crate::percent;
 
@@ -29,15 +29,16 @@ impl DcsSection {
     /// Patroni's name of the section.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        match self {
-            DcsSection::Consul(_) => "consul",
-            DcsSection::Etcd(_) => "etcd",
-            DcsSection::Etcd3(_) => "etcd3",
-            DcsSection::Exhibitor(_) => "exhibitor",
-            DcsSection::Kubernetes(_) => "kubernetes",
-            DcsSection::Raft(_) => "raft",
-            DcsSection::Zookeeper(_) => "zookeeper",
-        }
+        let kind = match self {
+            DcsSection::Consul(_) => StoreKind::Consul,
+            DcsSection::Etcd(_) => StoreKind::Etcd,
+            DcsSection::Etcd3(_) => StoreKind::Etcd3,
+            DcsSection::Exhibitor(_) => StoreKind::Exhibitor,
+            DcsSection::Kubernetes(_) => StoreKind::Kubernetes,
+            DcsSection::Raft(_) => StoreKind::Raft,
+            DcsSection::Zookeeper(_) => StoreKind::Zookeeper,
+        };
+        kind.row().section
     }
 
     /// The servers that are known by address, `host:port` each; the other nodes of the embedded store.
@@ -256,14 +257,17 @@ pub(crate) fn section(
             reader.faults.push(fault);
         }
     }
-    match present.first().copied() {
-        Some("consul") => consul(reader).map(DcsSection::Consul),
-        Some("etcd") => etcd(reader, "etcd").map(DcsSection::Etcd),
-        Some("etcd3") => etcd(reader, "etcd3").map(DcsSection::Etcd3),
-        Some("exhibitor") => exhibitor(reader, "exhibitor").map(DcsSection::Exhibitor),
-        Some("kubernetes") => kubernetes(reader).map(DcsSection::Kubernetes),
-        Some("zookeeper") => zookeeper(reader, "zookeeper", true).map(DcsSection::Zookeeper),
-        Some(_) => raft(reader, source, parent_dir).map(DcsSection::Raft),
+    let used = STORES.iter().find(|row| present.contains(&row.section));
+    match used.map(|row| row.kind) {
+        Some(StoreKind::Consul) => consul(reader).map(DcsSection::Consul),
+        Some(StoreKind::Etcd) => etcd(reader, "etcd").map(DcsSection::Etcd),
+        Some(StoreKind::Etcd3) => etcd(reader, "etcd3").map(DcsSection::Etcd3),
+        Some(StoreKind::Exhibitor) => exhibitor(reader, "exhibitor").map(DcsSection::Exhibitor),
+        Some(StoreKind::Kubernetes) => kubernetes(reader).map(DcsSection::Kubernetes),
+        Some(StoreKind::Zookeeper) => {
+            zookeeper(reader, "zookeeper", true).map(DcsSection::Zookeeper)
+        }
+        Some(StoreKind::Raft) => raft(reader, source, parent_dir).map(DcsSection::Raft),
         // A variable that holds a configuration is part of the environment, which needs no word on the store.
         None if source.sources.path.is_some() => {
             reader.fault(

@@ -47,17 +47,19 @@ fn scope_and_name_are_enough() {
     assert_eq!(config.base_path(), "/service/demo");
     assert!(config.log.deduplicate_heartbeat_logs);
     assert_eq!(config.postgresql.listen.listen_addresses(), "0.0.0.0");
-    assert_eq!(
-        config.postgresql.conn_url(),
-        "postgres://10.0.0.1:5432/postgres"
-    );
+    assert_eq!(config.conn_url(), "postgres://10.0.0.1:5432/postgres");
     assert_eq!(config.api_url(), "http://10.0.0.1:8008/patroni");
     assert_eq!(
         config.postgresql.data_dir,
         Path::new("/var/lib/postgresql/data")
     );
     assert_eq!(
-        config.postgresql.binary("pg_ctl"),
+        config
+            .postgresql
+            .host_bin_dir
+            .as_ref()
+            .unwrap()
+            .join("pg_ctl"),
         Path::new("/usr/lib/postgresql/17/bin/pg_ctl")
     );
     let DcsSection::Raft(raft) = &config.dcs else {
@@ -159,6 +161,27 @@ fn patroni_configuration_stands_for_the_file_and_merges() {
     assert_eq!(
         (config.scope.as_str(), config.name.as_str()),
         ("robin", "postgresql0")
+    );
+}
+
+#[test]
+fn a_reload_keeps_the_database_and_the_binaries_of_the_running_server() {
+    let load = |section: &str| {
+        let text = format!("{{scope: s, name: n, postgresql: {section}}}");
+        let environment = FakeEnvironment::new(&[("PATRONI_CONFIGURATION", &text)]);
+        Config::load(None, &environment).unwrap().config
+    };
+    let in_force = load("{database: admin}");
+    let mut reloaded = load("{bin_dir: /opt/bin, use_pg_rewind: true}");
+    assert_eq!(reloaded.local_database(), "postgres");
+    assert_eq!(
+        reloaded.keep_for_life(&in_force),
+        ["postgresql.bin_dir", "postgresql.database"]
+    );
+    assert!(reloaded.conn_url().ends_with("/admin"));
+    assert_eq!(
+        reloaded.local.0["postgresql"],
+        json!({"database": "admin", "use_pg_rewind": true})
     );
 }
 

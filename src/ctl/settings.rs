@@ -4,18 +4,10 @@
 
 use std::path::PathBuf;
 
+use crate::config::store_table::{AddressKeys, STORES, StoreKind};
 use crate::config::{self, Config, Environment, FakeEnvironment, Purpose};
 
 use super::{Failure, Globals, error};
-
-/// Scheme, default port and the variable of its address, in the order in which a bare port is looked up.
-const STORES: [(&str, u16, &str); 5] = [
-    ("zookeeper", 2181, "PATRONI_ZOOKEEPER_HOSTS"),
-    ("exhibitor", 8181, "PATRONI_EXHIBITOR_HOSTS"),
-    ("consul", 8500, "PATRONI_CONSUL_HOST"),
-    ("etcd", 2379, "PATRONI_ETCD_HOST"),
-    ("etcd3", 2379, "PATRONI_ETCD3_HOST"),
-];
 
 /// The configuration for one cluster.
 pub(super) fn load(
@@ -95,13 +87,13 @@ fn parse_dcs_url(url: &str) -> Result<(crate::config::DcsSection, Option<String>
         None => return error(format!("{url} is not a DCS URL")),
     };
     let store = match scheme {
-        Some(scheme) => STORES.iter().find(|(name, _, _)| *name == scheme),
+        Some(scheme) => STORES.iter().find(|row| row.section == scheme),
         None => STORES
             .iter()
-            .find(|(_, default, _)| Some(*default) == port)
-            .or(Some(&STORES[3])),
+            .find(|row| row.url.is_some_and(|(default, _)| Some(default) == port))
+            .or(Some(StoreKind::Etcd.row())),
     };
-    let Some((name, default_port, variable)) = store else {
+    let Some((store, (default_port, keys))) = store.and_then(|row| Some((row, row.url?))) else {
         return error(format!("Unknown dcs scheme: {}", scheme.unwrap_or("")));
     };
     let host = if host.is_empty() {
@@ -109,24 +101,24 @@ fn parse_dcs_url(url: &str) -> Result<(crate::config::DcsSection, Option<String>
     } else {
         host
     };
-    let port = port.unwrap_or(*default_port);
+    let port = port.unwrap_or(default_port);
     let bracketed = if host.contains(':') {
         format!("[{host}]")
     } else {
         host.clone()
     };
-    let address = match *name {
-        "zookeeper" => format!("'{bracketed}:{port}'"),
-        "exhibitor" => format!("'{host}'"),
-        _ => format!("{bracketed}:{port}"),
+    let variable = |key: &str| store.variable_prefix() + key;
+    let variables = match keys {
+        AddressKeys::Host => vec![(variable("HOST"), format!("{bracketed}:{port}"))],
+        AddressKeys::Hosts => vec![(variable("HOSTS"), format!("'{bracketed}:{port}'"))],
+        AddressKeys::HostsAndPort => vec![
+            (variable("HOSTS"), format!("'{host}'")),
+            (variable("PORT"), port.to_string()),
+        ],
     };
-    let mut variables = vec![(*variable, address)];
-    if *name == "exhibitor" {
-        variables.push(("PATRONI_EXHIBITOR_PORT", port.to_string()));
-    }
     let pairs: Vec<(&str, &str)> = variables
         .iter()
-        .map(|(name, value)| (*name, value.as_str()))
+        .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
     let loaded = Config::load_for(Purpose::Client, None, &FakeEnvironment::new(&pairs))
         .map_err(|faults| Failure::Error(faults.to_string()))?;

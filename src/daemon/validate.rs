@@ -319,7 +319,8 @@ fn add_computed(document: &mut Map<String, Value>, config: &Config) {
             user(&postgresql.authentication.replication),
         ),
     ];
-    if let Some(directory) = &postgresql.bin_dir {
+    let (effective, _) = Effective::build(config, &Dynamic::default(), None);
+    if let Some(directory) = &effective.settings.bin_dir {
         computed.push(("postgresql.bin_dir", directory.display().to_string()));
     }
     if let DcsSection::Raft(raft) = &config.dcs {

@@ -1,35 +1,7 @@
-//! Opens the store that a configuration names.
-//!
-//! To add a store:
-//!
-//! 1. Implement [`super::Dcs`] in a module beside this one, behind a feature in `Cargo.toml`. `dcs/memory.rs` is the reference.
-//! 2. Add its name to `STORE_SECTIONS` and its variables to the table, both in `config/variables.rs`.
-//! 3. Give it a variant of [`DcsSection`] and an arm in `section`, both in `config/stores.rs`.
-//! 4. Add it to `STORES` and `connect` in this file, and to `ctl/settings.rs` if `--dcs-url` is to accept it.
-//! 5. Register it in `tests/dcs/main.rs`, which runs the same suite against every store.
-
-use anyhow::bail;
+//! Opens the store that a configuration names. `config/store_table.rs` says how to add one.
 
 use super::{Identity, Store};
 use crate::config::{Config, DcsSection};
-
-/// The sections of the configuration that this build has a store for.
-const STORES: &[&str] = &[
-    #[cfg(feature = "consul")]
-    "consul",
-    #[cfg(feature = "etcd")]
-    "etcd",
-    #[cfg(feature = "etcd3")]
-    "etcd3",
-    #[cfg(feature = "zookeeper")]
-    "exhibitor",
-    #[cfg(feature = "kubernetes")]
-    "kubernetes",
-    #[cfg(feature = "raft")]
-    "raft",
-    #[cfg(feature = "zookeeper")]
-    "zookeeper",
-];
 
 /// Opens the configured store for a member. Does not wait until it answers.
 ///
@@ -53,29 +25,15 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
                 open_client(config, &identity)
             }
         },
-        _ => connect(config, &identity),
+        _ => open_client(config, &identity),
     }
 }
 
-/// Opens the configured store for the command line, which is no member: no session, no node of its own.
+/// Opens the configured store without starting a node of the embedded store, as the command line does.
 ///
 /// # Errors
 /// See [`open`].
 pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
-    match &config.dcs {
-        #[cfg(feature = "raft")]
-        DcsSection::Raft(section) => {
-            let mut addresses = section.partner_addrs.clone();
-            addresses.splice(0..0, section.self_addr.clone());
-            let password = section.password.clone();
-            Ok(super::raft::client(addresses, password, identity))
-        }
-        _ => connect(config, identity),
-    }
-}
-
-/// The stores that are servers elsewhere.
-fn connect(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
     match &config.dcs {
         #[cfg(feature = "consul")]
         DcsSection::Consul(section) => Ok(super::consul::connect(
@@ -101,13 +59,25 @@ fn connect(config: &Config, identity: &Identity) -> anyhow::Result<Store> {
             identity,
             &exhibitor_settings(section),
         )?),
+        #[cfg(feature = "raft")]
+        DcsSection::Raft(section) => {
+            let mut addresses = section.partner_addrs.clone();
+            addresses.splice(0..0, section.self_addr.clone());
+            let password = section.password.clone();
+            Ok(super::raft::client(addresses, password, identity))
+        }
+        #[cfg(not(feature = "all-stores"))]
         other => {
+            let built = crate::config::store_table::STORES
+                .iter()
+                .filter(|row| row.is_built);
+            let built: Vec<&str> = built.map(|row| row.section).collect();
             // A build without any store has no use for it.
             let _ = identity;
-            bail!(
+            anyhow::bail!(
                 "the store {:?} is not supported by this build, which has {}",
                 other.name(),
-                STORES.join(", ")
+                built.join(", ")
             )
         }
     }

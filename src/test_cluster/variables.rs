@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
+use crate::config::store_table::STORES;
 use crate::config::{Fault, Faults, HostPort, TEST_CLUSTER_MEMBERS, env, value};
 use crate::healthcheck::local_address;
 
@@ -19,18 +20,13 @@ const CLIENT_PORTS: [&str; 2] = ["PATRONI_ROUTER_LISTEN", "PATRONI_ROUTER_REPLIC
 const PARAMETERS: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
 const THROWAWAY: &str = "PATRONI_THROWAWAY";
 
-/// The beginnings of variables that are refused: they differ from member to member, or would tie the cluster to a real one's store, backups or device.
-const RESERVED: [&str; 26] = [
+/// Prefixes that are refused, besides those of the stores: they differ between members, or would tie the cluster to a real one's backups or device.
+const RESERVED: [&str; 19] = [
     "PATRONI_BACKUP_REPOSITORY",
     "PATRONI_CITUS_",
     "PATRONI_CONFIGURATION",
-    "PATRONI_CONSUL_",
     "PATRONI_CTL_",
-    "PATRONI_ETCD3_",
-    "PATRONI_ETCD_",
-    "PATRONI_EXHIBITOR_",
     "PATRONI_GUARD",
-    "PATRONI_KUBERNETES_",
     "PATRONI_LOG_DIR",
     "PATRONI_NAME",
     "PATRONI_POSTGRESQL_CONFIG_DIR",
@@ -38,14 +34,12 @@ const RESERVED: [&str; 26] = [
     "PATRONI_POSTGRESQL_DATA_DIR",
     "PATRONI_POSTGRESQL_LISTEN",
     "PATRONI_POSTGRESQL_PGPASS",
-    "PATRONI_RAFT_",
     "PATRONI_RESTAPI_",
     "PATRONI_ROUTER_MEMBERS",
     "PATRONI_ROUTER_STATUS_LISTEN",
     "PATRONI_STANDBY_CLUSTER_",
     "PATRONI_TAGS_",
     "PATRONI_WATCHDOG_",
-    "PATRONI_ZOOKEEPER_",
     "POSTGRES_INITDB_WALDIR",
 ];
 
@@ -61,6 +55,13 @@ pub(super) struct Variables {
     client_ports: [HostPort; 2],
     pub(super) is_throwaway: bool,
     is_in_image: bool,
+}
+
+fn is_reserved(name: &str) -> bool {
+    RESERVED.iter().any(|prefix| name.starts_with(prefix))
+        || STORES
+            .iter()
+            .any(|store| name.starts_with(&store.variable_prefix()))
 }
 
 fn fault(name: &str, reason: impl Into<String>) -> Faults {
@@ -115,9 +116,7 @@ impl Variables {
         let reason = "cannot be set for `howdah cluster`, which arranges its members, their addresses and their store itself; unset it";
         let reserved: Vec<Fault> = given
             .iter()
-            .filter(|(name, text)| {
-                !text.is_empty() && RESERVED.iter().any(|it| name.starts_with(it))
-            })
+            .filter(|(name, text)| !text.is_empty() && is_reserved(name))
             .map(|(name, _)| Fault::new(name, reason))
             .collect();
         if !reserved.is_empty() {

@@ -343,7 +343,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
             .iter()
             .map(|(tool, name)| (tool.clone(), value::text(name)))
             .collect(),
-        _ => local.bin_name.clone(),
+        _ => BTreeMap::new(),
     };
     let settings = Settings {
         data_dir: local.data_dir.clone(),
@@ -353,7 +353,9 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         bin_dir: match (&local.programs, read.section.get("bin_dir")) {
             (Some(programs), _) => Some(programs.clone()),
             (None, Some(_)) => read.text("bin_dir").map(PathBuf::from),
-            (None, None) => local.bin_dir.clone(),
+            // A local `bin_dir` without a value means PATH, as with Patroni.
+            (None, None) if config.local_postgresql("bin_dir").is_some() => None,
+            (None, None) => local.host_bin_dir.clone(),
         },
         bin_name,
         listen_addresses: local.listen.addresses.clone(),

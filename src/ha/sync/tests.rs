@@ -10,7 +10,7 @@ use super::*;
 use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, Tie};
 use crate::ha::decision::Job;
 use crate::ha::observation::*;
-use crate::ha::{Decision, decide};
+use crate::ha::{Decision, Memory, decide};
 use crate::types::{Moment, Revision, Role, SystemId, Timeline, WallTime};
 
 /// A small generator with a seed (xorshift64*).
@@ -875,7 +875,7 @@ fn an_unanswered_write_is_settled_before_the_list_shrinks() {
     let (mut world, memory) = settled(STRICT);
     let mut obs = world.primary_observation();
     let mut doubtful = memory.clone();
-    doubtful.sync_doubt = Some((world.sync.revision, world.now));
+    doubtful.sync.doubt = Some((world.sync.revision, world.now));
     assert_eq!(decide(&obs, &doubtful).why, Why::SettlingSync);
     obs.tried.write = Some(Outcome::Unknown);
     assert_eq!(decide(&obs, &doubtful).step, Step::Rest);

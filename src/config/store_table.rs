@@ -1,0 +1,80 @@
+//! The table of stores. Configuration, the command line, the test cluster and error messages all take their list of stores from here.
+//!
+//! To add a store:
+//!
+//! 1. Implement `dcs::Dcs` in a new module of `dcs`, behind a feature in `Cargo.toml`. `dcs/memory.rs` is the reference.
+//! 2. Add a row below. The compiler then asks for the function that reads its section (`config/stores.rs`) and for the call that opens it
+//!    (`dcs/open.rs`).
+//! 3. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
+//! 4. Register it in `tests/dcs/main.rs`, which runs the same suite against every store.
+
+use AddressKeys::{Host, Hosts, HostsAndPort};
+
+/// Declares [`StoreKind`] and [`STORES`] from the same rows, so that neither can miss a store.
+macro_rules! stores {
+    ($($kind:ident, $section:literal, $feature:literal, $url:expr;)*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum StoreKind {
+            $($kind),*
+        }
+
+        /// Every store. If several are configured, the first one wins (spec/configuration.md §3.7).
+        pub const STORES: &[StoreRow] = &[$(StoreRow {
+            kind: StoreKind::$kind,
+            section: $section,
+            is_built: cfg!(feature = $feature),
+            url: $url,
+        }),*];
+
+        /// The top-level configuration key of each store, in the order of [`STORES`].
+        pub const STORE_SECTIONS: &[&str] = &[$($section),*];
+    };
+}
+
+stores! {
+    // kind     section       feature       --dcs-url
+    Consul,     "consul",     "consul",     Some((8500, Host));
+    Etcd,       "etcd",       "etcd",       Some((2379, Host));
+    Etcd3,      "etcd3",      "etcd3",      Some((2379, Host));
+    Exhibitor,  "exhibitor",  "zookeeper",  Some((8181, HostsAndPort));
+    Kubernetes, "kubernetes", "kubernetes", None;
+    Raft,       "raft",       "raft",       None;
+    Zookeeper,  "zookeeper",  "zookeeper",  Some((2181, Hosts));
+}
+
+#[derive(Debug)]
+pub struct StoreRow {
+    pub kind: StoreKind,
+    /// The store's top-level key in the configuration, and its scheme in `--dcs-url`.
+    pub section: &'static str,
+    /// Whether this binary was compiled with the store. Its section is read either way.
+    pub is_built: bool,
+    /// The default port and the keys that take the address, if `patronictl --dcs-url` accepts the store.
+    pub url: Option<(u16, AddressKeys)>,
+}
+
+/// The keys in which a store's section takes the address of a server.
+#[derive(Debug, Clone, Copy)]
+pub enum AddressKeys {
+    /// `host` is `host:port`.
+    Host,
+    /// `hosts` is a list of `host:port`.
+    Hosts,
+    /// `hosts` is a list of names, and `port` applies to all of them.
+    HostsAndPort,
+}
+
+impl StoreKind {
+    #[must_use]
+    pub fn row(self) -> &'static StoreRow {
+        &STORES[self as usize]
+    }
+}
+
+impl StoreRow {
+    /// The prefix of the store's environment variables, such as `PATRONI_ETCD3_`.
+    #[must_use]
+    pub fn variable_prefix(&self) -> String {
+        format!("PATRONI_{}_", self.section.to_uppercase())
+    }
+}

@@ -73,7 +73,6 @@ use tls::Tls;
 
 /// Connections on which something has been said. Each holds up to 20 kB, so that all of them stay below 25 MB.
 const MAX_CONNECTIONS: usize = 1024;
-/// Largest request body.
 const BODY_LIMIT: usize = 1 << 20;
 /// Time for a request body to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(5);

@@ -125,7 +125,6 @@ pub fn leader_address(cluster: &Cluster, leader: &MemberName) -> Option<Address>
 /// One change of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// A new row.
     Add {
         address: Address,
         group: u32,
@@ -134,10 +133,8 @@ pub enum Change {
     /// Another address for a row.
     Move {
         id: i32,
-        /// The new address.
         to: Address,
     },
-    /// A row less.
     Remove { address: Address },
 }
 

@@ -360,7 +360,7 @@ pub struct History {
 pub struct HistoryEntry {
     /// The timeline that ended.
     pub timeline: Timeline,
-    /// Where it ended.
+    /// The position at which the timeline ended.
     pub lsn: Lsn,
     /// PostgreSQL's reason text.
     pub reason: String,

@@ -182,7 +182,6 @@ pub struct Config {
     pub pooler: Pooler,
     /// Command line and this agent's own REST client.
     pub ctl: Ctl,
-    /// PostgreSQL's local settings.
     pub postgresql: LocalPostgres,
     /// How a new cluster is made.
     pub bootstrap: Bootstrap,

@@ -24,7 +24,7 @@ use validate::Probes;
 pub enum Request {
     /// Run the daemon with this file or directory; without one everything comes from the environment.
     Run(Option<PathBuf>),
-    /// Answer and end.
+    /// Prints an answer and exits without starting a member.
     Answer(Question),
 }
 

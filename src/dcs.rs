@@ -115,7 +115,7 @@ impl DcsError {
 /// The outcome of a write.
 #[derive(Debug)]
 pub enum Write<T = ()> {
-    /// It happened.
+    /// The store applied the write.
     Done(T),
     /// The store answered: the precondition does not hold, or it is forbidden. Nothing was changed.
     Refused(Refusal),
@@ -152,13 +152,10 @@ pub enum Document {
     Config,
     /// What the leader publishes.
     Status,
-    /// Synchronous state.
     Sync,
     /// Switchover or failover request.
     Failover,
-    /// Timeline history.
     History,
-    /// Failsafe topology.
     Failsafe,
     /// Legacy position for members older than 2.1.0 (`optime/leader`).
     LegacyOptime,
@@ -337,8 +334,6 @@ pub struct Identity {
     pub base: String,
     /// Citus group, if any.
     pub group: Option<u32>,
-    /// Initial ttl.
     pub ttl: Duration,
-    /// Initial retry_timeout.
     pub retry_timeout: Duration,
 }

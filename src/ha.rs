@@ -137,7 +137,7 @@ fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Wh
     }
 }
 
-/// No postmaster.
+/// Decides for a member whose postmaster is not running.
 fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool) -> (Step, Why) {
     None.or_else(|| rejoin::half_rewound(turn, cluster))
         .or_else(|| recovery::pause_after_failure(turn))

@@ -134,7 +134,7 @@ fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Resul
     exchange(rustls::StreamOwned::new(connection, stream), &request)
 }
 
-/// The status line.
+/// Sends the request and returns the status line of the response.
 fn exchange(mut stream: impl Read + Write, request: &str) -> std::io::Result<String> {
     stream.write_all(request.as_bytes())?;
     let mut answer = Vec::new();

@@ -69,7 +69,6 @@ impl PartialEq for LiveStatus {
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
     pub name: MemberName,
-    /// The cluster's name.
     pub scope: String,
     /// Citus group, if any.
     pub group: Option<u32>,
@@ -271,11 +270,9 @@ pub enum Xlog {
     Standby {
         /// Written, else received, else replayed position.
         received: Lsn,
-        /// Replayed position.
         replayed: Lsn,
         /// Commit time of the last replayed transaction.
         replayed_timestamp: Option<PgTimestamp>,
-        /// Replay is paused.
         paused: bool,
         /// `latest_end_lsn` of the WAL receiver: what the upstream last said it has.
         latest_end: Option<Lsn>,
@@ -404,7 +401,7 @@ pub enum Command {
     Reload,
     /// Restart PostgreSQL now; answered when it is over.
     Restart {
-        /// For which servers.
+        /// The restart happens only if the server meets these conditions.
         conditions: RestartConditions,
         reply: oneshot::Sender<RestartOutcome>,
     },
@@ -436,9 +433,8 @@ pub enum Command {
     },
     /// What PostgreSQL here would refuse of this dynamic configuration, a line for each value.
     CheckSettings {
-        /// The whole document.
         document: Map<String, Value>,
-        /// The lines.
+        /// Receives one line for each setting that PostgreSQL would reject.
         reply: oneshot::Sender<Vec<String>>,
     },
     /// End the sessions of these clients that have nothing to do, and no transaction.

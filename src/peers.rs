@@ -520,7 +520,7 @@ pub enum Disagreement {
     /// There was no answer.
     #[error("{0}")]
     Unreachable(String),
-    /// It said no.
+    /// The member rejected the request.
     #[error("status {status}: {text}")]
     Refused {
         status: u16,

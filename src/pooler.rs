@@ -43,7 +43,7 @@ const STARTING: Duration = Duration::from_millis(50);
 const LAST_WORDS: Duration = Duration::from_secs(1);
 /// Before a session that has ended is opened again: at first, and at most. A new cluster has the role a moment after its primary.
 const PRESENCE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
-/// Nothing is due.
+/// How long to sleep when nothing is scheduled.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 /// One pooler, and what it goes by.

@@ -77,7 +77,6 @@ pub struct Settings {
     pub database: String,
     /// Administrative connections; may be without a name (then the operating system's user is used).
     pub superuser: Credentials,
-    /// Replication connections.
     pub replication: Credentials,
     /// `authentication.rewind`; `None` = the superuser is used (also below 11).
     pub rewind: Option<Credentials>,

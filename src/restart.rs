@@ -62,7 +62,7 @@ impl RestartConditions {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ScheduledRestart {
     pub at: WallTime,
-    /// For which servers.
+    /// The restart happens only if the server meets these conditions.
     pub conditions: RestartConditions,
     /// Start time of the postmaster at scheduling; a later start cancels it.
     pub postmaster_start_time: Option<PgTimestamp>,

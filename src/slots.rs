@@ -29,7 +29,6 @@ pub struct SlotMember {
 /// All that decides which member slots this node has.
 #[derive(Debug, Clone)]
 pub struct SlotInputs<'a> {
-    /// This node.
     pub me: &'a MemberName,
     /// Its own slot on other nodes.
     pub own_slot: &'a str,
@@ -50,7 +49,7 @@ pub struct SlotInputs<'a> {
     pub published: &'a BTreeMap<String, Lsn>,
     /// The leader runs a Patroni before 4.0, which does not publish the positions of all members.
     pub leader_is_old: bool,
-    /// Data directory's major.
+    /// The data directory's major version.
     pub version: PgVersion,
 }
 
@@ -159,7 +158,6 @@ pub fn add_permanent_physical(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogicalSlot {
     pub database: String,
-    /// Its output plugin.
     pub plugin: String,
 }
 
@@ -326,7 +324,7 @@ pub struct PlanInputs<'a> {
     pub paused: bool,
     /// There is a leader and this node is either not the leader or a real primary: a stale `xmin` may be cured by dropping.
     pub may_drop_xmin: bool,
-    /// Data directory's major.
+    /// The data directory's major version.
     pub version: PgVersion,
 }
 

@@ -14,7 +14,7 @@ pub enum Notice {
         /// CLOCK_MONOTONIC in microseconds.
         at: u64,
     },
-    /// The end begins.
+    /// The shutdown has begun.
     Stopping,
 }
 

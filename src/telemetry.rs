@@ -325,7 +325,7 @@ fn severity_of(level: Level) -> LogLevel {
     }
 }
 
-/// Events into lines.
+/// Formats events as log lines.
 struct Lines {
     look: Arc<RwLock<Look>>,
     queue: Arc<Queue>,

@@ -11,7 +11,7 @@ pub struct PgTimestamp(pub i64);
 /// A time with, or still without, its zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed {
-    /// Complete.
+    /// A time with its zone.
     Zoned(DateTime<FixedOffset>),
     /// No zone was given.
     Local(NaiveDateTime),

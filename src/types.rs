@@ -16,7 +16,6 @@ use std::time::Duration;
 pub struct Malformed {
     /// What was expected, in words ("LSN", "member name").
     pub kind: &'static str,
-    /// The offending text.
     pub text: String,
 }
 
@@ -85,7 +84,6 @@ impl fmt::Display for Timeline {
 pub struct SystemId(String);
 
 impl SystemId {
-    /// The decimal text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -285,11 +283,9 @@ impl PgVersion {
 pub enum Role {
     /// No usable data directory.
     Uninitialized,
-    /// A standby.
     Replica,
     /// The promote command was accepted, PostgreSQL has not left recovery yet.
     Promoted,
-    /// Read-write.
     Primary,
     /// Holds the lock of a standby cluster.
     StandbyLeader,

@@ -48,7 +48,7 @@ pub enum UpgradeRequest {
     Upgrade {
         /// To which major version.
         to: PgVersion,
-        /// Only find out.
+        /// Runs the checks without upgrading.
         check: bool,
         /// What was found. Unless something blocks, the upgrade has begun.
         reply: oneshot::Sender<Vec<Finding>>,

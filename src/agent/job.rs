@@ -82,7 +82,7 @@ impl Gate {
         self.set(Gate::PASSED)
     }
 
-    /// It was cancelled.
+    /// Whether the job was cancelled.
     pub(super) fn is_shut(&self) -> bool {
         self.0.load(Ordering::SeqCst) == Gate::SHUT
     }
@@ -272,7 +272,6 @@ impl JobSlot {
             .is_some_and(|running| running.gate.is_passed())
     }
 
-    /// The core's view.
     pub(super) fn view(&self) -> JobView {
         if let Some(running) = &self.running {
             return JobView::Running {

@@ -605,7 +605,6 @@ fn demotion(role: Role, purpose: StopPurpose) -> Option<&'static str> {
     }
 }
 
-/// For log lines.
 fn upstream_name(upstream: &Upstream) -> String {
     match upstream {
         Upstream::Member { name, .. } => name.to_string(),

@@ -16,7 +16,7 @@ const TOGETHER: usize = 64;
 pub(super) struct Hangups(AsyncFd<OwnedFd>);
 
 impl Hangups {
-    /// Needs a runtime.
+    /// Must be called within a Tokio runtime.
     pub(super) fn open() -> io::Result<Hangups> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         watched(poll).map(Hangups)

@@ -32,7 +32,7 @@ struct Silent {
 }
 
 impl PendingConnections {
-    /// Needs a runtime.
+    /// Must be called within a Tokio runtime.
     pub(super) fn open() -> io::Result<PendingConnections> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(PendingConnections {

@@ -12,7 +12,7 @@ use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 /// How a backup was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// Everything.
+    /// A backup of every file.
     #[serde(rename = "full")]
     Full,
     /// What has changed since the last full one.
@@ -40,7 +40,7 @@ impl Kind {
 pub struct Made {
     /// The number of the repository where it is.
     pub repository: u32,
-    /// Its name there.
+    /// The backup's name in the repository.
     pub label: String,
     /// How it was made.
     pub kind: Kind,
@@ -211,7 +211,7 @@ impl Inventory {
 /// The answer is none, or tells of trouble with the repository.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InfoError {
-    /// In pgBackRest's words.
+    /// pgBackRest's own error message.
     #[error("{0}")]
     Repository(String),
     /// It is no answer of this program.
@@ -451,7 +451,7 @@ mod tests {
     use super::*;
     use crate::types::history::HistoryEntry;
 
-    /// As 2.45 answers.
+    /// The output of pgBackRest 2.45.
     const ANSWER: &str = r#"[{"archive":[{"database":{"id":1,"repo-key":1},"id":"15-1","max":"000000010000000000000004","min":"000000010000000000000001"}],
         "backup":[{"annotation":{"howdah-restored":"2026-12-23T00:00:00+00:00","howdah-restore-failed":"2026-12-22T00:00:00+00:00 it is torn"},"archive":{"start":"000000010000000000000002","stop":"000000010000000000000002"},"backrest":{"format":5,"version":"2.45"},
         "database":{"id":1,"repo-key":1},"error":false,"info":{"delta":22992367,"repository":{"delta":3057028,"size":3057028},"size":22992367},

@@ -202,7 +202,6 @@ impl Address {
         self.stanza.as_str()
     }
 
-    /// The arguments.
     #[must_use]
     pub fn words(&self) -> [String; 2] {
         [

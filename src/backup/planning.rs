@@ -12,7 +12,7 @@ use crate::types::WallTime;
 /// What is to be done, and when; a time that has passed means now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Due<Z: TimeZone> {
-    /// From then on.
+    /// The time from which it is due.
     pub at: DateTime<Z>,
     /// A backup of this kind.
     pub kind: Kind,

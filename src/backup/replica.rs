@@ -18,7 +18,7 @@ use crate::types::{MemberName, PgState, ReplicationState, Role};
 pub struct TlsIdentity {
     /// The host by which others reach this member, and which the certificate is for.
     pub host: String,
-    /// In PEM.
+    /// The certificate in PEM format.
     pub certificate: String,
     /// Its key, in PEM.
     pub key: Secret,
@@ -82,7 +82,7 @@ pub struct Server {
     pub socket_dir: Option<PathBuf>,
     /// The superuser; `None`: as the system's user is called.
     pub user: Option<String>,
-    /// Where it connects.
+    /// The database that pgBackRest connects to.
     pub database: String,
 }
 
@@ -92,7 +92,6 @@ pub struct Server {
 pub enum Progress {
     /// It is being made.
     Running,
-    /// It is complete.
     Done,
     /// There is none, and why.
     Failed(String),

@@ -52,7 +52,7 @@ pub struct Restoration {
 /// How WAL comes to the repository.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Archive {
-    /// Segments that wait.
+    /// The number of WAL segments that are not archived yet.
     pub waiting: u64,
     /// Since when the first of them does.
     pub since: Option<WallTime>,
@@ -90,7 +90,7 @@ impl Archive {
 /// One thing that people should know.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remark {
-    /// A sentence.
+    /// The text for users, as one sentence.
     pub text: String,
     /// Somebody has to do something.
     pub is_warning: bool,

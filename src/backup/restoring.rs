@@ -13,7 +13,7 @@ pub enum Unreachable {
     /// There is nothing at all.
     #[error("{place} has no backup of {stanza:?}{others}")]
     Nothing {
-        /// The repository.
+        /// The repository, as messages name it.
         place: String,
         /// The cluster's name in it.
         stanza: String,
@@ -64,7 +64,6 @@ pub enum Unreachable {
 /// The point to which a running cluster is to be restored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreSpec {
-    /// The moment.
     pub target: Target,
     /// The target itself stays.
     pub inclusive: bool,

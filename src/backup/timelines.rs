@@ -128,7 +128,7 @@ type Folder = BTreeMap<String, Listed>;
 pub struct Newest {
     /// The name of its segment.
     pub segment: String,
-    /// When it came.
+    /// When the segment arrived in the archive.
     pub at: WallTime,
 }
 

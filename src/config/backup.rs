@@ -16,7 +16,7 @@ pub use schedule::Schedule;
 /// What is backed up, where to and when.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Backup {
-    /// Where everything goes.
+    /// Where backups and archived WAL are stored.
     pub repository: Repository,
     /// This cluster's part of it.
     pub stanza: Stanza,
@@ -73,7 +73,6 @@ pub enum Location {
         /// Access key and secret key; `None`: the machine's role.
         keys: Option<(String, Secret)>,
     },
-    /// Azure's blob storage.
     Azure {
         container: String,
         /// The path in it.
@@ -82,7 +81,6 @@ pub enum Location {
         /// Its key; `None`: the machine's identity.
         key: Option<Secret>,
     },
-    /// Google's cloud storage.
     Gcs {
         bucket: String,
         /// The path in it.

@@ -78,7 +78,6 @@ pub enum SlotKind {
     Physical,
     Logical {
         database: String,
-        /// Its output plugin.
         plugin: String,
     },
 }
@@ -114,7 +113,7 @@ pub struct StandbyCluster {
     pub create_replica_methods: Vec<String>,
     pub restore_command: Option<String>,
     pub archive_cleanup_command: Option<String>,
-    /// PostgreSQL's text.
+    /// The delay in PostgreSQL's syntax.
     pub recovery_min_apply_delay: Option<String>,
 }
 
@@ -125,7 +124,7 @@ pub struct Dynamic {
     pub ttl: Duration,
     /// Between turns when nothing happens.
     pub loop_wait: Duration,
-    /// Budget of retries.
+    /// How long an operation on the store may be retried.
     pub retry_timeout: Duration,
     /// How far a replica may lag and still be promoted, in bytes.
     pub maximum_lag_on_failover: u64,

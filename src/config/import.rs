@@ -12,7 +12,7 @@ const MOST_JOBS: i64 = 64;
 /// Whose databases a new cluster begins with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import {
-    /// The server.
+    /// The server to import from.
     pub from: Address,
     /// These databases of it; none: all.
     pub databases: Vec<String>,
@@ -23,7 +23,7 @@ pub struct Import {
 /// A server as libpq's URI names it. `Display` shows where it is, without anybody's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// Without the password.
+    /// The connection URI without its password.
     uri: String,
     /// The password in it.
     pub password: Option<Secret>,

@@ -16,7 +16,7 @@ pub struct Pooler {
     pub password: Option<Secret>,
     /// Connections to the server for each pair of user and database.
     pub size: u32,
-    /// Clients at once.
+    /// The most clients that may be connected at once.
     pub max_connections: u32,
     /// PgBouncer's own settings.
     pub parameters: BTreeMap<String, String>,

@@ -15,7 +15,7 @@ use crate::types::Lsn;
 pub struct Restore {
     /// Where its backups are.
     pub from: Repository,
-    /// Its name there.
+    /// The source cluster's name in the repository.
     pub stanza: Stanza,
     /// How far it is followed.
     pub target: Target,

@@ -78,7 +78,7 @@ pub enum Origin {
     Given,
     /// Read from the file of an earlier start.
     Kept(PathBuf),
-    /// Made now.
+    /// The passwords were generated at this start and saved in this file.
     Made(PathBuf),
 }
 

@@ -61,7 +61,7 @@ pub struct Log {
     pub dateformat: Option<String>,
     /// Fields added to JSON records.
     pub static_fields: Map<String, Value>,
-    /// Records held.
+    /// How many log records may wait to be written.
     pub max_queue_size: usize,
     /// Directory of `patroni.log`; `None` = standard error.
     pub dir: Option<PathBuf>,
@@ -71,7 +71,6 @@ pub struct Log {
     pub file_size: u64,
     /// Mode of the file; `None` = by umask.
     pub mode: Option<u32>,
-    /// Level per module.
     pub loggers: BTreeMap<String, LogLevel>,
     /// Leave out repeated heartbeat lines.
     pub deduplicate_heartbeat_logs: bool,
@@ -133,7 +132,6 @@ pub struct RestApi {
     pub cafile: Option<PathBuf>,
     /// OpenSSL cipher list.
     pub ciphers: Option<String>,
-    /// Client certificates.
     pub verify_client: VerifyClient,
     /// Who may send unsafe requests; empty = all.
     pub allowlist: Vec<String>,
@@ -143,7 +141,7 @@ pub struct RestApi {
     pub http_extra_headers: BTreeMap<String, String>,
     /// Headers of answers over TLS, besides the former.
     pub https_extra_headers: BTreeMap<String, String>,
-    /// Backlog.
+    /// The backlog of the listening socket.
     pub request_queue_size: u32,
     /// `Server` header.
     pub server_tokens: ServerTokens,
@@ -167,7 +165,7 @@ pub struct Router {
     pub maximum_lag: Option<u64>,
     /// The primary takes the place of replicas that are not there.
     pub read_from_primary: bool,
-    /// Clients at once.
+    /// The most clients that may be connected at once.
     pub max_connections: usize,
     /// REST addresses of members, for a router beside no member.
     pub members: Vec<String>,
@@ -197,9 +195,9 @@ impl Router {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ctl {
     pub authentication: Option<BasicAuth>,
-    /// Do not verify.
+    /// Skips verification of the server's certificate.
     pub insecure: bool,
-    /// Authorities.
+    /// The file of trusted CA certificates.
     pub cacert: Option<PathBuf>,
     /// Client certificate.
     pub certfile: Option<PathBuf>,
@@ -220,12 +218,9 @@ pub struct Credentials {
     pub sslpassword: Option<Secret>,
 }
 
-/// The three users.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Authentication {
-    /// Administrative connections.
     pub superuser: Credentials,
-    /// Replication connections.
     pub replication: Credentials,
     /// pg_rewind; `None` = superuser.
     pub rewind: Option<Credentials>,
@@ -258,7 +253,6 @@ pub struct LocalPostgres {
     /// The directory of the binaries for data of another major version than `bin_dir` serves. It is not configured: the agent finds it.
     pub programs: Option<PathBuf>,
     pub pgpass: PathBuf,
-    /// Users.
     pub authentication: Authentication,
     /// Passwords of superuser and replication that are missing shall be generated (`secrets`).
     pub generate_passwords: bool,
@@ -311,7 +305,6 @@ fn one_way(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
 /// agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Application {
-    /// The role.
     pub username: String,
     pub password: Option<Secret>,
     /// The database that it owns, with the schema `public` in it.
@@ -362,7 +355,7 @@ pub struct Bootstrap {
     pub server_options: BTreeMap<String, Value>,
     /// In those words, and there is no other member: it does as that image does where a cluster has rules of its own.
     pub is_alone: bool,
-    /// Command run once.
+    /// A command that runs once, after the cluster is created.
     pub post_bootstrap: Option<String>,
     /// To be logged when a cluster is made.
     pub warnings: Vec<String>,
@@ -403,7 +396,7 @@ pub struct Watchdog {
 /// Section `citus` (§3.8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Citus {
-    /// 0 = coordinator.
+    /// The Citus group; 0 is the coordinator.
     pub group: u32,
     pub database: String,
 }

@@ -75,7 +75,7 @@ impl DcsSection {
 /// Files of a TLS client.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsFiles {
-    /// Trusted authorities.
+    /// The file of trusted CA certificates.
     pub cacert: Option<PathBuf>,
     /// Client certificate.
     pub cert: Option<PathBuf>,
@@ -138,9 +138,7 @@ pub struct Consul {
 /// Section `zookeeper`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Zookeeper {
-    /// Servers.
     pub hosts: Vec<String>,
-    /// TLS.
     pub use_ssl: bool,
     /// Verify the certificate.
     pub verify: bool,
@@ -158,7 +156,6 @@ pub struct Zookeeper {
 /// Section `exhibitor`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exhibitor {
-    /// Exhibitor's hosts.
     pub hosts: Vec<String>,
     pub port: u16,
     /// The time between polls.

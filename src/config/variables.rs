@@ -10,17 +10,15 @@ use std::sync::LazyLock;
 /// How the text of a variable becomes a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The text itself.
     Text,
     /// One of these words, any case.
     Choice(&'static [&'static str]),
     /// A whole number; `0644` is octal.
     Integer,
-    /// The same, or off, which is 0.
+    /// A whole number, or `off` for 0.
     IntegerOrOff,
     /// A whole number with an optional unit of this family.
     Amount(&'static str),
-    /// A number.
     Real,
     /// on/off, true/false, yes/no, 1/0.
     Boolean,
@@ -63,7 +61,6 @@ impl Kind {
 /// The default of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Preset {
-    /// No default.
     None,
     /// This text, as if the variable had been set to it.
     Is(&'static str),
@@ -71,7 +68,6 @@ pub enum Preset {
     Computed(&'static str),
 }
 
-/// One variable.
 #[derive(Debug, Clone)]
 pub struct Variable {
     /// `PATRONI_…`.
@@ -86,7 +82,7 @@ pub struct Variable {
     pub secret: bool,
     /// An older or misspelt name of this variable, which is used when the right one is not set.
     pub alias: Option<&'static str>,
-    /// One sentence.
+    /// The description in the manual.
     pub about: String,
 }
 

@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 use serde_json::{Map, Number, Value};
 
-/// Deepest nesting accepted.
 const MAX_DEPTH: usize = 100;
 /// Most nodes accepted, aliases expanded.
 const MAX_NODES: usize = 200_000;

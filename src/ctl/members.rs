@@ -80,7 +80,6 @@ impl Session<'_> {
         }
     }
 
-    /// The plain table.
     pub(super) fn print_members(&mut self, target: &Target, view: &View) -> Done {
         let options = Options {
             format: Format::Pretty,
@@ -328,7 +327,7 @@ fn lag_cells(row: &Row) -> [Value; 4] {
     ]
 }
 
-/// Half to even.
+/// Rounds half to even.
 fn round_to_megabytes(bytes: u64) -> u64 {
     let (whole, rest) = (bytes >> 20, bytes & 0xf_ffff);
     whole + u64::from(rest > 0x8_0000 || (rest == 0x8_0000 && whole % 2 == 1))

@@ -13,12 +13,12 @@ pub struct Screen {
     pub input: Box<dyn BufRead + Send>,
     /// Standard output is a terminal.
     pub is_terminal: bool,
-    /// It takes colours.
+    /// Whether the output may use colour.
     pub colours: bool,
 }
 
 impl Screen {
-    /// The process's own.
+    /// The screen behind this process's standard output.
     #[must_use]
     pub fn process() -> Screen {
         Screen {

@@ -53,7 +53,6 @@ pub(super) fn numbers(heading: &'static str) -> Column {
 /// The colour of a cell (parameters of SGR) by its heading and text.
 pub(super) type Paint = fn(&str, &str) -> Option<&'static str>;
 
-/// No colours.
 pub(super) const PLAIN: Paint = |_, _| None;
 
 /// Text of a value in tsv and in a box.

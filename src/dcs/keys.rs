@@ -61,19 +61,16 @@ impl Keys {
         &self.prefix
     }
 
-    /// The leader lock.
     #[must_use]
     pub fn leader(&self) -> String {
         self.absolute(LEADER)
     }
 
-    /// One member's document.
     #[must_use]
     pub fn member(&self, name: &MemberName) -> String {
         format!("{}{MEMBERS}{name}", self.prefix)
     }
 
-    /// One permanent document.
     #[must_use]
     pub fn document(&self, document: Document) -> String {
         self.absolute(document.key())

@@ -46,7 +46,7 @@ pub struct Settings {
     pub scope: String,
     /// Endpoints instead of ConfigMaps.
     pub use_endpoints: bool,
-    /// Of all objects.
+    /// The labels on all of the cluster's objects.
     pub labels: BTreeMap<String, String>,
     /// The label that has the cluster's name.
     pub scope_label: String,

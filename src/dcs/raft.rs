@@ -83,7 +83,7 @@ pub struct Settings {
     pub append_entries_period: Duration,
     /// A node that is in nobody's list any more has no vote after that long a silence.
     pub retire_after: Duration,
-    /// For tests.
+    /// Lets tests route connections through a proxy.
     #[doc(hidden)]
     pub detour: Option<Detour>,
 }
@@ -305,7 +305,7 @@ struct RaftStore {
     /// Random per process: whoever has it owns the keys of this store.
     owner: String,
     timings: Mutex<(Duration, Duration)>,
-    /// For messages.
+    /// The name of the store in messages.
     store: String,
 }
 

@@ -349,7 +349,7 @@ impl Zookeeper {
         }
     }
 
-    /// Asks the reader.
+    /// Sends a request to the reader task and waits for its reply.
     async fn read<T>(
         &self,
         what: impl FnOnce(oneshot::Sender<Result<T, String>>) -> reader::Answer,

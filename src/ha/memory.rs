@@ -377,7 +377,7 @@ pub(super) enum FailsafeOff {
 /// How far this node's creation of a new cluster has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Bootstrap {
-    /// Not creating one.
+    /// This member is not creating a cluster.
     #[default]
     None,
     /// The claim on `initialize` was sent in this turn.

@@ -100,7 +100,7 @@ pub struct FailsafeView {
 /// The word of a member: it does not try to get the leader key before `until`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
-    /// Given to whom.
+    /// The leader that received the promise.
     pub leader: MemberName,
     pub conn_url: String,
     pub api_url: String,
@@ -170,7 +170,6 @@ pub struct Settings {
     pub check_timeline: bool,
     /// Maintenance: touch nothing.
     pub pause: bool,
-    /// Synchronous replication mode.
     pub synchronous: Synchronous,
     pub failsafe: bool,
     /// A leader that hears nobody lets its commits wait.
@@ -303,7 +302,7 @@ pub struct Tried {
 /// The three outcomes of a write, without their payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened.
+    /// The store applied the write.
     Done,
     /// The store said no.
     Refused,
@@ -319,7 +318,6 @@ pub struct Local {
     pub succeeds: Option<SystemId>,
     /// No server has been started on them since: they may not be the cluster's.
     pub untried: bool,
-    /// The postmaster.
     pub process: Process,
     /// My role as published.
     pub role: Role,
@@ -399,7 +397,7 @@ impl Replication {
 pub enum Acknowledged {
     /// `remote_write`.
     Written,
-    /// Everything else.
+    /// Every other value of `synchronous_commit`.
     Flushed,
     /// `remote_apply`.
     Replayed,
@@ -497,7 +495,6 @@ pub enum Position {
         timeline: Option<Timeline>,
         /// Received position (zero: none).
         received: Lsn,
-        /// Replayed position.
         replayed: Lsn,
         /// How it receives WAL.
         replication: Option<ReplicationState>,
@@ -550,7 +547,6 @@ pub enum Divergence {
 /// One member's answer to a status request in this turn (spec/ha.md §6.2).
 #[derive(Debug, Clone, PartialEq)]
 pub struct Peer {
-    /// Who was asked.
     pub name: MemberName,
     /// What it said; `None` = unreachable, or its PostgreSQL does not answer.
     pub answer: Option<PeerAnswer>,
@@ -653,11 +649,9 @@ pub struct WatchdogView {
 /// A local request (REST) that changes what this node does.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Request {
-    /// Restart PostgreSQL.
     Restart {
         /// Bound of the start; `None` = primary_start_timeout.
         timeout: Option<Duration>,
-        /// With which files.
         data: Data,
     },
     /// Wipe and clone again.

@@ -225,7 +225,6 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// My directory's identifier.
     pub(super) fn system_id(&self) -> Option<&'a SystemId> {
         match &self.obs.postgres.directory {
             Directory::Present { system_id, .. } => system_id.as_ref(),

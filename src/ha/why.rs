@@ -479,7 +479,7 @@ pub enum Why {
     ArmingWatchdog,
     /// The watchdog could not be armed.
     WatchdogFailed,
-    /// Steady.
+    /// This member leads and has nothing to do.
     Leading {
         me: MemberName,
     },
@@ -584,7 +584,7 @@ pub enum Why {
     },
 
     // Following.
-    /// Steady.
+    /// This member follows the leader and has nothing to do.
     Following {
         me: MemberName,
         leader: MemberName,
@@ -658,7 +658,7 @@ pub enum Why {
 /// The line is the explanation, too, unless it is one that people search upstream's logs for and says little to others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Words {
-    /// For the log.
+    /// The reason as the log shows it.
     pub(super) line: Cow<'static, str>,
     /// For people who do not know the loop, where the line is not.
     meaning: Option<Cow<'static, str>>,

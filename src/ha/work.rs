@@ -40,7 +40,6 @@ pub enum Job {
     Restart {
         /// Bound of the start.
         timeout: Duration,
-        /// With which files.
         data: Data,
     },
     /// Copy logical slots from the leader, which takes a restart.
@@ -234,7 +233,7 @@ pub enum JobView {
 /// How a job ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobEnd {
-    /// As wanted.
+    /// The job succeeded.
     Done,
     /// A stop that wrote its shutdown checkpoint.
     StoppedAt(ShutdownEnd),

@@ -24,7 +24,7 @@ use super::{in_words, say};
 /// Longer than any container runs; not every `sleep` knows `infinity`.
 const FOREVER: &str = "2147483647";
 
-/// Init's side.
+/// Init's end of the lifelines.
 #[derive(Debug)]
 pub(super) struct Anchor {
     anchor: OwnedFd,

@@ -10,7 +10,6 @@ use super::{Client, Stream, Target};
 const PATIENCE: Duration = Duration::from_secs(3);
 /// A member that has said nothing for so long, not even that nothing is new, is gone. It says so every five seconds.
 const SILENCE: Duration = Duration::from_secs(12);
-/// Longest event.
 const EVENT_LIMIT: usize = 4 << 20;
 /// Where the head of the answer ends.
 const END: &[u8] = b"\r\n\r\n";

@@ -18,7 +18,6 @@ use super::Client;
 pub struct Sought {
     /// The cluster's name.
     pub scope: String,
-    /// The member's name.
     pub name: MemberName,
     /// The identifiers that its data can have; none: any.
     pub system_ids: Vec<SystemId>,
@@ -106,7 +105,7 @@ impl Members {
         }
     }
 
-    /// This member.
+    /// The identity that the member of this name must report.
     #[must_use]
     pub fn sought(&self, name: &MemberName) -> Sought {
         Sought {

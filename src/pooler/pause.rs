@@ -10,7 +10,7 @@ const LONGEST: Duration = Duration::from_secs(30);
 /// What is known of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Primary {
-    /// There is none.
+    /// The cluster has no primary.
     #[default]
     Absent,
     Serves,
@@ -29,7 +29,7 @@ pub(super) enum AdminCommand {
 /// What PgBouncer was told last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Pause {
-    /// To work.
+    /// PgBouncer is not paused.
     #[default]
     Off,
     /// To pause, at this moment.

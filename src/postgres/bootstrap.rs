@@ -188,7 +188,6 @@ fn identified(access: &str) -> String {
     access.split_inclusive('\n').map(line).collect()
 }
 
-/// The map's name.
 const LOCAL_USERS: &str = "local_users";
 
 /// Its lines. Before PostgreSQL 16 a map has no word for all roles.

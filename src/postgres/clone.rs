@@ -206,7 +206,6 @@ pub enum CloneError {
 /// What to clone, how, and what may happen to what is there.
 #[derive(Debug)]
 pub struct CloneRequest<'a> {
-    /// This node.
     pub settings: &'a Settings,
     /// Cluster name, for custom methods.
     pub scope: &'a str,

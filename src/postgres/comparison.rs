@@ -43,17 +43,17 @@ impl From<Ancestor> for HistoryEntry {
 pub enum Verdict {
     /// This node's history is a prefix of the leader's: it can follow.
     Same {
-        /// For the log.
+        /// The explanation that is logged.
         reason: String,
     },
     /// It is not: rewind or clone.
     Diverged {
-        /// For the log.
+        /// The explanation that is logged.
         reason: String,
     },
     /// Not known now; ask again.
     Undecided {
-        /// For the log.
+        /// The explanation that is logged.
         reason: String,
     },
 }

@@ -75,7 +75,7 @@ pub enum DirectoryError {
         node: String,
         /// `/initialize`.
         cluster: SystemId,
-        /// pg_control.
+        /// The system identifier in pg_control.
         found: SystemId,
     },
     /// It has content, but is no data directory.

@@ -91,7 +91,6 @@ pub struct Receiver {
 pub struct Sender {
     /// The columns that are shown.
     pub shown: Walsender,
-    /// Its process.
     pub pid: i64,
     /// Positions the standby has confirmed.
     pub written: Option<Lsn>,

@@ -18,10 +18,10 @@ const DUPLICATE_DATABASE: &str = "42P04";
 /// Who may connect to it.
 const ACCESS: &str = "pg_hba.conf";
 
-/// A server that only those can reach who furnish it.
+/// A server that only the agent and the init scripts can reach while they set it up.
 #[derive(Debug)]
 pub struct Closed {
-    /// How they do.
+    /// The settings for connecting to this server.
     pub settings: Settings,
     /// What it is started with besides.
     pub arguments: Vec<String>,

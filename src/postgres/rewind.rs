@@ -55,9 +55,8 @@ pub async fn source_is_ready(
 
 #[derive(Debug, Clone)]
 pub struct RewindRequest<'a> {
-    /// This node.
     pub settings: &'a Settings,
-    /// Data directory's major.
+    /// The data directory's major version.
     pub version: PgVersion,
     /// The leader, with the rewind credentials, without a password.
     pub source: &'a Conninfo,

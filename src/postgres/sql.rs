@@ -131,7 +131,7 @@ impl Target {
         self
     }
 
-    /// In another database.
+    /// Connects to another database on the same server.
     #[must_use]
     pub fn database(mut self, database: &str) -> Target {
         database.clone_into(&mut self.database);

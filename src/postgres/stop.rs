@@ -81,9 +81,9 @@ impl Hooks for () {}
 pub enum Stopped {
     /// In the mode that was asked for.
     AsAsked,
-    /// Only after SIGQUIT.
+    /// The server stopped only after SIGQUIT.
     Immediate,
-    /// Only after SIGKILL.
+    /// The server stopped only after SIGKILL.
     Killed,
 }
 

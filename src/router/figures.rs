@@ -19,7 +19,6 @@ pub(super) enum Ending {
     Deposed,
     /// No server was there in time.
     NoServer,
-    /// Too many clients.
     TooMany,
     /// The network, or a client that does not speak.
     Broken,
@@ -86,7 +85,6 @@ impl Figures {
         }
     }
 
-    /// As of now.
     pub(super) fn counters(&self) -> RouterCounters {
         RouterCounters {
             primary: self.primary.counters(),

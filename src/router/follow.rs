@@ -61,7 +61,7 @@ pub(super) struct Follower {
     pub(super) rules: Rules,
     pub(super) route_sender: RouteSender,
     pub(super) known: watch::Sender<Known>,
-    /// For the pooler.
+    /// Tells the pooler about the state of the primary.
     pub(super) primary: watch::Sender<Primary>,
 }
 

@@ -46,7 +46,7 @@ pub(super) const SILENCE: Duration = Duration::from_secs(10);
 pub(super) struct Limits {
     /// How long a new connection waits for a server.
     pub(super) wait: Duration,
-    /// Clients at once.
+    /// The most clients that may be connected at once.
     pub(super) connections: usize,
     /// How long a server's host may leave everything unanswered.
     pub(super) silence: Duration,

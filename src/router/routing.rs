@@ -23,7 +23,7 @@ pub(super) enum Port {
 }
 
 impl Port {
-    /// Where it leads.
+    /// The name of the role that this port leads to.
     pub(super) fn name(self) -> &'static str {
         match self {
             Port::Primary => "primary",

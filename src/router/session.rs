@@ -124,7 +124,7 @@ pub(super) enum Stage {
     Waiting,
     /// One is being connected.
     Connecting,
-    /// Both talk.
+    /// Both directions are open.
     Open,
     /// It is told so, as soon as it can understand it.
     Refused(Refusal),

@@ -53,7 +53,7 @@ pub(super) struct Status {
 }
 
 impl Status {
-    /// Answers for ever.
+    /// Serves requests until the process ends.
     pub(super) async fn serve(self, listener: TcpListener) {
         let status = Arc::new(self);
         let mut open: VecDeque<AbortHandle> = VecDeque::new();

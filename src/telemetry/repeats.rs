@@ -90,7 +90,7 @@ struct CallSite {
 pub(super) enum Verdict {
     /// Write it; so many like it were held back since the last one.
     Write(u64),
-    /// Count it.
+    /// The line is counted instead of written.
     Hold,
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// Believes everybody.
+    /// Accepts every certificate.
     pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<Check> {
         let chain = None;
         Arc::new(Check { chain, provider })

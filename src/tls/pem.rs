@@ -67,7 +67,7 @@ impl Pem {
         }
     }
 
-    /// For messages.
+    /// The name that messages use for it.
     pub(crate) fn name(&self) -> String {
         self.file().map_or_else(
             || "the data in the configuration".to_owned(),

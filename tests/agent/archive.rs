@@ -151,7 +151,7 @@ fn a_replica_whose_wal_is_gone_and_that_may_not_be_replaced_names_the_wal_and_th
     cluster.await_healthy();
 }
 
-/// The same archive, and the timelines are another cluster's.
+/// The timelines in the archive are another cluster's.
 #[test]
 fn a_standby_cluster_goes_where_its_remote_server_goes() {
     let archive = tempfile::tempdir().unwrap();

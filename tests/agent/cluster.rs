@@ -324,7 +324,7 @@ impl Node {
         self.ask_with("", method, path, body)
     }
 
-    /// The same with more header lines, each with its end.
+    /// Like `ask`, but with more header lines, each with its end.
     pub(crate) fn ask_with(
         &self,
         headers: &str,
@@ -371,7 +371,7 @@ impl Node {
         self.session().run(statement)
     }
 
-    /// The same in this database.
+    /// Like `sql`, but in this database.
     pub(crate) fn sql_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.session().run_in(database, statement)
     }
@@ -407,12 +407,12 @@ impl Session {
         self.run_in("postgres", statement)
     }
 
-    /// The same in this database.
+    /// Like `run`, but in this database.
     pub(crate) fn run_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.run_with("", database, statement)
     }
 
-    /// The same with settings that win over those of the database, as `PGOPTIONS` has them.
+    /// Like `run_in`, but with settings that win over those of the database, as `PGOPTIONS` has them.
     pub(crate) fn run_with(
         &self,
         options: &str,
@@ -482,7 +482,7 @@ impl Cluster {
         Cluster::start_with(count, &[])
     }
 
-    /// The same, with more variables for each member.
+    /// Like `start`, but with more variables for each member.
     pub(crate) fn start_with(count: usize, variables: &[(&str, &str)]) -> Cluster {
         let mut cluster = Cluster::prepare(count);
         for node in &mut cluster.nodes {
@@ -596,7 +596,7 @@ impl Cluster {
         self.configure_at(self.await_primary(), change);
     }
 
-    /// The same, asked of this member.
+    /// Like `configure`, but asked of this member.
     #[track_caller]
     pub(crate) fn configure_at(&self, at: usize, change: &str) {
         let answer = self.nodes[at].ask("PATCH", "/config", change);

@@ -22,7 +22,7 @@ impl Etcd {
         Etcd::start_with(&[])
     }
 
-    /// The same with more of its options.
+    /// Like `start`, but with more of its options.
     pub(crate) fn start_with(options: &[&str]) -> Etcd {
         let dir = tempfile::Builder::new()
             .prefix("howdah-etcd-")

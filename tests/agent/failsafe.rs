@@ -136,7 +136,7 @@ fn with_quick_logins() -> Etcd {
     Etcd::start_with(&["--bcrypt-cost", "4"])
 }
 
-/// The same cluster over an etcd that lets each member in as one of these users.
+/// A cluster over an etcd that lets each member in as one of these users.
 fn with_users(etcd: &Etcd, users: [&str; 3]) -> Cluster {
     let mut admitted = users.to_vec();
     admitted.dedup();

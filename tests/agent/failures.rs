@@ -371,7 +371,7 @@ fn a_lost_leader_is_rewound_with_wal_from_the_archive() {
     assert_eq!(node.query(ROWS), cluster.nodes[new].query(ROWS));
 }
 
-/// The same without an archive: no rewind can succeed, now or later. Nobody has to look after the member, and nothing is removed.
+/// Like `a_lost_leader_is_rewound_with_wal_from_the_archive`, but without an archive: no rewind can succeed, now or later. Nobody has to look after the member, and nothing is removed.
 #[test]
 fn a_lost_leader_without_the_wal_for_a_rewind_is_kept_aside_and_copied_anew() {
     let settings = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1073741824, postgresql: {

@@ -46,7 +46,7 @@ pub(crate) fn plant(node: &Node, database: &str) {
     ));
 }
 
-/// The same, with everything else that he may set.
+/// Like `plant`, but with everything else that he may set.
 fn plant_and_set(node: &Node, database: &str) {
     plant(node, database);
     let set = SETTINGS.map(|setting| format!("ALTER DATABASE {database} SET {setting};"));

@@ -372,7 +372,7 @@ fn reader(port: u16, mode: &str, statements: &str) -> Child {
     reader
 }
 
-/// Those in a transaction stay for as long as it lasts, encrypted or not.
+/// Sessions in a transaction stay for as long as it lasts, encrypted or not.
 #[test]
 fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
     let (cluster, ports) = start(2);

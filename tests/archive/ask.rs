@@ -22,7 +22,7 @@ pub(crate) fn until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> Told<T> {
     within(PATIENCE, what, ask)
 }
 
-/// The same with less patience.
+/// Like `until`, but with less patience.
 pub(crate) fn within<T>(
     patience: Duration,
     what: &str,

@@ -197,7 +197,7 @@ async fn passing(to: SocketAddr, says: &[u8]) -> TcpStream {
     stream
 }
 
-/// The same over TLS, with a head that never ends.
+/// Like `passing`, but over TLS, with a head that never ends.
 async fn endless_head(to: SocketAddr, tls: &TlsConnector) -> Option<TlsStream<TcpStream>> {
     let stream = passing(to, b"").await;
     let mut stream = tls.connect(name(), stream).await.ok()?;

@@ -117,7 +117,7 @@ impl Recorder {
         Recorder::every(PAUSE, primary, nodes)
     }
 
-    /// The same with another pause between the writes.
+    /// Like `start`, but with another pause between the writes.
     pub(crate) fn every(pause: Duration, primary: &Node, nodes: &[&Node]) -> Recorder {
         primary
             .sql("create table if not exists recorded (value bigint primary key, node text)")

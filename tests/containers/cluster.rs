@@ -165,7 +165,7 @@ impl Cluster {
         self.run_member(number, &settings, &[])
     }
 
-    /// The same from another image, with further options of docker.
+    /// Like `start_member`, but from another image, with further options of docker.
     pub(crate) fn start_member_of(
         &self,
         image: &str,

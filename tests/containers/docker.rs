@@ -86,7 +86,7 @@ pub(crate) fn run_once(args: &[&str]) -> Output {
     docker_output(&[&["run", "--rm", "--label", &label], args].concat())
 }
 
-/// The same; the trimmed standard output, or everything it said on failure.
+/// Like `run_once`, but returns the trimmed standard output, or everything it said on failure.
 pub(crate) fn try_run_once(args: &[&str]) -> Result<String, String> {
     let label = label();
     try_docker(&[&["run", "--rm", "--label", &label], args].concat())

@@ -258,7 +258,7 @@ impl Consul {
         tokio::time::timeout(Duration::from_secs(5), exchange).await?
     }
 
-    /// The same, where only the body of a good answer matters.
+    /// Like `ask`, but where only the body of a good answer matters.
     pub(crate) async fn json(&self, method: &str, path: &str, body: &str) -> anyhow::Result<Value> {
         let answer = self.ask(method, path, body).await?;
         ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");

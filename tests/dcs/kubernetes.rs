@@ -453,7 +453,7 @@ async fn clocks_of_others_do_not_matter() -> Outcome {
     Ok(())
 }
 
-/// Nor does the API server's, unless it is so far off that it takes the members' tokens for outdated: these have one that does not end.
+/// The API server's clock does not matter, unless it is so far off that it takes the members' tokens for outdated: these have one that does not end.
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let kubernetes = Kubernetes::start(Options::default()).await?;
     kubernetes.namespace("day").await?;

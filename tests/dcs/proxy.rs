@@ -100,7 +100,7 @@ impl Proxy {
         self.state.send_modify(|state| state.generation += 1);
     }
 
-    /// The same for new connections; those that stand stay.
+    /// Like `lead_to`, but for new connections; those that stand stay.
     pub(crate) fn lead_next_to(&self, target: &str) {
         self.target.replace(target.to_owned());
     }

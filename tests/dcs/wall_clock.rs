@@ -151,7 +151,7 @@ pub(crate) fn ahead_by(date: &str) -> anyhow::Result<i64> {
     ))
 }
 
-/// The same of whoever speaks plain HTTP there.
+/// Like `ahead_by`, but for any server that speaks plain HTTP.
 pub(crate) async fn ahead_at(address: &str) -> anyhow::Result<i64> {
     let asking = async {
         let mut stream = TcpStream::connect(address).await?;

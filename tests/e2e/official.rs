@@ -188,7 +188,7 @@ fn a_test_suite_finds_its_database() {
     assert_eq!(said.trim(), "test in test", "{error}");
 }
 
-/// The same in Rust, by a package of its own (`tests/testcontainers`).
+/// Like `a_test_suite_finds_its_database`, but in Rust, by a package of its own (`tests/testcontainers`).
 #[test]
 fn a_test_suite_in_rust_finds_its_database() {
     let lab = Lab::new("testcontainers-rust");

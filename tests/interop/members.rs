@@ -102,7 +102,7 @@ pub(crate) fn start(kinds: &[Kind], etcd: impl Fn(usize) -> u16) -> Cluster {
     start_over(kinds, |at, _| etcd3(etcd(at)))
 }
 
-/// The same over any store: its section of the file for each member, which may get more in its environment.
+/// Like `start`, but over any store: its section of the file for each member, which may get more in its environment.
 pub(crate) fn start_over(kinds: &[Kind], store: impl Fn(usize, &mut Node) -> String) -> Cluster {
     let mut cluster = Cluster::prepare(kinds.len());
     for (at, node) in cluster.nodes.iter_mut().enumerate() {

@@ -153,13 +153,13 @@ impl Tools {
         self.same_when(arguments, "", Clone::clone)
     }
 
-    /// The same with times left out.
+    /// Like `same`, but with times left out.
     #[track_caller]
     pub(crate) fn same_shape(&self, arguments: &[&str]) -> Said {
         self.same_when(arguments, "", Said::shape)
     }
 
-    /// The same with something typed.
+    /// Like `same_shape`, but with something typed.
     #[track_caller]
     pub(crate) fn same_asked(&self, arguments: &[&str], input: &str) -> Said {
         self.same_when(arguments, input, Said::shape)

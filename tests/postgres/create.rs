@@ -141,7 +141,7 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         .collect()
 }
 
-/// The same for the recovery of a custom bootstrap.
+/// Like `configure`, but for the recovery of a custom bootstrap.
 fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<String> {
     let settings = &node.settings;
     let version = major(node);
@@ -281,7 +281,7 @@ async fn clone_of(
     clone_for(None, primary, node, methods, replace).await
 }
 
-/// The same for a cluster whose data have this identifier.
+/// Like `clone_of`, but for a cluster whose data have this identifier.
 async fn clone_for(
     system_id: Option<&SystemId>,
     primary: &Cluster,

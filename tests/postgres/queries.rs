@@ -22,7 +22,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, drop_root, eventually};
 
-/// The same server, over TCP, where it asks for a password.
+/// The settings for reaching the server over TCP, where it asks for a password.
 fn over_tcp(cluster: &Cluster) -> Settings {
     Settings {
         use_unix_socket: false,

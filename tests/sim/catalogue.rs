@@ -86,7 +86,7 @@ pub(crate) fn history(nodes: usize, synchronous: Synchronous, story: impl Fn(&mu
     history_of(nodes, dynamic, story);
 }
 
-/// The same with other settings.
+/// Like `history`, but with other settings.
 pub(crate) fn history_of(nodes: usize, dynamic: Dynamic, story: impl Fn(&mut World, usize)) {
     for seed in 0..SEEDS {
         let mut world = World::calm(seed, nodes, dynamic);

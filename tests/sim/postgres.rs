@@ -49,7 +49,7 @@ pub(crate) struct Pg {
     pub(crate) mark: Option<u32>,
     /// `synchronous_standby_names` in the files.
     pub(crate) names_on_disk: String,
-    /// The same, as the running server has it.
+    /// Like `names_on_disk`, but as the running server has it.
     pub(crate) names: String,
     /// The value before, by which some of its processes may still go until then.
     pub(crate) names_before: Option<(String, Moment)>,

@@ -171,7 +171,7 @@ pub(crate) struct World {
     pub(crate) outruns: bool,
     room: Room,
     pub(crate) reasons: BTreeSet<String>,
-    /// Those of the core among them, cheaper to compare than their names.
+    /// The core's reasons that were seen, which are cheaper to compare than their names.
     whys: HashSet<Discriminant<Why>>,
     /// Every timeline ever opened: its number and where it begins.
     opened: BTreeSet<(u32, u64)>,

@@ -29,7 +29,7 @@ fn documents() -> Vec<(String, String)> {
     all
 }
 
-/// Those that speak of Howdah: the contract names Patroni's files and variables, too.
+/// The pages that describe Howdah: the contract names Patroni's files and variables, too.
 fn our_documents() -> Vec<(String, String)> {
     let mut all = documents();
     all.retain(|(path, _)| !path.starts_with("docs/spec/") || path.ends_with("/differences.md"));

@@ -45,7 +45,7 @@ pub(crate) struct Effective {
     pub(crate) remove_data_directory_on_diverged_timelines: bool,
     /// A data directory that is cloned anew is kept aside if it has no more bytes than this; `None`: never.
     pub(crate) keep_diverged: Option<u64>,
-    /// Never empty.
+    /// The methods to try in order; the list is never empty.
     pub(crate) create_replica_methods: Vec<String>,
     /// Options of pg_basebackup, as configured; null = none.
     pub(crate) basebackup: Value,

@@ -43,7 +43,7 @@ pub(in crate::agent) struct Files {
     pub(in crate::agent) promoting: bool,
     /// The revision of `sync` under which the standby was cut off.
     pub(in crate::agent) cut: Option<Revision>,
-    /// Who works here.
+    /// The postmaster that runs in this directory.
     pub(in crate::agent) postmaster: Option<Postmaster>,
     /// How far that one is; `None`: it is still starting.
     pub(in crate::agent) readiness: Option<Readiness>,

@@ -10,9 +10,9 @@ pub(in crate::agent) type Refusals = BTreeMap<String, Refusal>;
 /// A configured value that the server does not take.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::agent) struct Refusal {
-    /// As configured.
+    /// The value as the configuration has it.
     pub(in crate::agent) value: String,
-    /// The server's words.
+    /// PostgreSQL's error message.
     pub(in crate::agent) why: String,
 }
 

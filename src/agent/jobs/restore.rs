@@ -185,7 +185,7 @@ fn section(
 /// Remembers over restarts that a target was not reached: nobody needs hours of copying again and again to learn the same.
 struct Memory {
     path: PathBuf,
-    /// What was tried.
+    /// The restore target that was tried.
     requested: String,
 }
 

@@ -310,7 +310,7 @@ pub(in crate::agent) struct Agreement {
     pub(in crate::agent) until: Option<Moment>,
     /// Some member may be bound until then.
     pub(in crate::agent) bound_until: Option<Moment>,
-    /// Positions they told.
+    /// The WAL positions that the members reported.
     pub(in crate::agent) positions: BTreeMap<MemberName, Lsn>,
     /// The leadership for which they were asked; another one after every release.
     leadership: Option<String>,

@@ -132,7 +132,7 @@ async fn listen(client: Client, mut whom: watch::Receiver<Option<Watched>>, find
 enum Answer {
     /// The agent is there.
     Agent,
-    /// PostgreSQL is.
+    /// The leader's PostgreSQL answers.
     Server,
     /// Its host is, and PostgreSQL is not.
     Refused,

@@ -15,7 +15,6 @@ use crate::types::Moment;
 /// The lease with the time until which it counts.
 #[derive(Debug)]
 pub(in crate::agent) struct Held {
-    /// The store's grant.
     pub(in crate::agent) lease: dcs::Lease,
     /// When the last confirmed acquire or renewal was sent.
     pub(in crate::agent) sent: Moment,

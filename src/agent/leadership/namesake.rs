@@ -25,7 +25,7 @@ const IN_A_TURN: Duration = Duration::from_secs(1);
 /// What the member of this name had published before this process.
 #[derive(Debug)]
 pub(in crate::agent) enum Predecessor {
-    /// This, if anything.
+    /// The store has answered, with the previous process's member document if there is one.
     Known(Option<Box<Member>>),
     /// The store has not said.
     Unknown,

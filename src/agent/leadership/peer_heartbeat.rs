@@ -23,7 +23,7 @@ const ANSWER: Duration = Duration::from_millis(800);
 /// Who speaks by itself and says nothing for so long is asked.
 const MISSED: Duration = clock::BEAT.saturating_add(Duration::from_millis(128));
 
-/// What was heard.
+/// The result of one round of heartbeats.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Round {
     /// When the last question that was answered had been asked.
@@ -60,7 +60,6 @@ impl PeerHeartbeat {
         self.round.borrow().heard
     }
 
-    /// Nobody answers.
     pub(in crate::agent) fn is_silent(&self) -> bool {
         self.round.borrow().silent
     }

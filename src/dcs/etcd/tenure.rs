@@ -22,7 +22,7 @@ struct State {
     seen: Option<Seen>,
 }
 
-/// Its last change.
+/// The last observed change of the leader key.
 #[derive(Debug, Clone, Copy)]
 struct Seen {
     index: u64,

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::dcs::http::{Request, Server};
 use crate::tls::client::Tls;
 
-/// Where to look.
+/// The DNS names under which SRV records are looked up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Srv {
     /// The domain, as in `_etcd-client._tcp.<domain>`.

@@ -536,7 +536,7 @@ fn reason(answer: &Answer) -> String {
     message.map_or_else(|| answer.text(), str::to_owned)
 }
 
-/// Method and path.
+/// The request's method and path, for messages.
 fn name(request: &Request) -> String {
     let path = request.target.split('?').next().unwrap_or_default();
     format!("{} {path}", request.method)

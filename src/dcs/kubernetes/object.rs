@@ -19,7 +19,7 @@ pub(super) struct Object {
     pub(super) version: u64,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) annotations: BTreeMap<String, String>,
-    /// Of Endpoints.
+    /// The addresses and ports of an Endpoints object.
     pub(super) subsets: Option<Value>,
     /// Of a pod: what its address in Endpoints says of it.
     pub(super) pod: Option<Pod>,

@@ -607,7 +607,6 @@ pub(crate) struct Shared {
 /// The state and where it stands.
 #[derive(Default)]
 pub(crate) struct Position {
-    /// The keys.
     pub(crate) state: State,
     /// When renewals happened, as this node can tell.
     pub(crate) renewals: Renewals,

@@ -13,11 +13,8 @@ use super::state::{Command, Outcome, Record};
 /// What one node asks another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Raft.
     Append(AppendEntriesRequest<TypeConfig>),
-    /// Raft.
     Vote(VoteRequest<NodeId>),
-    /// Raft.
     Snapshot(SnapshotPart),
     /// Where are you in forming a cluster?
     Status,

@@ -24,16 +24,16 @@ const LARGEST_KEYS: usize = 1 << 16;
 /// Identifies one request of one process; a repetition carries the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestId {
-    /// Random per process.
+    /// A random number that identifies the requesting process.
     pub(crate) origin: u64,
-    /// Counts up.
+    /// Increases with each request of that process.
     pub(crate) number: u64,
 }
 
 /// One entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Command {
-    /// For recognising repetitions.
+    /// Identifies a repeated request, so that it is applied once.
     pub(crate) request: RequestId,
     pub(crate) action: Action,
 }
@@ -179,7 +179,6 @@ pub(crate) struct Record {
 /// What applying one command did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Applied {
-    /// The answer.
     pub(crate) outcome: Outcome,
     /// Whether a reader can see a difference (a renewal alone is none).
     pub(crate) visible: bool,

@@ -53,7 +53,7 @@ pub(super) struct Acl {
 }
 
 impl Acl {
-    /// Everything for everybody.
+    /// An ACL that grants every permission to everyone.
     pub(super) fn open() -> Vec<Acl> {
         vec![Acl {
             permissions: 31,
@@ -102,7 +102,7 @@ pub(super) enum Request {
     Sync {
         path: String,
     },
-    /// All or nothing.
+    /// Requests that succeed or fail together.
     Multi(Vec<Request>),
     Ping,
     Auth {
@@ -122,7 +122,7 @@ pub(super) struct Stat {
     pub(super) owner: i64,
 }
 
-/// A good answer.
+/// The reply to a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reply {
     Data(String, Stat),
@@ -271,7 +271,7 @@ pub(super) fn header(bytes: &[u8]) -> Option<(Header, &[u8])> {
 pub(super) struct Session {
     pub(super) id: i64,
     pub(super) password: Vec<u8>,
-    /// Milliseconds, as agreed.
+    /// The negotiated session timeout in milliseconds.
     pub(super) timeout: i32,
 }
 

@@ -23,7 +23,6 @@ pub(in crate::ha) struct Reference {
 }
 
 impl Reference {
-    /// The leader.
     pub(in crate::ha) fn of(leader: &Member) -> Self {
         Reference {
             name: Source::Member(leader.name.clone()),

@@ -9,7 +9,7 @@ use crate::types::PgVersion;
 pub(in crate::ha) enum Method {
     /// The first ones that are connected, in the order of the list.
     First,
-    /// Any of them.
+    /// The `ANY n (…)` form.
     Any,
 }
 

@@ -137,7 +137,7 @@ pub(in crate::ha) enum Change {
     Require { needed: usize, listed: Nodes },
     /// Not yet: a standby has to catch up, or to come back.
     Wait,
-    /// As wanted.
+    /// The state is the desired one, so nothing changes.
     Settled,
 }
 

@@ -73,7 +73,7 @@ pub enum ExchangeError {
         /// What there is to do.
         instead: &'static str,
     },
-    /// WAL or tablespaces.
+    /// WAL or a tablespace is outside the data directory.
     #[error("{} belongs to the data and lies elsewhere: {instead}", path.display())]
     Outside {
         path: PathBuf,

@@ -17,7 +17,7 @@ pub(in crate::postgres) const STAGE: &str = ".howdah-copy";
 pub struct Part {
     /// In the data directory.
     pub link: PathBuf,
-    /// Where it leads.
+    /// The target of the link.
     pub place: PathBuf,
     /// What there belongs to this data directory: the place itself, or some of what is in it.
     pub own: Vec<PathBuf>,

@@ -29,7 +29,6 @@ pub struct SettingRow {
 /// One setting that differs from the running value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Setting.
     pub name: String,
     /// Running value; empty: unset.
     pub old_value: String,

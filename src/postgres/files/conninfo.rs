@@ -309,7 +309,7 @@ impl fmt::Display for Conninfo {
 }
 
 impl fmt::Debug for Conninfo {
-    /// Without the password.
+    /// Leaves the password out.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = self.0.iter().filter(|(key, _)| !key.contains("password"));
         f.debug_map().entries(shown).finish()
@@ -330,7 +330,6 @@ fn is_supported(key: &str, version: PgVersion) -> bool {
 /// What `primary_conninfo` is made of, besides the server to follow.
 #[derive(Debug, Clone, Copy)]
 pub struct PrimaryConninfo<'a> {
-    /// Replication credentials.
     pub credentials: &'a Credentials,
     /// This member's name.
     pub application_name: &'a str,
@@ -340,7 +339,7 @@ pub struct PrimaryConninfo<'a> {
     pub krbsrvname: Option<&'a str>,
     /// Path of the password file (10+).
     pub passfile: &'a str,
-    /// Data directory's major.
+    /// The data directory's major version.
     pub version: PgVersion,
     /// The remote host is a list and a slot is used on it: connect to the one that takes writes (10+).
     pub read_write: bool,

@@ -22,7 +22,7 @@ pub enum Kind {
     Enum(Vec<&'static str>),
     /// A boolean or one of the words.
     EnumBool(Vec<&'static str>),
-    /// Anything.
+    /// Any text is accepted.
     Text,
 }
 
@@ -67,14 +67,12 @@ pub enum Verdict {
 pub enum Problem {
     /// Not a value of that kind (`bool`, `enum`, `integer`, `real`).
     Invalid {
-        /// Setting.
         name: String,
         value: String,
         /// Kind, in Patroni's words.
         kind: &'static str,
     },
     OutOfRange {
-        /// Setting.
         name: String,
         value: String,
         /// Whether it was below the minimum.
@@ -84,13 +82,11 @@ pub enum Problem {
     },
     /// The server does not know the setting.
     Unexpected {
-        /// Setting.
         name: String,
         value: String,
     },
     /// A setting that the cluster controls has a value it must not have.
     Controlled {
-        /// Setting.
         name: String,
         value: String,
         /// What is used instead.

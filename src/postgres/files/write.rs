@@ -37,7 +37,6 @@ pub enum Recovery {
 pub struct Wanted {
     /// Data directory's major; decides where recovery settings go.
     pub major: PgVersion,
-    /// Settings of postgresql.conf.
     pub parameters: Parameters,
     /// `postgresql.custom_conf`: included instead of the original file.
     pub custom_conf: Option<String>,
@@ -45,7 +44,6 @@ pub struct Wanted {
     pub hba: Option<Vec<String>>,
     /// Lines of pg_ident.conf; `None`: not ours.
     pub ident: Option<Vec<String>>,
-    /// Recovery files.
     pub recovery: Recovery,
     /// Content of the password file that `primary_conninfo` names; `None`: leave it.
     pub passwords: Option<Secret>,

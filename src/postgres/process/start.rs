@@ -26,7 +26,6 @@ pub enum StartError {
     /// The program could not be started.
     #[error("cannot start {program}: {source}; check postgresql.bin_dir")]
     Unstartable {
-        /// Its path.
         program: PathBuf,
         source: io::Error,
     },

@@ -23,7 +23,7 @@ const STATEMENTS: &str = "sorting.sql";
 const REFRESH: &str =
     "UPDATE pg_catalog.pg_collation SET collversion = pg_catalog.pg_collation_actual_version(oid)
     WHERE collversion <> pg_catalog.pg_collation_actual_version(oid)";
-/// From 15 on.
+/// This statement needs PostgreSQL 15 or later.
 const REFRESH_DATABASE: &str = "UPDATE pg_catalog.pg_database SET datcollversion = pg_catalog.pg_database_collation_actual_version(oid)
     WHERE datname = pg_catalog.current_database()";
 

@@ -14,10 +14,10 @@ pub enum CatchUpError {
     /// The server could not be asked.
     #[error(transparent)]
     Sql(#[from] SqlError),
-    /// It takes nothing.
+    /// The archive accepts no WAL.
     #[error("{waiting} WAL segments wait for the archive, which has taken none for {} s: patronictl backup list, or the log of PostgreSQL, says why", .limit.as_secs())]
     Stalled {
-        /// How many.
+        /// The number of unarchived segments.
         waiting: i64,
         /// How long it was given.
         limit: Duration,

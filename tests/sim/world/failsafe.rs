@@ -350,7 +350,7 @@ impl World {
         self.decide(node);
     }
 
-    /// Those that have not answered never will.
+    /// Members that have not answered never will.
     pub(super) fn nobody_agrees(&mut self, node: usize) {
         let agent = self.nodes[node].agent.as_mut();
         if let Some(round) = agent.and_then(|agent| agent.agreement.round.as_mut()) {

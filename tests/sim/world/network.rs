@@ -144,7 +144,7 @@ impl World {
         })
     }
 
-    /// The same for a call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
+    /// Like `budget`, but for a call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
     fn store_budget(&self, node: usize) -> Duration {
         match self.act_by(node) {
             Some(act_by) if self.may_need_failsafe(node) => {

@@ -70,7 +70,7 @@ pub(crate) struct Node {
     pub(crate) alone_since: Option<Moment>,
     /// The mark beside its data: it receives nothing until `sync` has another revision.
     pub(crate) cut: Option<Revision>,
-    /// The same, once its server has followed.
+    /// Like `cut`, but once its server has followed.
     pub(crate) turned_away: Option<Revision>,
     /// Its key was taken before its lease had ended: until then its primary may start again, and it may run on.
     pub(crate) superseded: bool,

@@ -61,7 +61,6 @@ pub(crate) struct FrameReader {
     limit: usize,
 }
 
-/// The sending half.
 pub(crate) struct FrameWriter {
     stream: OwnedWriteHalf,
     key: Option<LessSafeKey>,

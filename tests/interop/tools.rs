@@ -159,7 +159,7 @@ impl Tools {
         self.same_when(arguments, "", Said::shape)
     }
 
-    /// Like `same_shape`, but with something typed.
+    /// Like `same`, but with something typed.
     #[track_caller]
     pub(crate) fn same_asked(&self, arguments: &[&str], input: &str) -> Said {
         self.same_when(arguments, input, Said::shape)

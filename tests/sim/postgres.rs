@@ -71,7 +71,7 @@ pub(crate) struct Pg {
     pub(crate) edition: u64,
     /// Of which data they were made.
     pub(crate) succeeds: Option<u64>,
-    /// Those, until a server has been started on these.
+    /// The data from before the upgrade, kept until a server has been started on the new data.
     pub(crate) before: Option<Box<Pg>>,
     /// Events of an older generation are void.
     pub(crate) generation: u64,

@@ -135,7 +135,9 @@ pub enum Change {
         id: i32,
         to: Address,
     },
-    Remove { address: Address },
+    Remove {
+        address: Address,
+    },
 }
 
 impl Change {

@@ -76,10 +76,7 @@ pub enum ClusterType {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotKind {
     Physical,
-    Logical {
-        database: String,
-        plugin: String,
-    },
+    Logical { database: String, plugin: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -36,7 +36,9 @@ pub(crate) enum Request {
         forwarded: bool,
     },
     /// I lead in this term and stop: stand for election.
-    Stand { term: u64 },
+    Stand {
+        term: u64,
+    },
     /// Up to which index must I have applied the log to read the latest state?
     ReadIndex,
     /// Tell when something visible has changed since `after`; `None` = at once.

@@ -81,10 +81,7 @@ pub enum Problem {
         bound: String,
     },
     /// The server does not know the setting.
-    Unexpected {
-        name: String,
-        value: String,
-    },
+    Unexpected { name: String, value: String },
     /// A setting that the cluster controls has a value it must not have.
     Controlled {
         name: String,

@@ -25,10 +25,7 @@ pub enum StartError {
     Survivors(Vec<Process>),
     /// The program could not be started.
     #[error("cannot start {program}: {source}; check postgresql.bin_dir")]
-    Unstartable {
-        program: PathBuf,
-        source: io::Error,
-    },
+    Unstartable { program: PathBuf, source: io::Error },
 }
 
 /// Where a server's log goes.

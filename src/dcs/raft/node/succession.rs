@@ -39,6 +39,20 @@ fn turn_of(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
     u32::try_from(before.count()).unwrap_or(u32::MAX / 2) * 3 + 1
 }
 
+/// Whether a living process listens at this address.
+///
+/// The kernel closes a dying process's sockets one by one, so its listener can accept a connection after its other connections have ended. That
+/// connection is reset a moment later, and a second one is refused.
+async fn keeps_listening(host: &str, port: u16) -> bool {
+    let Ok(probe) = dial::dial(host, port, ANSWER).await else {
+        return false;
+    };
+    match timeout(ANSWER, probe.peek(&mut [0])).await {
+        Ok(Ok(0) | Err(_)) => dial::dial(host, port, ANSWER).await.is_ok(),
+        Ok(Ok(_)) | Err(_) => true,
+    }
+}
+
 impl Node {
     /// A connection from this node has ended. If it led, and its process is gone, this one stands for election until somebody leads.
     pub(super) async fn succeed(&self, ended: &Introduction) {
@@ -80,8 +94,41 @@ impl Node {
             None => node.address.clone(),
         };
         match dial::parts(&address) {
-            Ok((host, port)) => dial::dial(host, port, ANSWER).await.is_ok(),
+            Ok((host, port)) => keeps_listening(host, port).await,
             Err(_) => true,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// An address that no other test listens on, so that a freed port stays free.
+    const HOST: &str = "127.0.83.1";
+
+    // The listener and the probe share one thread, so load cannot come between the connection and its end.
+    #[tokio::test]
+    async fn a_listener_that_outlives_its_connections_for_a_moment_counts_as_gone() {
+        let listener = TcpListener::bind((HOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let dying = async move {
+            let connection = listener.accept().await.unwrap();
+            rustix::net::shutdown(&listener, rustix::net::Shutdown::Read).unwrap();
+            drop(connection);
+        };
+        let ((), listens) = tokio::join!(dying, keeps_listening(HOST, port));
+        assert!(!listens);
+    }
+
+    #[tokio::test]
+    async fn a_listener_that_is_slow_or_closes_one_connection_is_alive() {
+        let listener = TcpListener::bind((HOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let closing = async { drop(listener.accept().await.unwrap()) };
+        assert!(tokio::join!(closing, keeps_listening(HOST, port)).1);
+        assert!(keeps_listening(HOST, port).await);
     }
 }

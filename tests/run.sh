@@ -352,20 +352,18 @@ fi
 tier unit 15m RUST_TEST_THREADS=8 tests_of howdah
 tier tidy 5m tests_of tidy
 tier stories 5m tests_of stories
-! wanted pid1 || NICE=0 do_beside pid1
+# Tiers with real servers run one after the other. Two at once overload two processors so much that leases of a few seconds run out.
+! wanted e2e chaos demo kubelet || ended image >/dev/null
 tier postgres 15m tests_of postgres
-tier pid1 10m ended pid1
-tier agent 20m agent
+tier pid1 10m pid1
+tier agent 30m agent
 # Each history takes some seconds of a processor.
 tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-0} / 4))m archive
-# Containers wait as much, and start as many servers. Beside the tests above they make deadlines pass.
-! wanted e2e || NICE=0 do_beside e2e
-! wanted page || NICE=0 do_beside page
 # Only where it is asked for: e2e runs it, too.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop
-tier page 5m ended page
-tier e2e 50m ended e2e
+tier page 5m page
+tier e2e 50m e2e
 # Ten thousand histories, behind everybody else: they are all work, and what follows is mostly waiting.
 ! wanted sim || do_beside sim
 # Every store at once, with deadlines of seconds.

@@ -128,7 +128,7 @@ pub(super) struct SuccessorMemory {
     /// Members that were on this leader's timeline when its switchover began.
     pub(super) names: BTreeSet<MemberName>,
     /// Since when a successor of a higher priority is waited for after the stop.
-    pub(super) awaited: Option<Moment>,
+    pub(super) waiting_since: Option<Moment>,
 }
 
 /// The restart or reinitialisation that is being carried out.

@@ -418,7 +418,7 @@ fn await_preferred(
             && answer.tags.leader_priority() > to.tags.leader_priority()
     }))?;
     let now = turn.obs.now;
-    let since = *turn.memory.successors.awaited.get_or_insert(now);
+    let since = *turn.memory.successors.waiting_since.get_or_insert(now);
     if now.since(since) >= PREFERENCE {
         return PASS;
     }

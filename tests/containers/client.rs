@@ -192,6 +192,11 @@ impl Drop for Recorder {
     }
 }
 
+/// A connection that fails within this time was refused, not ignored.
+const REFUSAL: Duration = Duration::from_millis(50);
+/// How long the address of a container that refuses connections is used without asking Docker.
+const IP_TRUSTED: Duration = Duration::from_millis(500);
+
 async fn write(
     pause: Duration,
     node: &Node,
@@ -201,8 +206,10 @@ async fn write(
 ) {
     let mut session: Option<Client> = None;
     let mut ip = node.container.ip();
+    let mut ip_confirmed = clock::now();
     while !stop.load(Ordering::Relaxed) {
         let Some(client) = &session else {
+            let began = clock::now();
             session = match ip {
                 Some(ip) => connect((ip, 5432).into(), &node.password, SILENT)
                     .await
@@ -210,16 +217,20 @@ async fn write(
                 None => None,
             };
             if session.is_none() {
+                let was_refused = ip.is_some() && clock::now().since(began) < REFUSAL;
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                // A restarted container may have another address; asking docker is slow, so only when nobody answers.
-                if ip.is_none() || !node.container.is_running() {
+                // A restarted container may have another address. Asking Docker takes a processor from the failover that is being measured, so
+                // a container that refuses, and therefore still has its address, is looked up rarely.
+                if !was_refused || clock::now().since(ip_confirmed) > IP_TRUSTED {
                     ip = node.container.ip();
+                    ip_confirmed = clock::now();
                 }
             }
             continue;
         };
         let value = next.fetch_add(1, Ordering::Relaxed);
         let sent = clock::now();
+        ip_confirmed = sent;
         let sql = format!(
             "insert into recorded values ({value}, '{}')",
             node.container.name

@@ -39,7 +39,7 @@ demo: ## Three members and a router on this machine; DEMO=consul, etcd, etcd2, e
 demo-down: ## Removes the demo with its data
 	@docker/demo.sh down $(DEMO)
 
-test: ## What a change is most likely to break, in a quarter of an hour; ALL=1 for every tier but kubelet
+test: ## What a change is most likely to break; ALL=1 for every tier but kubelet
 	@tests/run.sh
 
 sim: ## The simulator alone; SEEDS=N for more histories

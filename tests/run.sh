@@ -1,7 +1,7 @@
 #!/bin/bash
 # The tests, tier by tier; `make test`. One result line per tier, and one at the end that counts everything.
 #
-# What a change is most likely to break, within a quarter of an hour on a fresh machine of two processors. ALL=1 runs every tier but `kubelet`,
+# What a change is most likely to break. ALL=1 runs every tier but `kubelet`,
 # and so does CI=true, which CI servers set.
 #
 # Installs what is missing when it may (root, Debian). Leaves no container, network or volume behind, also when it fails.
@@ -352,7 +352,7 @@ fi
 tier unit 15m RUST_TEST_THREADS=8 tests_of howdah
 tier tidy 5m tests_of tidy
 tier stories 5m tests_of stories
-# Tiers with real servers run one after the other. Two at once overload two processors so much that leases of a few seconds run out.
+# Tiers with real servers have deadlines of seconds, so they run one after the other, and only once the images are built.
 ! wanted e2e chaos demo kubelet || ended image >/dev/null
 tier postgres 15m tests_of postgres
 tier pid1 10m pid1

@@ -114,6 +114,7 @@ struct Monitors {
     peers: leadership::peer_heartbeat::PeerHeartbeat,
     leader: leadership::leader_monitor::LeaderMonitor,
     lifeline: leadership::lifeline::Lifeline,
+    members_lease: leadership::members_lease::MembersLease,
 }
 
 /// The promises of failsafe mode, in both directions.
@@ -135,6 +136,8 @@ struct ReplicationTimes {
     settings_compared: Option<Moment>,
     /// When the standby's recovery settings were last found changed, and restored.
     settings_restored: Option<Moment>,
+    /// Until when this standby creates WAL segments without filling them.
+    sparse_wal_until: Option<Moment>,
 }
 
 /// Requests from the API, from their arrival until they are answered.

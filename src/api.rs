@@ -24,6 +24,7 @@ mod heartbeat;
 mod lifeline;
 mod listen_socket;
 mod listener;
+mod members_lease;
 mod metrics;
 mod pending;
 mod permits;
@@ -52,7 +53,7 @@ use axum::routing::{delete, get, patch, post};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::{Bytes, Incoming};
 use serde_json::{Map, Value};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use crate::citus::COORDINATOR;
 use crate::cluster::{CONTRACT_VERSION, Cluster};
@@ -65,7 +66,7 @@ use crate::tls::pem::Fingerprint;
 use crate::types::Moment;
 use crate::{clock, config, json_text, page, peers, topology};
 use access::{AllowedMembers, Caller, Refused, Rules};
-use connections::Mark;
+use connections::{Busy, Mark};
 use health::Query;
 use listener::{Listener, Room};
 use permits::{Permits, Waiting};
@@ -453,6 +454,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/sigterm", post(actions::sigterm))
         .route("/ui", post(dashboard::post))
         .route("/replication", delete(replication::delete))
+        .route("/lease", post(members_lease::post))
         .route("/lifeline", post(lifeline::post))
         .route("/router", post(routing::post).delete(routing::delete))
         .route_layer(middleware::from_fn_with_state(api.clone(), guard));
@@ -481,7 +483,7 @@ const GET_ROUTES: [&str; 11] = [
 ];
 
 /// What members ask each other, in an election and in failsafe mode most of all.
-const PEER_ROUTES: [&str; 4] = ["patroni", "failsafe", "citus", "mpp"];
+const PEER_ROUTES: [&str; 5] = ["patroni", "failsafe", "lease", "citus", "mpp"];
 
 impl Api {
     fn live(&self) -> Arc<Live> {
@@ -666,6 +668,13 @@ impl Api {
             // Nobody reads it.
             () = abandoned(&mark, safe) => status_only(StatusCode::SERVICE_UNAVAILABLE),
         }
+    }
+
+    /// Exempts a request from the usual time limit until the guard is dropped. Its handler must have a limit of its own.
+    fn long_call(&self, context: &Context) -> Result<(Busy, SemaphorePermit<'_>), Response<Body>> {
+        let permit = (self.long_calls.try_acquire())
+            .map_err(|_| self.text(503, "Too many requests are waiting for this node already"))?;
+        Ok((context.mark.busy(), permit))
     }
 
     fn probe(&self, segment: &str, query: &Query, now: Moment) -> Response<Body> {
@@ -969,5 +978,4 @@ async fn read_object(request: Request, need: Need) -> Result<Map<String, Value>,
 }
 
 #[cfg(test)]
-#[path = "api/tests.rs"]
 pub(crate) mod tests;

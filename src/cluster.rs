@@ -7,7 +7,8 @@ pub mod lag;
 #[cfg(feature = "node")]
 pub mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::types::{
     Lsn, MemberName, PgState, ReplicationState, Revision, Role, SystemId, Timeline, WallTime,
@@ -43,6 +44,10 @@ pub struct Cluster {
     pub failsafe: Option<BTreeMap<MemberName, String>>,
     /// Its revision, even when it is unreadable.
     pub failsafe_revision: Option<Revision>,
+    /// The terms of the members' lease; `None` = absent or unreadable.
+    pub tenure: Option<Tenure>,
+    /// The revision of `tenure`, even when it is unreadable.
+    pub tenure_revision: Option<Revision>,
     /// Documents that have their empty value because they cannot be understood; for the log, nothing is decided by them.
     pub unreadable: Vec<Unreadable>,
 }
@@ -324,6 +329,33 @@ pub struct SyncState {
     /// Counts how often the same content was written again: some stores keep the revision of a document that does not change (new beyond
     /// Patroni).
     pub edition: u64,
+}
+
+/// The `tenure` document: whose answers a leader needs in order to take writes (`ha::members_lease`). Patroni ignores it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tenure {
+    pub leader: MemberName,
+    /// The session of the leader key when this was written, where the store has sessions.
+    pub session: Option<String>,
+    /// The process that wrote this. A later one under the same name may be a program that does not know these terms.
+    pub instance: Option<String>,
+    /// Grows with each write by a leader.
+    pub edition: u64,
+    /// The members whose answers count. If there are none, only the store's lease limits the leader.
+    pub heard_by: BTreeSet<MemberName>,
+    /// How long the leader must have been silent before it is replaced.
+    pub timeout: Duration,
+    /// The members have ended the lease: nobody takes writes under this revision of the leader key any more.
+    pub revoked: Option<Revision>,
+}
+
+/// What a member reports about its part in the members' lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    /// It extends no lease of this edition of `tenure`, or of an earlier one.
+    pub closed: u64,
+    /// The time since it last extended one.
+    pub age: Duration,
 }
 
 /// The `failover` document with a request in it (spec/dcs.md §2.7).

@@ -157,6 +157,8 @@ pub enum Document {
     Failover,
     History,
     Failsafe,
+    /// The terms of the members' lease.
+    Tenure,
     /// Legacy position for members older than 2.1.0 (`optime/leader`).
     LegacyOptime,
 }
@@ -173,6 +175,7 @@ impl Document {
             Document::Failover => "failover",
             Document::History => "history",
             Document::Failsafe => "failsafe",
+            Document::Tenure => "tenure",
             Document::LegacyOptime => "optime/leader",
         }
     }
@@ -282,10 +285,11 @@ pub trait Dcs: Send + Sync {
     /// session is alive. Renews the session.
     async fn put_member(&self, value: &str) -> Write;
 
-    /// Deletes my member document (clean shutdown of a node that is leaving; not part of the normal stop).
+    /// Deletes my member document. The agent does not call this: it leaves the document to expire.
     async fn delete_member(&self) -> Write;
 
-    /// Writes one document; returns its new revision.
+    /// Writes one document; returns its new revision. Some stores keep the revision of a value that does not change, but never when
+    /// `initialize` is written with [`Expect::At`]: `ha::upgrade` uses that to make a late write fail.
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision>;
 
     async fn delete(&self, document: Document, expect: Expect) -> Write;

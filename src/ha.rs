@@ -17,6 +17,8 @@ mod failsafe;
 mod isolation;
 mod jobs;
 mod leader;
+pub mod ledger;
+mod members_lease;
 mod memory;
 pub mod observation;
 mod pause;
@@ -44,6 +46,7 @@ pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
 pub use failsafe::ATTEMPTS;
+pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
 pub use race::passed_over;
@@ -63,6 +66,7 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     jobs::note(&mut turn);
     sync::note(&mut turn);
     takeover::note(&mut turn);
+    members_lease::note(&mut turn);
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
     turn.decide(step, why)
@@ -79,7 +83,9 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     let cluster = match &turn.obs.store {
         StoreView::Fresh(cluster) => cluster,
         StoreView::Silent { .. } => {
-            return shutdown::without_store(turn).unwrap_or_else(|| leader::without_store(turn));
+            return shutdown::without_store(turn)
+                .or_else(|| members_lease::without_store(turn))
+                .unwrap_or_else(|| leader::without_store(turn));
         }
     };
     // Nobody holds the key, and this member has given its word: its leader is whom it gave it to.
@@ -99,6 +105,9 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     takeover::remember(turn, cluster);
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
+        .or_else(|| members_lease::give_way(turn, cluster))
+        .or_else(|| members_lease::publish(turn, cluster))
+        .or_else(|| members_lease::watch(turn, cluster))
         .or_else(|| disk::give_up(turn, cluster))
         .or_else(|| jobs::at_work(turn, cluster))
         .or_else(|| jobs::settle(turn, cluster))
@@ -209,7 +218,9 @@ pub fn watched(observation: &Observation) -> Option<&crate::cluster::Member> {
 /// The leader whose container this standby watches, to replace that leader at once when it has ended.
 #[must_use]
 pub fn outlived(observation: &Observation) -> Option<&crate::cluster::Leader> {
-    death::watched(observation)
+    // The synchronous modes need no proof, but it saves them the time of asking whether the leader is there.
+    let key = || observation.last_known()?.leader.as_ref();
+    death::watched(observation).or_else(|| takeover::watched(observation).and_then(|_| key()))
 }
 
 /// Whom a leader listens to (name and api_url), because without a word from any of them, and from the store, its commits are held.

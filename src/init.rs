@@ -11,6 +11,7 @@
 mod companion;
 mod container;
 mod fence;
+mod freeze;
 mod guard;
 mod lifeline;
 mod message;
@@ -49,6 +50,7 @@ use crate::lease::{KILL_LEAD, QUIT_LEAD, before};
 use crate::types::Moment;
 use companion::Companion;
 use fence::Stop;
+use freeze::{Change, Freezer};
 use lifeline::Anchor;
 use message::{Lines, Message};
 use restart::{Crashes, Ended};
@@ -182,9 +184,10 @@ struct Init {
     /// Its time has come: PostgreSQL is being stopped or does not run, and whatever starts until the agent has spoken is stopped, too.
     overdue: bool,
     fencing: Option<Stop>,
+    freezer: Freezer,
     /// The guard fired, and nobody has taken charge since.
     fenced: bool,
-    /// SIGTERM or SIGINT has come: whatever dies now is not started again.
+    /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
     told_to_stop: bool,
     end: Option<End>,
 }
@@ -226,6 +229,7 @@ impl Init {
             deadline: None,
             overdue: false,
             fencing: None,
+            freezer: Freezer::default(),
             fenced: false,
             told_to_stop: false,
             end: None,
@@ -294,7 +298,11 @@ impl Init {
             .and_then(|end| end.stop.as_ref())
             .map(|stop| stop.next_look(now));
         let router = self.router.due();
-        [restart, router, fence, end].into_iter().flatten().min()
+        let freeze = self.freezer.next_look(now);
+        [restart, router, fence, freeze, end]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Reads everything the agent has said.
@@ -332,6 +340,7 @@ impl Init {
                 self.deadline = None;
                 (self.overdue, self.fenced) = (false, false);
             }
+            Message::FreezeAt(at) => self.freezer.set(at),
             Message::Postmaster(process) => self.postmaster = Some(process),
             Message::DataDir(path) => self.data_dir = Some(path),
             Message::Watchdog(armed) => self.watchdog = armed,
@@ -492,6 +501,7 @@ impl Init {
     /// Ends with this status, once a PostgreSQL that would be left without an agent has stopped.
     fn finish(&mut self, status: u8, now: Moment) {
         self.agent = Agent::Gone;
+        self.freezer.kill();
         // Outside a container PostgreSQL may outlive a normal end: in pause that is what the operator asked for. A container ends with
         // init, also where PID 1 is a smaller one.
         let ends_all = self.is_pid1 || self.options.container.is_some();
@@ -512,6 +522,7 @@ impl Init {
 
     /// Does what is due; returns the final status when there is nothing left to wait for.
     fn advance(&mut self, now: Moment) -> Option<u8> {
+        self.freeze(now);
         if let Agent::Due(at) = self.agent
             && now >= at
             && self.end.is_none()
@@ -539,6 +550,21 @@ impl Init {
         }
         self.disarm_watchdog();
         Some(status)
+    }
+
+    /// Enforces the members' lease.
+    fn freeze(&mut self, now: Moment) {
+        let find = || fence::find(self.postmaster, self.data_dir.as_deref());
+        match self.freezer.advance(now, find) {
+            // No agent is left that could ever thaw it.
+            Some(Change::Frozen) if self.end.is_some() => self.freezer.kill(),
+            Some(Change::Frozen) => say(
+                "WARNING",
+                "froze PostgreSQL: neither a member nor the store has confirmed this leader in time (silence_failover_timeout)",
+            ),
+            Some(Change::Thawed) => say("INFO", "thawed PostgreSQL: this member still leads"),
+            None => {}
+        }
     }
 
     /// The agent is dead and PostgreSQL stopped: the device that the agent had armed would reset the machine for nothing.
@@ -593,6 +619,7 @@ impl Init {
                 ),
             );
             self.fenced = true;
+            self.freezer.kill();
             self.fencing = Some(Stop::begin(
                 postmaster,
                 Signal::QUIT,

@@ -25,13 +25,30 @@ pub const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 /// With at least this much of the lease left, the agent uses a fast shutdown, which saves the rewind afterwards.
 pub const TIME_FOR_FAST_STOP: Duration = Duration::from_secs(3);
-/// How long before the lease ends the agent turns an unfinished fast shutdown into an immediate one.
+/// How long before the lease ends, or the watchdog device fires, the agent turns an unfinished fast shutdown into an immediate one.
 pub const TIME_FOR_IMMEDIATE_STOP: Duration = Duration::from_millis(1500);
 
 /// How long before its deadline init begins an immediate shutdown (SIGQUIT to the postmaster).
 pub const QUIT_LEAD: Duration = Duration::from_millis(500);
 /// How long before its deadline init sends SIGKILL to everything that is left.
 pub const KILL_LEAD: Duration = Duration::from_millis(200);
+
+/// How long before the members may replace a silent leader its init freezes PostgreSQL. An overloaded container has run 2.6 s late.
+pub const FREEZE_LEAD: Duration = Duration::from_secs(3);
+/// The smallest `silence_failover_timeout`.
+pub const SHORTEST_MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a member's answer lets the leader take writes under this `silence_failover_timeout`, from when the request was sent.
+#[must_use]
+pub fn members_term(timeout: Duration) -> Duration {
+    timeout.saturating_sub(FREEZE_LEAD)
+}
+
+/// The time between a leader's requests for the members' lease.
+#[must_use]
+pub fn members_interval(timeout: Duration) -> Duration {
+    (members_term(timeout) / 4).clamp(Duration::from_millis(100), Duration::from_secs(1))
+}
 
 /// The moment `margin` before `end`.
 #[must_use]
@@ -84,6 +101,8 @@ pub struct Margins {
     pub stop: Duration,
     /// Init's deadline, by which PostgreSQL is gone.
     pub fence: Duration,
+    /// The watchdog device resets the host. It is zero if no device fires before the lease ends.
+    pub reset: Duration,
 }
 
 /// The margins under a watchdog device that fires `timeout` after the last renewal. `None` means that no device is armed.
@@ -96,6 +115,7 @@ pub fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
     Margins {
         stop: lead + stop,
         fence: lead + reserve.max(Duration::from_millis(100)),
+        reset: lead,
     }
 }
 
@@ -137,6 +157,7 @@ mod tests {
             let fires = seconds(ttl - timeout);
             assert!(margins.stop > margins.fence + QUIT_LEAD, "{ttl} {timeout}");
             assert!(margins.fence > fires, "init is done before the reset");
+            assert_eq!(margins.reset, fires);
         }
         let late = margins(seconds(30), Some(seconds(60)));
         assert_eq!(

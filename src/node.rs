@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -19,9 +19,11 @@ use crate::backup::report::Backups;
 use crate::cluster::{Cluster, PendingChange, Tags, Tie};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
+use crate::ha::ledger::{Grantor, Holder, Limit};
 use crate::ha::observation::Received;
 use crate::histogram::Histogram;
 use crate::init::Lifelines;
+use crate::mutex::lock;
 use crate::restart::{RestartConditions, ScheduledRestart};
 use crate::telemetry::Backlog;
 pub use crate::timestamps::PgTimestamp;
@@ -61,6 +63,36 @@ impl PartialEq for LiveStatus {
     /// Two handles are equal if they lead to the same task.
     fn eq(&self, other: &Self) -> bool {
         self.0.same_channel(&other.0)
+    }
+}
+
+/// This member's records of the members' lease. The API reads and answers from them without waiting for the loop.
+#[derive(Debug, Clone)]
+pub struct MembersLedger(Arc<(Mutex<Holder>, Mutex<Grantor>)>);
+
+impl MembersLedger {
+    fn new(now: Moment) -> MembersLedger {
+        MembersLedger(Arc::new((Mutex::default(), Mutex::new(Grantor::new(now)))))
+    }
+
+    pub(crate) fn holder(&self) -> MutexGuard<'_, Holder> {
+        lock(&self.0.0)
+    }
+
+    pub(crate) fn grantor(&self) -> MutexGuard<'_, Grantor> {
+        lock(&self.0.1)
+    }
+
+    /// Whether the lease has run out, so that init freezes PostgreSQL.
+    pub(crate) fn is_frozen(&self, now: Moment) -> bool {
+        matches!(self.holder().limit(), Limit::Until(until) if now >= until)
+    }
+}
+
+impl PartialEq for MembersLedger {
+    /// Two handles are equal if they lead to the same records.
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
@@ -136,6 +168,7 @@ pub struct NodeView {
     pub leader_unwatched: Option<String>,
     /// Whose WAL this standby has.
     pub received: Option<Received>,
+    pub ledger: MembersLedger,
 
     /// When the loop last finished a turn.
     pub last_turn: Moment,
@@ -301,7 +334,7 @@ pub struct Counters {
     pub dcs_failures: u64,
     /// Status queries that failed.
     pub postgres_failures: u64,
-    /// From when this node saw that nobody leads, or was handed the key, until it took writes.
+    /// Time until this node took writes, counted from a silent leader's last sign of life, from seeing no leader, or from a hand-over.
     pub failovers: Histogram,
     /// Turns of the loop.
     pub turn_times: Histogram,
@@ -355,6 +388,7 @@ impl NodeView {
             leader_watched: false,
             leader_unwatched: None,
             received: None,
+            ledger: MembersLedger::new(now),
             last_turn: now,
             next_turn: now,
             reason: "starting".to_owned(),
@@ -369,7 +403,7 @@ impl NodeView {
     /// L of spec §4: this node holds the leader lock by its own deadline.
     #[must_use]
     pub fn is_leader(&self, now: Moment) -> bool {
-        self.leader_until.is_some_and(|until| until > now)
+        self.leader_until.is_some_and(|until| until > now) && !self.ledger.is_frozen(now)
     }
 
     /// Whether this member holds the leader key and its PostgreSQL runs as a primary.

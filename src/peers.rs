@@ -413,6 +413,22 @@ impl Client {
             .map(Lsn))
     }
 
+    /// `POST /lease`: asks the process `instance` to extend the members' lease of this edition.
+    pub(crate) async fn extend_lease(
+        &self,
+        api_url: &str,
+        instance: &str,
+        edition: u64,
+        timeout: Duration,
+    ) -> Result<crate::cluster::Grant, String> {
+        let body = serde_json::json!({"instance": instance, "edition": edition}).to_string();
+        let asking = self.ask(Method::POST, api_url, "lease", Some(&body), timeout);
+        let answer = asking.await.map_err(|error| error.to_string())?;
+        let document = serde_json::from_str(&answer.body).unwrap_or_default();
+        let grant = wire::parse_grant(&document).filter(|_| answer.status == 200);
+        grant.ok_or_else(|| format!("status {}", answer.status))
+    }
+
     /// [`Members::poll`].
     fn poll(
         &self,
@@ -653,6 +669,7 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
             .and_then(Value::as_str)
             .and_then(|name| MemberName::new(name).ok()),
         received: document.get("received_from").and_then(parse_received),
+        grant: document.get("members_lease").and_then(wire::parse_grant),
         replaying: in_recovery && document.get("replaying").and_then(Value::as_bool) == Some(true),
     })
 }

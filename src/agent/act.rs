@@ -57,7 +57,13 @@ impl Agent {
             Step::Release { publish } => self.release(publish, why, obs).await,
             Step::HandOver { to, publish } => self.hand_over(&to, publish, obs).await,
             Step::ForgetLease => self.forget_lease(why),
-            Step::Write(write) => self.write(write, obs).await,
+            Step::Write(write) => {
+                let is_news = matches!(write, Write::Tenure(_)) || *why == Why::CancellingUpgrade;
+                self.write(write, obs).await;
+                if is_news && obs.tried.write == Some(Outcome::Done) {
+                    tracing::info!("{why}");
+                }
+            }
             Step::Start(job) => {
                 if obs.postgres.process == (Process::Down { crashed: true }) {
                     self.backoff.crashed(clock::now());
@@ -442,6 +448,7 @@ impl Agent {
                 self.put(Document::Sync, &wire::sync_text(&sync), expect)
                     .await
             }
+            Write::Tenure(tenure) => self.write_tenure(tenure, &cluster).await,
             Write::DropSync => {
                 let expect = cluster.sync.revision.map_or(Expect::Anything, Expect::At);
                 let reply = self

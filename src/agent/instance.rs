@@ -19,6 +19,7 @@ pub(super) mod server;
 pub(super) mod server_files;
 pub(super) mod serving;
 pub(super) mod slots;
+mod sparse_wal;
 mod vet;
 
 use std::collections::{BTreeMap, BTreeSet};

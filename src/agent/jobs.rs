@@ -29,7 +29,6 @@ use crate::node::ViewSender;
 use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::files::inquire;
 use crate::postgres::process::Postmaster;
-use crate::postgres::wal::archive::Last;
 use crate::postgres::{Settings, files::render, files::write};
 use crate::slots::LogicalSlot;
 use crate::types::{MemberName, PgVersion, SystemId, Timeline};
@@ -130,7 +129,7 @@ impl Work {
             } => {
                 let stopped = self.stop(mode, bound, checkpoint, purpose, &reporter).await;
                 if purpose == StopPurpose::DemoteCluster && stopped.is_ok() {
-                    self.archive_the_end(ARCHIVE_LIMIT, Last::Whole).await;
+                    self.archive_the_end().await;
                 }
                 stopped
             }

@@ -8,6 +8,7 @@ pub(super) mod leader_monitor;
 pub(super) mod lease;
 pub(super) mod leftover;
 pub(super) mod lifeline;
+pub(super) mod members_lease;
 pub(super) mod namesake;
 pub(super) mod peer_heartbeat;
 pub(super) mod watchdog;

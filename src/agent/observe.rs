@@ -127,7 +127,9 @@ impl Agent {
                 self.instance.disconnect();
                 Process::Up
             }
-            Some(Readiness::Accepting) if stopping => {
+            Some(Readiness::Accepting)
+                if stopping || self.monitors.members_lease.has_frozen(&postmaster) =>
+            {
                 self.instance.disconnect();
                 Process::Up
             }
@@ -503,6 +505,7 @@ impl Agent {
 
     /// Points a running standby elsewhere.
     pub(super) async fn follow(&mut self, upstream: &Upstream) {
+        self.begin_sparse_wal(upstream);
         let role = self.standby_role();
         let limit = self.budget(FILES_LIMIT);
         match self.instance.follow(upstream, role, limit).await {
@@ -512,7 +515,7 @@ impl Agent {
     }
 
     /// Another member leads, and its PostgreSQL went down just now or is about to.
-    fn leader_stops(&mut self, now: Moment) -> bool {
+    pub(super) fn leader_stops(&mut self, now: Moment) -> bool {
         let leader = self.last_cluster.as_ref().and_then(|cluster| {
             let leader = cluster.leader.as_ref().filter(|it| it.name != self.me)?;
             cluster.members.get(&leader.name)
@@ -544,6 +547,7 @@ impl Agent {
             self.read_changed_server_files().await;
             self.limit_histories().await;
             self.note_opener(obs).await;
+            self.end_sparse_wal().await;
             let limit = self.budget(UPKEEP_LIMIT);
             self.instance.settle_plan(clock::now(), limit).await;
             let limit = self.budget(UPKEEP_LIMIT);

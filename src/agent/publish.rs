@@ -339,7 +339,8 @@ impl Agent {
         next.postgres = status;
         next.leader_watched = self.monitors.lifeline.is_held();
         next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
-            true => Some("this kind of store has no sessions".to_owned()),
+            true => Some("the leader key has no session in the store".to_owned()),
+            false if crate::ha::watched(obs).is_some() => None,
             false => self.monitors.lifeline.trouble(),
         };
         next.follows_nobody = local.follows == Some(Upstream::Nobody);

@@ -38,11 +38,11 @@ enum Wake {
     Command(crate::node::Command),
     /// SIGHUP.
     Reload,
-    /// SIGTERM or SIGINT.
+    /// SIGTERM, SIGINT or SIGQUIT asks the agent to shut down.
     Stop,
     /// No other member answers any more.
     Silence,
-    /// The leader has fallen silent or speaks again, or something is known of its container.
+    /// The leader has fallen silent or speaks again, or something is known of its container or of the members' lease.
     Alarm,
 }
 
@@ -105,6 +105,7 @@ impl Agent {
             () = self.monitors.peers.fell_silent() => Wake::Silence,
             () = self.monitors.leader.changed() => Wake::Alarm,
             () = self.monitors.lifeline.changed() => Wake::Alarm,
+            () = self.monitors.members_lease.changed() => Wake::Alarm,
             Some(command) = self.inbox.commands.recv() => Wake::Command(command),
             changed = self.changes.changed() => {
                 if changed.is_err() {
@@ -150,8 +151,10 @@ impl Agent {
         let budget = self.budget(self.settings.retry_timeout);
         match tokio::time::timeout(budget, self.store.load(Freshness::Recent)).await {
             Ok(Ok(cluster)) => {
+                // A leader that stops publishes its position right before the hand-over, which a turn for that would delay.
+                let ignores_status = self.lead.is_held() || self.leader_stops(clock::now());
                 let matters = self.last_cluster.as_deref().is_none_or(|last| {
-                    news::is_news_between(Some(&self.me), self.lead.is_held(), last, &cluster)
+                    news::is_news_between(Some(&self.me), ignores_status, last, &cluster)
                 });
                 if !matters {
                     self.remember(cluster);
@@ -293,6 +296,8 @@ impl Agent {
         // What a take-over rests on, and what ends a cut, is what the store says at this moment.
         let alarmed = self.monitors.leader.silence().is_some()
             || self.instance.cut().is_some()
+            || self.monitors.members_lease.is_frozen()
+            || self.memory.closed_edition().is_none()
             || self.knows_of_death();
         let is_watched = !self.monitors.peers.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
@@ -325,6 +330,7 @@ impl Agent {
             obs.heard = self.heard();
             obs.silence = self.monitors.leader.silence();
             obs.death = self.monitors.lifeline.death();
+            self.monitors.members_lease.observe(&mut obs);
             // Not only at the end: a turn may wait long for a store that does not answer.
             let members = self.members();
             let heartbeat_peers = ha::heartbeat_peers(&obs).into_iter();
@@ -340,6 +346,9 @@ impl Agent {
             let decision = ha::decide(&obs, &self.memory);
             self.memory = decision.memory;
             self.tell_tie();
+            self.monitors
+                .members_lease
+                .close(self.memory.closed_edition());
             why = decision.why;
             // Only the last word counts: a renewal that was due has been made by then.
             wake_at = decision.wake_at;
@@ -411,6 +420,8 @@ impl Agent {
             disk_hangs_since: self.disk_hangs_since(),
             silence: self.monitors.leader.silence(),
             death: self.monitors.lifeline.death(),
+            holder: ha::ledger::HolderView::default(),
+            grant: None,
         }
     }
 

@@ -2,6 +2,7 @@
 //! for PostgreSQL.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -78,10 +79,14 @@ pub(super) fn core_settings(
         use_slots: effective.use_slots,
         hand_over: true,
         stop_margin: stop_margin(dynamic.ttl),
+        reset_margin: Duration::ZERO,
         fast_failover: dynamic.fast_failover,
         silence_limit: dynamic
             .fast_failover
             .then_some(dynamic.fast_failover_timeout),
+        members_timeout: dynamic
+            .silence_failover_timeout
+            .filter(|_| dynamic.fast_failover),
     }
 }
 
@@ -276,6 +281,7 @@ impl Agent {
             synchronous: self.dynamic.synchronous_mode != SynchronousMode::Off,
             standby_names: self.instance.plan().standby_names.clone(),
             feedback: self.instance.plan().feedback,
+            sparse_wal: self.instance.plan().sparse_wal,
             citus: super::instance::plan::Citus::of(&self.loaded.config),
             backup: self.loaded.config.backup.clone(),
         };

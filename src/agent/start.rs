@@ -197,6 +197,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         synchronous: dynamic.synchronous_mode != config::dynamic::SynchronousMode::Off,
         standby_names: None,
         feedback: false,
+        sparse_wal: false,
         citus: instance::plan::Citus::of(&config),
         backup: config.backup.clone(),
     };
@@ -246,6 +247,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         .as_ref()
         .map(|citus| tasks::citus::Citus::start(citus, &config.name, &store, context));
     let leader_monitor = leadership::leader_monitor::LeaderMonitor::new(client.clone());
+    let ledger = view.borrow().ledger.clone();
     let agent = Agent {
         me: config.name.clone(),
         addresses: Addresses::of(&config),
@@ -289,6 +291,11 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             peers: leadership::peer_heartbeat::PeerHeartbeat::new(client.clone()),
             leader: leader_monitor,
             lifeline: leadership::lifeline::Lifeline::new(client.clone()),
+            members_lease: leadership::members_lease::MembersLease::new(
+                client.clone(),
+                ledger,
+                guard.clone(),
+            ),
         },
         peers: Peers::new(client),
         namesakes: Namesakes::new(instance_id, &predecessor),

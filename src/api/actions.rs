@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderName, HeaderValue, Response};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
@@ -428,11 +428,11 @@ pub(super) async fn ask<T>(
     answer.ok_or_else(|| api.text(503, "The node is busy or shutting down and did not answer"))
 }
 
-pub(super) async fn restart(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let mark = request
-        .extensions()
-        .get::<Context>()
-        .map(|context| context.mark.clone());
+pub(super) async fn restart(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+    request: Request,
+) -> Answer {
     let body = read_object(request, Need::Optional).await?;
     if body.contains_key("schedule") && api.view().settings.pause {
         return Err(api.text(500, "Can't schedule restart in the paused state"));
@@ -469,10 +469,7 @@ pub(super) async fn restart(State(api): State<Arc<Api>>, request: Request) -> An
             api.text(409, "Another restart is already scheduled")
         });
     }
-    let _busy = mark.map(|mark| mark.busy());
-    let Ok(_permit) = api.long_calls.try_acquire() else {
-        return Err(api.text(503, "Too many requests are waiting for this node already"));
-    };
+    let _long = api.long_call(&context)?;
     Ok(
         match ask(&api, None, |reply| Command::Restart { conditions, reply }).await? {
             RestartOutcome::Done => api.text(200, "restarted successfully"),

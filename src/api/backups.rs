@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use crate::timestamps::iso_utc;
 use crate::types::WallTime;
 
 use super::actions::Answer;
-use super::{Api, Need, read_object};
+use super::{Api, Context, Need, read_object};
 
 /// How long a repository may take to say what it has.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -169,10 +169,15 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
 
 /// One of `target_time`, `target_name`, `target_lsn` and `target_xid`; besides `target_inclusive`, `target_timeline` and `backup`, as in the
 /// configuration. Or `undo` alone: back to how it was before the last restore.
-pub(super) async fn restore(State(api): State<Arc<Api>>, request: Request) -> Answer {
+pub(super) async fn restore(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+    request: Request,
+) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let restore_spec = parse_restore(&body).map_err(|wrong| api.text(400, &wrong))?;
     let backups = api.backups()?;
+    let _long = api.long_call(&context)?;
     let taken = submit(&backups, EXAMINATION, |reply| {
         BackupRequest::Restore(restore_spec, reply)
     })

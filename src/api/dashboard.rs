@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{Method, Response, StatusCode};
 use serde_json::json;
 
@@ -84,11 +84,11 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
 }
 
 /// `POST /ui`: whether the caller may act, and `{"restart": member}` on behalf of the page, which can only reach its own node.
-pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let mark = request
-        .extensions()
-        .get::<Context>()
-        .map(|context| context.mark.clone());
+pub(super) async fn post(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+    request: Request,
+) -> Answer {
     let live = api.live();
     if !live.rules.asks_password() && !live.rules.asks_certificate() {
         return Err(api.text(
@@ -111,10 +111,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             &format!("{name} is no member with a REST address of this cluster"),
         ));
     };
-    let _busy = mark.map(|mark| mark.busy());
-    let Ok(_permit) = api.long_calls.try_acquire() else {
-        return Err(api.text(503, "Too many requests are waiting for this node already"));
-    };
+    let _long = api.long_call(&context)?;
     let answer = api
         .peers(&cluster)
         .member(&name)

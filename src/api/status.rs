@@ -95,6 +95,12 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     if view.leader_watched {
         put("leader_watched", true.into());
     }
+    let tenure = view.current_cluster(now).and_then(|it| it.tenure.as_ref());
+    if tenure.is_some_and(|tenure| tenure.heard_by.contains(&view.name))
+        && let Some(grant) = view.ledger.grantor().report(now)
+    {
+        put("members_lease", wire::grant_value(grant));
+    }
     if let Some(leader) = &view.suspects {
         put("suspects", leader.as_str().into());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::Response;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use crate::types::PgVersion;
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
-use super::{Api, Need, read_object};
+use super::{Api, Context, Need, read_object};
 
 /// For a look at the programs.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -76,10 +76,15 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
 }
 
 /// `{"to": "18"}`; with `"check": true` nothing is changed. Answers with what was found, and whether the upgrade has begun (202).
-pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
+pub(super) async fn post(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+    request: Request,
+) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
+    let _long = api.long_call(&context)?;
     let (reply, answer) = oneshot::channel();
     let worker_request = UpgradeRequest::Upgrade { to, check, reply };
     let asking = async {
@@ -100,8 +105,12 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 }
 
 /// Rebuilds what sorts text by other rules than the leader has. Answers with a line for each part of it (202), or that there is nothing.
-pub(super) async fn reindex(State(api): State<Arc<Api>>) -> Answer {
+pub(super) async fn reindex(
+    State(api): State<Arc<Api>>,
+    Extension(context): Extension<Context>,
+) -> Answer {
     let upgrades = api.upgrades()?;
+    let _long = api.long_call(&context)?;
     let (reply, answer) = oneshot::channel();
     let asking = async {
         upgrades

@@ -213,7 +213,7 @@ impl Address {
     /// PostgreSQL's `archive_command`.
     #[must_use]
     pub fn archive_command(&self) -> String {
-        format!("{} archive-push \"%p\"", self.in_postgresql())
+        archiving(&format!("{} archive-push", self.in_postgresql()))
     }
 
     /// The `restore_command` of a recovery, which has nobody else to ask.
@@ -233,7 +233,7 @@ impl Address {
     #[must_use]
     pub fn archive_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
-        format!("{} {place} archive-push \"%p\"", self.in_postgresql())
+        archiving(&format!("{} {place} archive-push", self.in_postgresql()))
     }
 
     /// The `restore_command` of a standby cluster that has nothing but the archive: it asks again and again.
@@ -265,10 +265,21 @@ impl Address {
         // It insists on a directory that is there.
         let place = quoted(&text(data_dir));
         let script = format!(
-            "mkdir -p -m 700 {place} && exec {PROGRAM} {configuration} {stanza} {set} --type=none restore"
+            "mkdir -p -m 700 {place} && exec {PROGRAM} {configuration} {stanza} {set} {OWN_TIMELINE} restore"
         );
         format!("/bin/sh -c {}", quoted(&script))
     }
+}
+
+/// From 2.55 on, pgBackRest refuses a backup that is not in the history of the latest timeline, such as one that an earlier restore has
+/// left behind. This option turns the check off. It also makes pgBackRest write recovery settings, which the agent replaces with its own.
+pub const OWN_TIMELINE: &str = "--target-timeline=current";
+
+/// pgBackRest ends with status 45 when the archive has other content under the same name, and PostgreSQL then archives nothing else. That is
+/// right for a whole segment. A partial one is repeated whenever two servers leave a timeline in the same segment, and the second can be
+/// dropped: the new timeline's first segment has the same records.
+fn archiving(push: &str) -> String {
+    format!(r#"{push} "%p"; s=$?; case $s-%f in 45-*.partial) exit 0;; esac; exit $s"#)
 }
 
 /// PostgreSQL takes a command that fails for the end of the archive, unless its status is above 125: then the recovery ends, too. pgBackRest's status
@@ -399,10 +410,24 @@ mod tests {
                 "--stanza=demo",
                 "--repo=2",
                 "--set=20260301-010000F",
-                "--type=none",
+                "--target-timeline=current",
                 "restore"
             ]
         );
+    }
+
+    #[test]
+    fn only_a_repeated_partial_segment_is_dropped() {
+        let run = |status: i32, suffix: &str| {
+            let name = format!("000000010000000000000007{suffix}");
+            let command = archiving(&format!("sh -c 'exit {status}'")).replace("%f", &name);
+            let mut shell = std::process::Command::new("/bin/sh");
+            shell.args(["-c", &command]).status().unwrap().code()
+        };
+        assert_eq!(run(0, ""), Some(0));
+        assert_eq!(run(45, ".partial"), Some(0));
+        assert_eq!(run(45, ""), Some(45));
+        assert_eq!(run(103, ".partial"), Some(103));
     }
 
     #[test]
@@ -432,7 +457,9 @@ mod tests {
         let backup = backup(&[("PATRONI_BACKUP_REPOSITORY", "/backups")]);
         assert_eq!(
             Address::of(&backup, Path::new("/pg/data")).archive_command(),
-            "pgbackrest --config=/pg/data.pgbackrest/pgbackrest.conf --stanza=demo archive-push \"%p\""
+            archiving(
+                "pgbackrest --config=/pg/data.pgbackrest/pgbackrest.conf --stanza=demo archive-push"
+            )
         );
         assert_eq!(
             Address::of(&backup, Path::new("/my pg/50% 'x'")).restore_command_of_standby(),

@@ -1,15 +1,16 @@
 //! Replication lag: the bytes of WAL by which a member's position is behind the leader's. It is never negative.
 //!
-//! The leader publishes its position (`optime`) once per turn, so that figure can be up to one interval old. Some callers have a newer one,
-//! which is why two outputs can differ at the same moment:
+//! The leader publishes its position (`optime`) with each renewal, so that figure can be up to one renewal interval old. Some callers have a newer
+//! one, which is why two outputs can differ at the same moment:
 //!
 //! | used by | the leader's position | the member's position |
 //! |---|---|---|
 //! | `list`, `/cluster`, the upgrade's check | [`behind_optime`] | as in its member document |
 //! | the router, for a member it cannot hear | [`behind_optime`] | replayed, as in its member document |
 //! | elections (`maximum_lag_on_failover`) | [`behind_optime`] | its own, up to where its history left the cluster's |
+//! | a leader that chooses a successor (`able_to_lead`) | its own or `optime`, whichever is further | as the member answers |
 //! | `explain` | [`behind_leader_document`] | as in its member document |
-//! | health checks, reports to routers | [`leader_position`] | as its own PostgreSQL reports it |
+//! | health checks, reports to routers | [`leader_position`] | replayed, as its own PostgreSQL reports it; received for `/readiness?mode=write` |
 //!
 //! `maximum_lag_on_syncnode` is a different measure: the primary compares its standbys with each other (`ha/sync/candidates.rs`).
 

@@ -4,6 +4,7 @@
 //! empty value of its document, and [`assemble`] lists it. Writing is compact JSON in Patroni's key order.
 
 mod schedule;
+mod tenure;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,6 +12,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value, json};
 
 pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
+pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
 use super::{
     Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
     PendingChange, Schedule, Status, SyncState, Tags, Tie, Unreadable,
@@ -103,6 +105,11 @@ pub fn assemble<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> Cluster {
                 cluster.failsafe_revision = Some(entry.revision);
                 cluster.failsafe = parse_failsafe(entry.value);
                 cluster.failsafe.is_some()
+            }
+            "tenure" => {
+                cluster.tenure_revision = Some(entry.revision);
+                cluster.tenure = parse_tenure(entry.value);
+                cluster.tenure.is_some()
             }
             other => match member_name(other) {
                 Some(name) => {

@@ -154,6 +154,8 @@ pub struct Dynamic {
     pub fast_failover: bool,
     /// How long the leader may be silent.
     pub fast_failover_timeout: Duration,
+    /// How long the leader may be silent in the asynchronous mode; `None`: until its lease ends. Howdah's own.
+    pub silence_failover_timeout: Option<Duration>,
     /// Maintenance mode.
     pub pause: bool,
     /// `Off` in a standby cluster, whatever is asked for.
@@ -199,6 +201,7 @@ impl Default for Dynamic {
             isolation_hold: true,
             fast_failover: true,
             fast_failover_timeout: SILENCE,
+            silence_failover_timeout: None,
             pause: false,
             synchronous_mode: SynchronousMode::Off,
             synchronous_mode_strict: false,
@@ -292,6 +295,7 @@ impl Dynamic {
             isolation_hold: read.boolean_or("isolation_hold", true),
             fast_failover: read.boolean_or("fast_failover", true),
             fast_failover_timeout: read.silence(),
+            silence_failover_timeout: read.members_timeout(),
             pause: read.boolean("pause"),
             synchronous_mode: if standby_cluster.is_some() {
                 SynchronousMode::Off
@@ -487,6 +491,19 @@ impl<'a> Lenient<'a> {
             ));
         }
         wanted.max(SHORTEST_SILENCE)
+    }
+
+    fn members_timeout(&mut self) -> Option<Duration> {
+        let given = self.integer("silence_failover_timeout", 0);
+        let wanted = Duration::from_millis(u64::try_from(given).ok().filter(|it| *it > 0)?);
+        let least = crate::lease::SHORTEST_MEMBERS_TIMEOUT;
+        if wanted < least {
+            self.warnings.push(format!(
+                "silence_failover_timeout={given} can't be smaller than {} (milliseconds), adjusting...",
+                least.as_millis()
+            ));
+        }
+        Some(wanted.max(least))
     }
 
     /// Seconds; 0 or off: for ever.

@@ -250,7 +250,7 @@ fn build() -> Vec<Variable> {
         Is("524288"),
         "Accepted for compatibility.",
     );
-    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. As PID 1 and in Howdah's image it always runs; elsewhere `on` enables it.");
+    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. It always runs as PID 1, in Howdah's image and with a router; elsewhere `on` enables it.");
 
     rows.section(
         "log",
@@ -652,7 +652,7 @@ fn build() -> Vec<Variable> {
                 "use_pg_rewind",
                 Boolean,
                 Is("false"),
-                "Rejoin a former primary with pg_rewind.",
+                "Rejoin a former primary with pg_rewind. A cluster that is created without a configuration file turns it on.",
             ),
             ("rewind", List, NONE, "Extra options of pg_rewind."),
             (
@@ -895,6 +895,12 @@ fn build() -> Vec<Variable> {
             Is("1200"),
             "How long a leader may be silent in the synchronous modes, in milliseconds (minimum 700).",
         ),
+        (
+            "silence_failover_timeout",
+            Integer,
+            Is("0"),
+            "How long a leader may be silent in the asynchronous mode, in milliseconds (minimum 5000). With 0, the cluster waits for its lease.",
+        ),
         ("pause", Boolean, Is("false"), "Start in maintenance mode."),
         (
             "synchronous_mode",
@@ -1023,7 +1029,7 @@ fn build() -> Vec<Variable> {
         "throwaway",
         Boolean,
         Is("false"),
-        "Run a test database that need not survive a machine crash: nothing is flushed and no WAL is kept. Only for a single member whose data was created in this mode.",
+        "Run a test database that need not survive a machine crash: nothing is flushed and no WAL is kept. Only for a single member or a test cluster whose data was created in this mode.",
     );
     rows.add(
         "TUNE_BY_MEMORY",
@@ -1213,7 +1219,7 @@ fn build() -> Vec<Variable> {
                 "target_timeline",
                 Text,
                 Is("latest"),
-                "Timeline to follow: a number, `latest`, or `current` for the backup's own.",
+                "Timeline to follow: a number, `latest`, or `current` for the backup's own. If unset, a time target follows the timeline of that time.",
             ),
             (
                 "follow",

@@ -584,6 +584,10 @@ impl Consul {
         let deadline = self.agent.deadline();
         let key = self.document_key(document);
         let mut ops = conditions(&key, expect);
+        if let (Document::Initialize, Expect::At(_)) = (document, expect) {
+            // Consul keeps the revision of a key that is set to the value it has.
+            ops.push(Op::delete(&key));
+        }
         ops.push(Op::set(&key, value));
         match self.agent.transaction(deadline, &ops).await {
             Ok(Outcome::Done(revision)) => {

@@ -129,6 +129,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<K
     let [state, pods] = sources;
     Ok(Arc::new(Kubernetes {
         name: identity.name.clone(),
+        process: format!("{:016x}", rand::random::<u64>()),
         api,
         cache,
         names,
@@ -155,6 +156,8 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<K
 /// One node's connection to Kubernetes.
 pub struct Kubernetes {
     name: Option<MemberName>,
+    /// A random name with which this process signs the leader key.
+    process: String,
     api: Arc<Api>,
     cache: Arc<Cache>,
     names: Names,
@@ -582,10 +585,17 @@ impl Dcs for Kubernetes {
         let Some(part) = object::part_of(document) else {
             return Write::Done(Revision(0));
         };
-        let annotations = match object::split(document, value) {
+        let mut annotations = match object::split(document, value) {
             Ok(annotations) => annotations,
             Err(detail) => return Write::Refused(Refusal::Rejected(detail)),
         };
+        if let (Document::Initialize, Expect::At(revision)) = (document, expect)
+            && let Some(object) = self.cache.part(part)
+            && is_as_written(&object, &annotations)
+        {
+            // The API server keeps the version of an object that a patch does not change.
+            annotations.insert("initialize_confirmed", Some(revision.0.to_string()));
+        }
         let deadline = self.api.deadline();
         let written = match expect {
             Expect::Anything => self.write(deadline, part, &annotations, None).await,

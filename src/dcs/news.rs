@@ -30,9 +30,14 @@ pub fn is_news(
     }
     match key {
         "status" | "optime/leader" => !i_lead && old != new,
-        keys::LEADER | "initialize" | "config" | "sync" | "failover" | "history" | "failsafe" => {
-            old != new
-        }
+        keys::LEADER
+        | "initialize"
+        | "config"
+        | "sync"
+        | "failover"
+        | "history"
+        | "failsafe"
+        | "tenure" => old != new,
         _ => false,
     }
 }
@@ -61,6 +66,7 @@ pub fn is_news_between(
         || before.sync != after.sync
         || before.history != after.history
         || before.failsafe != after.failsafe
+        || before.tenure != after.tenure
         || !i_lead && before.status != after.status
         || names
             .into_iter()

@@ -34,6 +34,9 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
         return Some((Step::Renew, Why::RenewalDue));
     }
     let left = obs.now.until(lease.expires);
+    let last_chance = settings.reset_margin + TIME_FOR_IMMEDIATE_STOP;
+    let immediate_from = before(lease.expires, last_chance);
+    let may_be_fast = obs.now < immediate_from;
     if let JobView::Running {
         job: Job::Stop { mode, .. },
         shut_down_at,
@@ -44,8 +47,8 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
             (Some(_), _) | (None, StopMode::Immediate) => {
                 return Some((Step::Rest, Why::LeaseEndsStopping));
             }
-            (None, StopMode::Fast) if left > TIME_FOR_IMMEDIATE_STOP => {
-                turn.wake_by(before(lease.expires, TIME_FOR_IMMEDIATE_STOP));
+            (None, StopMode::Fast) if may_be_fast => {
+                turn.wake_by(immediate_from);
                 return Some((Step::Rest, Why::LeaseEndsStopping));
             }
             (None, StopMode::Fast) => {}
@@ -56,8 +59,8 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
     } else {
         StopPurpose::LostLease
     };
-    let (mode, bound) = if left >= TIME_FOR_FAST_STOP {
-        (StopMode::Fast, Some(left - TIME_FOR_IMMEDIATE_STOP))
+    let (mode, bound) = if may_be_fast && left >= TIME_FOR_FAST_STOP {
+        (StopMode::Fast, Some(obs.now.until(immediate_from)))
     } else {
         (StopMode::Immediate, None)
     };

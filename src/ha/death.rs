@@ -4,6 +4,8 @@
 //! The connection belongs to one grant of the leader key, known by its session in the store. A container that is started again has to take
 //! the key up under another session before its PostgreSQL accepts writes. So while the key still shows the old session, nobody writes under
 //! it any more: it counts as free, the usual election follows, and the winner takes it by compare and set on exactly that state.
+//!
+//! A key whose `tenure` the members have revoked (`ha::members_lease`) counts as free in the same way.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use crate::types::MemberName;
 use super::decision::{Step, Why};
 use super::facts::upstream;
 use super::failsafe;
-use super::observation::{Death, Observation, Position, Process, Synchronous};
+use super::observation::{Observation, Position, Process, Synchronous};
 use super::turn::Turn;
 
 /// WAL that the leader had sent before it ended is received within this time.
@@ -23,7 +25,7 @@ const LOOK_AGAIN_MILLIS: u64 = 10;
 pub(super) const ANSWER: Duration = Duration::from_millis(500);
 
 /// A running standby that may replace its leader this way.
-fn applies(obs: &Observation, cluster: &Cluster) -> bool {
+pub(super) fn applies(obs: &Observation, cluster: &Cluster) -> bool {
     let settings = &obs.settings;
     let is_standby = matches!(obs.postgres.position, Some(Position::Standby { .. }));
     settings.fast_failover
@@ -60,14 +62,16 @@ pub fn lacks_sessions(obs: &Observation) -> bool {
 
 /// The cluster without its leader, if nobody can write under that one's grant any more.
 pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster> {
-    let death = turn.obs.death.as_ref()?;
     let leader = cluster.leader.as_ref()?;
+    if !is_proven(turn.obs) && !is_revoked(cluster) {
+        return None;
+    }
     // A planned change of the leader has its own rules, and so has a word that was given to it.
     let rests = cluster.failover.is_some() || failsafe::promise(turn).is_some();
     // After a major upgrade, only a standby that has the upgraded data may succeed the leader (`ha::upgrade`).
     let mine = turn.system_id().cloned().map(Initialize::Done);
     let is_ours = mine.as_ref() == Some(&cluster.initialize);
-    if !ended_with(death, leader) || !applies(turn.obs, cluster) || rests || !is_ours {
+    if !applies(turn.obs, cluster) || rests || !is_ours {
         return None;
     }
     turn.dead = Some(leader.name.clone());
@@ -77,8 +81,18 @@ pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster>
     })
 }
 
-fn ended_with(death: &Death, leader: &Leader) -> bool {
-    death.of == leader.name && leader.session.as_ref() == Some(&death.session)
+/// Whether the members have ended their lease for the leader key as it is.
+pub(super) fn is_revoked(cluster: &Cluster) -> bool {
+    let both = cluster.tenure.as_ref().zip(cluster.leader.as_ref());
+    both.is_some_and(|(it, key)| it.leader == key.name && it.revoked == Some(key.revision))
+}
+
+/// Whether the container that holds the leader key has ended.
+pub(super) fn is_proven(obs: &Observation) -> bool {
+    let leader = obs.last_known().and_then(|it| it.leader.as_ref());
+    leader.zip(obs.death.as_ref()).is_some_and(|(key, death)| {
+        death.of == key.name && key.session.as_ref() == Some(&death.session)
+    })
 }
 
 /// The key is taken from the dead leader where the election would take a free one.
@@ -86,6 +100,9 @@ pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, W
     let Some(leader) = turn.dead.clone().filter(|_| step == Step::Acquire) else {
         return (step, why);
     };
+    if turn.obs.cluster().is_some_and(is_revoked) {
+        return (Step::TakeOver, Why::TakingOver { leader });
+    }
     if is_arriving(turn, &leader) {
         turn.wake_in(LOOK_AGAIN_MILLIS);
         return (Step::Rest, Why::LastWalArrives { leader });

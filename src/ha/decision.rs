@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::SyncState;
+use crate::cluster::{SyncState, Tenure};
 use crate::types::{Lsn, MemberName, Moment, Revision, SystemId};
 
 use super::memory::Memory;
@@ -137,6 +137,8 @@ pub enum Write {
     Sync(SyncState),
     /// Remove the `sync` document.
     DropSync,
+    /// Write `tenure`, as the leader or to revoke it.
+    Tenure(Tenure),
     /// Write `failsafe`: name → api_url of all members, this one included; nobody: the mode is off.
     Failsafe(BTreeMap<MemberName, String>),
     /// Write `status` with this position, where a server that keeps the key was shut down.

@@ -193,6 +193,9 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             if !done {
                 // A recovery that has failed leaves nothing to compare. What it lacked, room on the disk, may be there by now.
                 turn.memory.history.crash_recovery_done = false;
+                // Only comparisons that found nothing make the next one less urgent.
+                let again = &mut turn.memory.following.compared_again;
+                *again = (*again).min(1);
             }
             PASS
         }

@@ -8,7 +8,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::{histories, lease};
 use super::observation::{Directory, JobView, Outcome, Position, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{failsafe, isolation, read_only, serving, switchover, sync, takeover};
+use super::{failsafe, isolation, read_only, serving, switchover, sync, takeover, upgrade};
 
 /// After a promotion could not be seen through it is looked at again so much later.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
@@ -71,7 +71,10 @@ fn note_namesake(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
 }
 
 fn unanswered(turn: &mut Turn<'_>) -> Choice {
-    if let Some(choice) = failsafe::ask(turn) {
+    // A frozen leader serves nobody, so it must not keep the members from replacing it.
+    if !turn.obs.holder.frozen
+        && let Some(choice) = failsafe::ask(turn)
+    {
         return Some(choice);
     }
     match &turn.obs.job {
@@ -310,7 +313,9 @@ pub(super) fn see_through(turn: &mut Turn<'_>) -> (Step, Why) {
 
 /// Starts the promotion, once commits cannot be acknowledged to fewer than they should.
 pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) = sync::before_promotion(turn, cluster) {
+    if let Some(choice) =
+        upgrade::before_promotion(turn, cluster).or_else(|| sync::before_promotion(turn, cluster))
+    {
         return choice;
     }
     debug_assert!(turn.leads && matches!(turn.obs.postgres.process, Process::Up));

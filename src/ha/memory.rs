@@ -42,6 +42,7 @@ pub struct Memory {
     pub(super) tenure: TenureMemory,
     pub(super) health: HealthMemory,
     pub(super) takeover: TakeoverMemory,
+    pub(super) members_lease: MembersLeaseMemory,
     /// Whose WAL this standby has, since it was started or pointed elsewhere.
     pub(super) received: Option<Received>,
     /// The leader key tells this member's name and is another process's: this one began without data, and without a document of its own.
@@ -196,11 +197,32 @@ pub(super) struct TakeoverMemory {
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
     /// From whom the key is being taken before the end of the lease.
     pub(super) taking_from: Option<MemberName>,
+    /// A request for the leader key got no answer, and may reach the store until then.
+    pub(super) claim_in_doubt: Option<Moment>,
+    /// This agent has seen the data directory without the mark of a cut, so no mark is an earlier agent's.
+    pub(super) seen_uncut: bool,
     /// From whom it was taken, and when that one's lease has ended at the latest.
     pub(super) owed: Option<(MemberName, Moment)>,
 }
 
+/// A standby's watch over the members' lease.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct MembersLeaseMemory {
+    /// The highest edition of `tenure` that this member refuses to extend.
+    pub(super) closed: Option<u64>,
+    /// The revision of `tenure`, and when this agent first saw it.
+    pub(super) seen: Option<(Revision, Moment)>,
+    /// Since when this agent has seen that the timeout is about to pass.
+    pub(super) suspected_since: Option<Moment>,
+}
+
 impl Memory {
+    /// The highest edition of `tenure` that this member refuses to extend; `None` before it has read the store.
+    #[must_use]
+    pub fn closed_edition(&self) -> Option<u64> {
+        self.members_lease.closed
+    }
+
     /// What this member says of its tie to the leader when it is asked.
     #[must_use]
     pub fn tie(&self) -> Tie {
@@ -317,6 +339,10 @@ pub(super) struct TenureMemory {
     pub(super) watchdog_tried: bool,
     /// A write of `sync` based on this revision was sent in this turn.
     pub(super) sync_sent: Option<Option<Revision>>,
+    /// The revision of `initialize` on which the last leader's unfinished upgrade could still take effect.
+    pub(super) upgrade_open_at: Option<Revision>,
+    /// The last leader was replaced for silence, so this one lists nobody in `tenure` until then.
+    pub(super) spared_until: Option<Moment>,
 }
 
 /// What is known about the history of the data directory. It is reset as a whole when other data take its place.

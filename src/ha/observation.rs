@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Tags, Tie};
+use crate::cluster::{Cluster, Grant, Tags, Tie};
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
 };
 
+use super::ledger::HolderView;
 use super::work::Data;
 pub use super::work::{JobEnd, JobView, ShutdownEnd, Source, Upstream};
 
@@ -54,6 +55,10 @@ pub struct Observation {
     pub silence: Option<Silence>,
     /// A leader whose container has provably ended.
     pub death: Option<Death>,
+    /// The members' lease of this member as the leader.
+    pub holder: HolderView,
+    /// This member's part in another leader's lease.
+    pub grant: Option<Grant>,
 }
 
 /// Proof that every process of a leader's container has ended.
@@ -198,10 +203,14 @@ pub struct Settings {
     pub hand_over: bool,
     /// Time kept before the lease's end in which PostgreSQL must be stopped (S1's margin).
     pub stop_margin: Duration,
+    /// How long before the lease's end an armed watchdog device resets the host; zero without one.
+    pub reset_margin: Duration,
     /// A leader whose container has provably ended is replaced before its lease ends, in the asynchronous mode.
     pub fast_failover: bool,
     /// How long a silent leader is tolerated in the synchronous modes; `None`: to the end of its lease.
     pub silence_limit: Option<Duration>,
+    /// How long this member may be silent as the leader in the asynchronous mode; `None`: to the end of its lease.
+    pub members_timeout: Option<Duration>,
 }
 
 impl Settings {
@@ -626,6 +635,8 @@ pub struct PeerAnswer {
     pub suspects: Option<MemberName>,
     /// Whose WAL it has, as far as it knows.
     pub received: Option<Received>,
+    /// Its part in the members' lease.
+    pub grant: Option<Grant>,
 }
 
 /// Where the WAL of a standby comes from. Of two standbys that have received the same leader's WAL on the same timeline, the one that has

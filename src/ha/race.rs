@@ -298,6 +298,7 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
             return choice;
         }
     }
+    turn.memory.sync.elected_under = None;
     (Step::Acquire, Why::RacingAsCandidate)
 }
 

@@ -84,7 +84,7 @@ fn end_job(job: &Job, cancelled: bool) -> (Step, Why) {
     (step, Why::ShuttingDownJob { job: job.name() })
 }
 
-/// Takes the next step of a shutdown while no job runs.
+/// Takes the next step of a shutdown when there is no job to wait for.
 pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !turn.obs.stopping {
         return PASS;

@@ -15,14 +15,14 @@ use super::decision::{Asked, Step, Why, Write};
 use super::facts::election::{self, Electorate};
 use super::facts::peers::limitation;
 use super::facts::{histories, upstream};
-use super::observation::{Cut, Observation, Outcome, PeerAnswer, Process, Synchronous};
+use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn};
-use super::{failsafe, switchover, sync};
+use super::{death, failsafe, switchover, sync};
 
 /// Members that live answer within this time; the others count as nothing.
 const ANSWER: Duration = Duration::from_millis(300);
 /// How soon to look again while the other standbys are about to notice the silence, or to be cut off, too.
-const SOON_MILLIS: u64 = 30;
+const SOON_MILLIS: u64 = 20;
 /// Once they have not for so long, it takes more than a moment.
 const PATIENCE: Duration = Duration::from_secs(2);
 const LATER_MILLIS: u64 = 500;
@@ -62,12 +62,35 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         Some(_) | None => Tie::Unknown,
     };
     turn.memory.takeover.suspects = suspected(turn);
+    let (obs, memory) = (turn.obs, &mut turn.memory.takeover);
+    let is_readable = !matches!(obs.postgres.directory, Directory::Inaccessible(_));
+    memory.seen_uncut |= is_readable && obs.postgres.cut.is_none();
+    // No request travels longer than a lease lasts.
+    memory.claim_in_doubt = match obs.tried.acquire {
+        Some(Outcome::Unknown) => Some(obs.now + obs.settings.ttl),
+        Some(Outcome::Done) => None,
+        Some(Outcome::Refused) | None => memory.claim_in_doubt.filter(|until| obs.now < *until),
+    };
+}
+
+/// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the mark
+/// of the cut shows that the votes for it are out of date.
+fn may_arrive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let (obs, memory) = (turn.obs, &turn.memory.takeover);
+    let inherited = !memory.seen_uncut
+        && obs.postgres.standby_configured
+        && obs.now.since(obs.agent_since) < obs.settings.ttl;
+    let unanswered = memory.claim_in_doubt.is_some();
+    !turn.leads && !cluster.is_unlocked() && (inherited || unanswered)
 }
 
 /// The leader, if nothing has been heard of it for too long.
 fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     let (obs, now) = (turn.obs, turn.obs.now);
     let leader = &watched(obs)?.name;
+    if death::is_proven(obs) {
+        return Some(leader.clone());
+    }
     let silence = obs.silence.as_ref().filter(|it| it.of == *leader)?;
     // Its processes close what they leave, also to the WAL receiver.
     if silence.gone && !upstream::is_streaming(turn) {
@@ -162,7 +185,8 @@ pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let cut = turn.obs.postgres.cut?;
     // A new leader has yet to be promoted under that revision, or has failed to.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
-    if in_force(cluster, cut) || elected || turn.memory.takeover.owed.is_some() {
+    let is_owed = turn.memory.takeover.owed.is_some();
+    if in_force(cluster, cut) || elected || is_owed || may_arrive(turn, cluster) {
         return PASS;
     }
     turn.memory.following.pointed_at = None;
@@ -191,6 +215,10 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
     let electorate = election::electorate(turn, cluster)?;
     let revision = cluster.sync.revision?;
     let cut = is_cut_off(turn, cluster);
+    // A new mark would replace the one that is kept for a take-over on its way.
+    if !cut && turn.obs.postgres.cut.is_some() {
+        return PASS;
+    }
     look_again(turn);
     let whom = everybody_else(turn, cluster, from);
     let Some(answers) = turn.answers(&whom) else {
@@ -203,7 +231,7 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
         let (leader, by) = (from.clone(), by.clone());
         return Some((Step::Rest, Why::LeaderHeard { leader, by }));
     }
-    let gone = turn.obs.silence.as_ref().is_some_and(|it| it.gone);
+    let gone = turn.obs.silence.as_ref().is_some_and(|it| it.gone) || death::is_proven(turn.obs);
     if answers.is_empty() && !gone {
         let leader = from.clone();
         return Some((Step::Rest, Why::HearingNobody { leader }));
@@ -244,7 +272,8 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
 }
 
 fn look_again(turn: &mut Turn<'_>) {
-    let since = turn.obs.silence.as_ref().map(|silence| silence.since);
+    let died = turn.obs.death.as_ref().map(|death| death.at);
+    let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
     let lasts = since.is_some_and(|since| turn.obs.now.since(since) > PATIENCE * 2);
     turn.wake_in(if lasts { LATER_MILLIS } else { SOON_MILLIS });
 }

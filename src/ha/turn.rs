@@ -67,8 +67,9 @@ impl<'a> Turn<'a> {
             if self.memory.last_leader.as_ref() != Some(&leader.name) {
                 self.memory.last_leader = Some(leader.name.clone());
             }
-            if leader.name != self.obs.me {
+            if leader.name != self.obs.me && self.memory.takeover.claim_in_doubt.is_none() {
                 self.memory.sync.elected_under = None;
+                self.memory.takeover.taking_from = None;
             }
             if cluster.failover.is_none() {
                 self.memory.switchover.connection_awaited = None;

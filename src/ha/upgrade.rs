@@ -4,7 +4,7 @@
 //! from that write on the cluster is the new one, and nobody can lead with data of before. No server is started on the new data earlier. The
 //! others find in the history that the cluster's data are the successor of theirs, and copy them.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, HistoryEntry};
 use crate::types::SystemId;
 
 use super::decision::{Job, ReplaceReason, Step, Why, Write};
@@ -45,7 +45,7 @@ fn take_effect(
         turn.wake_in(100);
         return (Step::Rest, Why::StoreSilent);
     }
-    if cluster.predecessors().last().as_ref() != Some(theirs) {
+    if !is_announced(cluster, theirs) {
         return (
             Step::Write(Write::Succession(theirs.clone())),
             Why::RecordingUpgrade,
@@ -56,6 +56,29 @@ fn take_effect(
         Step::Write(Write::Initialize(mine.clone())),
         Why::UpgradeTakesEffect,
     )
+}
+
+/// The history ends with an upgrade of the data that have this identifier.
+fn is_announced(cluster: &Cluster, of: &SystemId) -> bool {
+    let last = cluster.history.as_ref().and_then(|it| it.entries.last());
+    last.and_then(HistoryEntry::predecessor).as_ref() == Some(of)
+}
+
+/// The last leader's write of the new identifier may still be on its way. If it arrived after a promotion, the cluster would give up the
+/// commits made since. Writing the old identifier again makes one of the two writes fail.
+pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let present = cluster.system_id().filter(|id| is_announced(cluster, id))?;
+    let revision = cluster.initialize_revision?;
+    if *turn.memory.tenure.upgrade_open_at.get_or_insert(revision) != revision {
+        return PASS;
+    }
+    let step = if turn.writes_fail() {
+        turn.wake_in(100);
+        Step::Rest
+    } else {
+        Step::Write(Write::Initialize(present.clone()))
+    };
+    Some((step, Why::CancellingUpgrade))
 }
 
 /// What is here is of no use to the cluster any more. Whoever ordered the upgrade has agreed to that.

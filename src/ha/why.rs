@@ -201,6 +201,8 @@ pub enum Why {
     RecordingUpgrade,
     /// The cluster gets the identifier of the upgraded data.
     UpgradeTakesEffect,
+    /// A new leader makes sure that its predecessor's upgrade cannot take effect any more.
+    CancellingUpgrade,
     /// The cluster has another major version, and nobody leads from whom it could be copied.
     AwaitingUpgradedLeader,
     /// The cluster goes on with the data from before the upgrade that was made here.
@@ -449,6 +451,18 @@ pub enum Why {
     LeaderDied {
         leader: MemberName,
     },
+    /// The leader lists the members whose answers it depends on.
+    PublishingTenure {
+        heard_by: Vec<MemberName>,
+    },
+    /// No listed member has extended the leader's lease for a whole timeout, and none will.
+    RevokingTenure {
+        leader: MemberName,
+    },
+    /// The members' lease has run out, and the store takes no new `tenure`.
+    Frozen,
+    /// This leader was silent for too long.
+    ReplacedForSilence,
     /// It has, and some standby still receives what it had sent before.
     LastWalArrives {
         leader: MemberName,
@@ -891,6 +905,7 @@ impl Why {
             .waits_for("an operator to remove or move the directory"),
             Why::RecordingUpgrade => says("the data are upgraded; writing down whose successor they are"),
             Why::UpgradeTakesEffect => says("the cluster goes on with the upgraded data"),
+            Why::CancellingUpgrade => says("cancelling the last leader's unfinished upgrade before the promotion").waits_for(STORE),
             Why::AwaitingUpgradedLeader => says(
                 "the cluster has been upgraded to another major version of PostgreSQL, and its leader is not there to be copied; if it never comes back, \
                  `patronictl upgrade --undo` goes on with the data from before the upgrade, which this member has",
@@ -1150,6 +1165,17 @@ impl Why {
             Why::LeaderDied { leader } => says(format!(
                 "taking the leader lock over from {leader}, whose container has ended with every process in it"
             )),
+            Why::PublishingTenure { heard_by } => {
+                let names: Vec<&str> = heard_by.iter().map(MemberName::as_str).collect();
+                let names = names.join(", ");
+                says(format!("publishing the members that may replace this leader if it falls silent: [{names}]")).waits_for(STORE)
+            }
+            Why::RevokingTenure { leader } => says(format!(
+                "{leader} has been silent for longer than silence_failover_timeout; revoking its lease"
+            )),
+            Why::Frozen => says("PostgreSQL is frozen, because neither the store nor a member has confirmed this leader in time (silence_failover_timeout)")
+                .waits_for("an answer from the store or a member"),
+            Why::ReplacedForSilence => says("demoting self because I was silent for longer than silence_failover_timeout"),
             Why::LastWalArrives { leader } => says(format!(
                 "the container of {leader}, which led, has ended; standbys still receive WAL that it had sent"
             ))

@@ -33,7 +33,7 @@ pub enum Job {
         bound: Option<Duration>,
         /// Run a CHECKPOINT first to make the stop short.
         checkpoint: bool,
-        /// Why, for the log.
+        /// The purpose decides whether sessions are drained first, and what follows the stop.
         purpose: StopPurpose,
     },
     /// Restart the server in its role (user's request, pending settings).
@@ -53,7 +53,7 @@ pub enum Job {
     /// Put the directory aside or remove it (as the settings allow), then clone.
     Replace {
         from: Upstream,
-        /// What it replaces for, for the log.
+        /// The reason decides, with the settings, whether the old directory is kept.
         because: ReplaceReason,
     },
 }
@@ -174,7 +174,7 @@ pub enum StopPurpose {
     StoreSilent,
     /// The agent is stopping.
     Shutdown,
-    /// The start or crash recovery took too long, the watchdog cannot be armed, or the data is gone.
+    /// The server starts too slowly or does not answer, the watchdog cannot be armed, or the data is gone.
     CannotLead,
     /// The directory is about to be worked on (rewind, replace).
     Maintenance,

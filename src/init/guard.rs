@@ -132,6 +132,14 @@ impl Guard {
         self.send(&Message::Release)
     }
 
+    /// Has init freeze PostgreSQL at this moment, unless a later one follows. A later moment or `None` also thaws it.
+    ///
+    /// # Errors
+    /// Not handed over; the earlier moment stands.
+    pub fn freeze_at(&self, at: Option<Moment>) -> Result<(), GuardError> {
+        self.send(&Message::FreezeAt(at))
+    }
+
     /// The postmaster to stop. Call it whenever one has been started or found running.
     ///
     /// # Errors

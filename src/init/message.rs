@@ -13,6 +13,8 @@ pub(super) enum Message {
     Promise(Moment),
     /// This node is not the primary any more: nothing to guard.
     Release,
+    /// PostgreSQL is frozen from this moment until a later one is named; `None`: it may run.
+    FreezeAt(Option<Moment>),
     /// The postmaster that the promise is about.
     Postmaster(ProcessId),
     /// Where to look for a postmaster that the agent had no time to announce.
@@ -30,6 +32,8 @@ impl fmt::Display for Message {
         match self {
             Message::Promise(deadline) => write!(f, "promise {}", deadline.0.as_nanos()),
             Message::Release => f.write_str("release"),
+            Message::FreezeAt(Some(at)) => write!(f, "freeze {}", at.0.as_nanos()),
+            Message::FreezeAt(None) => f.write_str("thaw"),
             Message::Postmaster(process) => {
                 write!(f, "postmaster {} {}", process.pid, process.start)
             }
@@ -52,6 +56,11 @@ impl Message {
                 rest.parse().ok()?,
             )))),
             "release" => Some(Message::Release),
+            "freeze" => {
+                let at = Moment(Duration::from_nanos(rest.parse().ok()?));
+                Some(Message::FreezeAt(Some(at)))
+            }
+            "thaw" => Some(Message::FreezeAt(None)),
             "postmaster" => {
                 let (pid, start) = rest.split_once(' ')?;
                 let pid = pid.parse().ok().filter(|pid| *pid > 0)?;
@@ -102,6 +111,8 @@ mod tests {
         for message in [
             Message::Promise(Moment(Duration::new(77, 5))),
             Message::Release,
+            Message::FreezeAt(Some(Moment(Duration::new(78, 6)))),
+            Message::FreezeAt(None),
             Message::Postmaster(ProcessId { pid: 12, start: 34 }),
             Message::DataDir(PathBuf::from("/var/lib/my data")),
             Message::Watchdog(Some(PathBuf::from("/dev/watchdog"))),

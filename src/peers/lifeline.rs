@@ -57,6 +57,8 @@ impl Client {
             let authorization = self.client_credentials().authorization;
             let authorization =
                 authorization.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
+            // On Kubernetes it contains a time, whose `+` would arrive as a space.
+            let session = crate::percent::encoded(session);
             let request = format!(
                 "POST /lifeline?session={session}&from={from}&to={to} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{authorization}\r\n",
                 target.authority

@@ -356,6 +356,14 @@ pub async fn shutdown_positions(
         return Ok(None);
     };
     let checkpoint = control.checkpoint;
+    // A switch ends its segment, and no segment is smaller than a megabyte. Clients wait while the record is looked up.
+    if last.previous.0 >> 20 == checkpoint.0 >> 20 {
+        let published = checkpoint;
+        return Ok(Some(ShutdownPositions {
+            checkpoint,
+            published,
+        }));
+    }
     // With little WAL kept, its file may be gone already; the checkpoint is the stricter answer.
     let before = wal_record(settings, control, last.previous, version)
         .await

@@ -171,6 +171,12 @@ impl Process {
             .then(|| String::from_utf8_lossy(&raw).into_owned())
     }
 
+    /// Whether SIGSTOP has stopped it.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        Stat::read(self.pid()).is_some_and(|stat| stat.state == 'T')
+    }
+
     /// Its living children.
     #[must_use]
     pub fn children(&self) -> Vec<Process> {

@@ -141,9 +141,12 @@ pub async fn cut_receiver(
     let gone = async {
         let mut quiet = 0;
         // Seen gone twice: one that was already being started with the old setting appears in between.
-        while quiet < 2 {
+        loop {
             let receivers = receivers(postmaster);
             quiet = if receivers.is_empty() { quiet + 1 } else { 0 };
+            if quiet == 2 {
+                return;
+            }
             for receiver in receivers {
                 receiver.exited().await;
             }

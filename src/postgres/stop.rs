@@ -116,6 +116,10 @@ const IMMEDIATE_LIMIT: Duration = Duration::from_secs(1);
 /// looks up) would keep the others without a server for ever; a checkpoint after that may take as long as it has to.
 const CLIENTS_LIMIT: Duration = Duration::from_secs(60);
 
+/// A shutdown counts as stalled when so many looks in a row, at this interval, find nothing at work.
+const STALLED_LOOKS: u32 = 10;
+const STALLED_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Stops a postmaster. `rung` bounds the mode that is asked for; then an immediate stop has a second, or the same if that is less, and what
 /// is left is killed. `None` waits for a smart stop as long as it takes, for a fast one unless a client hangs, and for an immediate one a second.
 ///
@@ -254,7 +258,7 @@ struct Progress {
     consumers: Consumers,
 }
 
-/// The first rung: safe point, shutdown checkpoint, exit. `false`: a client does not go.
+/// The first rung: safe point, shutdown checkpoint, exit. `false`: a client does not go, or the shutdown has stalled.
 async fn step(
     settings: &Settings,
     postmaster: &Postmaster,
@@ -275,10 +279,37 @@ async fn step(
     }
     let consumers = std::mem::take(&mut progress.consumers);
     tokio::select! {
-        () = shut_down(settings, postmaster, mode, hooks, progress) => {}
+        () = shut_down(settings, postmaster, mode, hooks, progress) => true,
+        () = stalled(settings, postmaster) => false,
         never = consumers.end() => match never {},
     }
-    true
+}
+
+/// Resolves when the shutdown cannot end by itself. From PostgreSQL 15 on, a postmaster that is told to stop while it restarts after a
+/// crash can wait for a checkpointer that it never tells to exit. The checkpoint before a stop causes such a crash on a full disk.
+async fn stalled(settings: &Settings, postmaster: &Postmaster) {
+    let mut looks = 0;
+    while looks < STALLED_LOOKS {
+        tokio::time::sleep(STALLED_INTERVAL).await;
+        let is_writing = async || {
+            let state = control::read(settings).await.map(|control| control.state);
+            matches!(state, Ok(ControlState::ShuttingDown) | Err(_))
+        };
+        let is_stalled =
+            postmaster.is_alive() && has_only_idle_helpers(postmaster) && !is_writing().await;
+        looks = if is_stalled { looks + 1 } else { 0 };
+    }
+}
+
+/// Whether nothing is left but the processes that end last, and all of them sleep. Clients that are being turned away do not count.
+fn has_only_idle_helpers(postmaster: &Postmaster) -> bool {
+    let cluster_name = cluster_name(postmaster);
+    postmaster.children().iter().all(|child| {
+        let title = child.command_line().unwrap_or_default();
+        let mut last = [": checkpointer", ": logger", ": io worker"].iter();
+        let sleeps = process::Stat::read(child.pid()).is_some_and(|stat| stat.state == 'S');
+        is_client(&title, cluster_name.as_deref()) || (sleeps && last.any(|it| title.contains(it)))
+    })
 }
 
 /// From the last client's end to the server's.

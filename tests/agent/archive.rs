@@ -73,7 +73,14 @@ fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
     // The next timeline has a number that the archive does not know, and who lacks WAL from before it follows all the same.
     cluster.nodes[last].signal_all(Signal::STOP);
     let node = &cluster.nodes[leader];
-    // More than what is on its way to the one that stands still.
+    // Its connection must end, because the kernel may buffer all of the following WAL for it.
+    let ended = format!(
+        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication WHERE application_name = '{}'",
+        cluster.nodes[last].name
+    );
+    wait_until("the stopped standby is disconnected", PATIENCE, || {
+        node.query(&ended) == "0"
+    });
     node.query("INSERT INTO t SELECT generate_series(1, 400000)");
     let end = node.query("SELECT pg_current_wal_flush_lsn()");
     wait_until("one standby has it", PATIENCE, || {

@@ -334,9 +334,9 @@ impl Node {
     ) -> Option<(u16, String)> {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], self.rest));
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-        stream
-            .set_read_timeout(Some(Duration::from_secs(60)))
-            .unwrap();
+        // The check before an upgrade starts servers, which takes minutes beside many other tests.
+        let limit = Duration::from_secs(if path == "/upgrade" { 240 } else { 60 });
+        stream.set_read_timeout(Some(limit)).unwrap();
         write!(
             stream,
             "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n{headers}Content-Length: {}\r\n\r\n{body}",

@@ -96,6 +96,17 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
         }
     }
     assert!(followed, "each time only after the promotion");
+    let skipped = r#"parameter "wal_init_zero" changed to "off""#;
+    wait_until(
+        "a standby has skipped filling its new segment",
+        PATIENCE,
+        || cluster.nodes.iter().any(|it| it.log().contains(skipped)),
+    );
+    for node in &cluster.nodes {
+        wait_until("segments are filled again", PATIENCE, || {
+            node.sql("SHOW wal_init_zero").is_ok_and(|it| it == "on")
+        });
+    }
     let acks = writer.finish();
     println!(
         "planned switchovers: {} ms without a commit at most",

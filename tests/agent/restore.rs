@@ -1,10 +1,13 @@
 //! A new cluster that is made from a backup, and a running one that goes back to an earlier moment.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
 use howdah::clock;
+use rustix::process::{Signal, kill_process};
 
 use crate::backups::{at, repository};
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
@@ -130,6 +133,42 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     cluster.switchover(to);
     cluster.await_healthy();
     assert_eq!(cluster.nodes[to].query("SELECT v FROM after"), "1");
+}
+
+/// A caller that has given up does not expect to lose commits later.
+#[test]
+fn a_restore_whose_request_is_abandoned_does_not_begin() {
+    let dir = repository();
+    let cluster = Cluster::start_with(1, &[at(dir.path())]);
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    node.query("CREATE TABLE kept AS SELECT 1 AS v");
+    let then = node.query("SELECT clock_timestamp()");
+    node.query("INSERT INTO kept VALUES (2)");
+
+    // The check switches to a new segment and then waits for the archiver.
+    let archiver = node.server_processes("archiver")[0];
+    kill_process(archiver, Signal::STOP).unwrap();
+    let segment = || node.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
+    let before = segment();
+    let body = serde_json::json!({"target_time": then}).to_string();
+    let mut caller = TcpStream::connect(("127.0.0.1", node.rest)).unwrap();
+    let length = body.len();
+    let request = format!("POST /restore HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
+    caller.write_all(request.as_bytes()).unwrap();
+    wait_until("the check has begun", PATIENCE, || segment() != before);
+    // A caller that closes its side may still want the answer, so the API waits a moment before it gives the request up.
+    caller.shutdown(Shutdown::Write).unwrap();
+    caller.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut answer = String::new();
+    caller.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    kill_process(archiver, Signal::CONT).unwrap();
+
+    node.await_log("the request ended before its check did");
+    assert!(node.backups()["restore"].is_null());
+    assert!(!node.dir.join("data.howdah-restoring").exists());
+    assert_eq!(node.query("SELECT count(*) FROM kept"), "2");
 }
 
 #[test]

@@ -20,14 +20,28 @@ pub(crate) enum Step {
     Switchover,
     /// A standby that lacks so many rows takes over.
     Failover { lost: u32 },
+    /// Another server leaves the timeline here, archives the current segment as a partial one, and is never seen again.
+    StrayPartial,
     /// The cluster goes back to an earlier moment.
     Restore(u64),
     /// It goes back to how it was before it last went back.
     Undo,
+    /// A major upgrade that passes its check.
+    Upgrade(Upgrade),
     /// A repository begins to ail.
     Harm { repository: usize, harm: Harm },
     /// It is well again.
     Mend,
+}
+
+/// How `pg_upgrade` ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Upgrade {
+    Succeeds,
+    /// It fails before it has touched anything.
+    FailsEarly,
+    /// It fails after it has linked every file into the new directory.
+    FailsLate,
 }
 
 /// What ails a repository.
@@ -61,6 +75,12 @@ pub(crate) struct History {
     pub(crate) patience: Duration,
 }
 
+impl History {
+    pub(crate) fn has_upgrades(&self) -> bool {
+        self.steps.iter().any(|it| matches!(it, Step::Upgrade(_)))
+    }
+}
+
 /// What a shell does before it calls the program that was meant, with the arguments that this leaves.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Fault {
@@ -68,8 +88,10 @@ pub(crate) enum Fault {
     Postgres(&'static str),
 }
 
-/// The history of this seed.
-pub(crate) fn of(seed: u64) -> History {
+/// The history of this seed. Upgrades come from a stream of their own, so the rest is the same without them.
+pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
+    let mut upgrades = Rng::new(!seed);
+    let mut may_upgrade = may_upgrade && upgrades.per_mille(250);
     let mut rng = Rng::new(seed);
     let repositories = if rng.per_mille(300) { 2 } else { 1 };
     let keep = rng.between(1, 2);
@@ -83,6 +105,15 @@ pub(crate) fn of(seed: u64) -> History {
         }
         // Without a row nobody sees a difference.
         steps.push(Step::Write(1));
+        if may_upgrade && upgrades.per_mille(500) {
+            let end = match upgrades.below(5) {
+                0 => Upgrade::FailsEarly,
+                1 => Upgrade::FailsLate,
+                _ => Upgrade::Succeeds,
+            };
+            steps.extend([Step::Upgrade(end), Step::Write(1)]);
+            may_upgrade = end != Upgrade::Succeeds;
+        }
     }
     History {
         keep,

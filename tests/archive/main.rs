@@ -2,7 +2,7 @@
 //!
 //! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model follows which rows there are at each moment.
 //! At the end whatever the cluster offers is restored and compared. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED`
-//! runs one.
+//! runs one, and `HOWDAH_ARCHIVE_UPGRADES=1` adds major upgrades.
 
 #![allow(
     clippy::unwrap_used,
@@ -38,6 +38,7 @@ mod returns;
 mod rules;
 mod site;
 mod template;
+mod upgrades;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -97,6 +98,7 @@ fn whatever_is_offered_can_be_restored() {
     let seeds = number("HOWDAH_ARCHIVE_SEEDS").or(one.map(|_| 1));
     let seeds = seeds.unwrap_or(SEEDS);
     let template = Template::shared();
+    let upgradable = number("HOWDAH_ARCHIVE_UPGRADES").map(|_| Template::for_upgrades());
     let next = AtomicU64::new(first);
     let ended = AtomicU64::new(0);
     let broken = Mutex::new(Vec::new());
@@ -106,7 +108,9 @@ fn whatever_is_offered_can_be_restored() {
             if seed >= first + seeds {
                 return;
             }
-            let done = run(&template, &history::of(seed), seed);
+            let history = history::of(seed, upgradable.is_some());
+            let needed = upgradable.as_ref().filter(|_| history.has_upgrades());
+            let done = run(needed.unwrap_or(&template), &history, seed);
             let count = ended.fetch_add(1, Ordering::Relaxed) + 1;
             if count.is_multiple_of(50) {
                 println!("{count} histories");

@@ -30,6 +30,8 @@ pub(crate) struct Mark {
 pub(crate) struct Model {
     /// In the order of their times.
     marks: Vec<Mark>,
+    /// The first mark of the present major version.
+    version_begins: usize,
 }
 
 impl Model {
@@ -40,7 +42,10 @@ impl Model {
             parent: None,
             epoch: 0,
         };
-        Model { marks: vec![first] }
+        Model {
+            marks: vec![first],
+            version_begins: 0,
+        }
     }
 
     fn newest(&self) -> usize {
@@ -67,6 +72,11 @@ impl Model {
     /// The cluster has gone on.
     pub(crate) fn go_on(&mut self, seen: Seen) {
         self.add(self.newest(), seen, 0);
+    }
+
+    /// The newest mark is the first after an upgrade, with which the WAL begins anew.
+    pub(crate) fn upgrade(&mut self) {
+        self.version_begins = self.newest();
     }
 
     pub(crate) fn name(&mut self, name: String) {
@@ -104,13 +114,14 @@ impl Model {
 
     /// It is in the history of the cluster as it is now, where names and positions are looked for.
     pub(crate) fn is_present(&self, at: usize) -> bool {
-        self.leads(at, self.newest())
+        at >= self.version_begins && self.leads(at, self.newest())
     }
 
-    /// What the cluster had before it last went back.
+    /// What the cluster had before it last went back. A restore from before an upgrade cannot be undone.
     pub(crate) fn before_restore(&self) -> Option<usize> {
         let epoch = self.last().epoch.checked_sub(1)?;
-        self.all().rfind(|at| self.marks[*at].epoch == epoch)
+        let last = self.all().rfind(|at| self.marks[*at].epoch == epoch);
+        last.filter(|at| *at >= self.version_begins)
     }
 
     /// What there is after a restore to the time of this mark: a failover may have lost something of it since.

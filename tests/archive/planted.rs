@@ -51,6 +51,19 @@ fn without_a_fault_the_same_histories_keep_the_rules() {
 }
 
 #[test]
+fn a_second_promotion_in_one_segment_does_not_stall_the_archive() {
+    let failover = Step::Failover { lost: 1 };
+    let steps = [WRITE, Step::StrayPartial, WRITE, failover, WRITE];
+    for asynchronous in [false, true] {
+        let history = History {
+            asynchronous,
+            ..history(None, &steps, PATIENCE)
+        };
+        run(&Template::shared(), &history, 0).unwrap();
+    }
+}
+
+#[test]
 fn a_segment_that_is_lost_is_found() {
     // Of all that is archived only segments end with a digit.
     let fault = r#"case "$*" in *archive-push*[0-9A-F])

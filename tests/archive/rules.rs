@@ -33,6 +33,13 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
             a_copy_has(site, from..from + 1, None, &rows)?;
         }
     }
+    // The last moment before an upgrade is the one that users ask for, and no client's commit follows it.
+    let before = &site.offered_before_upgrade;
+    let (any, last) = (pick(before, rng.next()), before.last().copied());
+    if let Some(at) = if seed.is_multiple_of(2) { any } else { last } {
+        let (restore_spec, rows) = (site.restore_spec(at, 0), site.model.rows_then(at).clone());
+        a_copy_has(site, 0..site.repositories.len(), Some(&restore_spec), &rows)?;
+    }
     // The cluster itself, too.
     site.take(Step::Restore(rng.next()))?;
     site.take(Step::Write(1))

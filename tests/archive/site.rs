@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::ask::{Told, backups, look, rows, run, within, written};
-use crate::cluster::{Cluster, Node, PROGRAMS, give};
+use crate::cluster::{Cluster, Node, PROGRAMS, as_database_user, give};
 use crate::history::{Fault, Harm, History, Step};
 use crate::model::{Model, Rows, shown};
 use crate::repository::{New, Repository, replace};
@@ -75,7 +75,11 @@ pub(crate) struct Site {
     pub(crate) repositories: Vec<Repository>,
     pub(crate) model: Model,
     /// How many full backups are kept.
-    keep: Option<usize>,
+    pub(crate) keep: Option<usize>,
+    /// The marks of the old version that a new cluster must still be able to restore.
+    pub(crate) offered_before_upgrade: Vec<usize>,
+    /// The old version's backups stay in the repositories, and the member lists only the current version's.
+    pub(crate) backups_before_upgrade: Vec<String>,
     /// The number of the last row.
     last: u32,
     /// How long anything may take.
@@ -105,6 +109,9 @@ impl Site {
         let (seen, dirs) = template.copy_to(node, history.repositories);
         small(node);
         keep_backups(node, &dirs);
+        if history.has_upgrades() {
+            crate::upgrades::install(node);
+        }
         let mut set = |name: &str, value: String| {
             node.environment.insert(name.to_owned(), value);
         };
@@ -133,6 +140,8 @@ impl Site {
             repositories: dirs.into_iter().map(Repository::with).collect(),
             model: Model::begin(seen),
             keep: history.keep,
+            offered_before_upgrade: Vec::new(),
+            backups_before_upgrade: Vec::new(),
             last: 0,
             patience: history.patience,
             unsure: Rows::new(),
@@ -178,7 +187,7 @@ impl Site {
     }
 
     /// Runs these statements, and looks what the cluster has then.
-    fn mark(&mut self, statements: &[&str]) -> Told<()> {
+    pub(crate) fn mark(&mut self, statements: &[&str]) -> Told<()> {
         let seen = look(self.node(), statements)?;
         self.model.go_on(seen);
         Ok(())
@@ -227,8 +236,10 @@ impl Site {
                 self.say("goes on after a stop");
             }
             Step::Failover { lost } => self.fail_over(lost)?,
+            Step::StrayPartial => self.archive_a_partial()?,
             Step::Restore(choice) => self.take_back(choice)?,
             Step::Undo => self.undo()?,
+            Step::Upgrade(end) => self.upgrade(end)?,
             Step::Harm { repository, harm } => {
                 self.repositories[repository].harm(harm);
                 if harm == Harm::Slow {
@@ -262,7 +273,7 @@ impl Site {
     }
 
     /// The cluster takes writes again, and has all of `least` and nothing beyond `most`.
-    fn goes_on_with(&mut self, least: &Rows, most: &Rows) -> Told<()> {
+    pub(crate) fn goes_on_with(&mut self, least: &Rows, most: &Rows) -> Told<()> {
         let rows = self.await_writes()?;
         match least.is_subset(&rows) && rows.is_subset(most) {
             true => Ok(()),
@@ -297,6 +308,23 @@ impl Site {
         let seen = look(self.node(), &[])?;
         self.model.fail_over(from, seen);
         self.say("fails over to a standby that was behind");
+        Ok(())
+    }
+
+    fn archive_a_partial(&mut self) -> Told<()> {
+        let current = "SELECT pg_walfile_name(pg_current_wal_insert_lsn())";
+        let segment = run(self.node(), &[current])?;
+        let (dir, data) = (&self.node().dir, self.node().data());
+        let partial = dir.join(format!("{segment}.partial"));
+        copy(&data.join("pg_wal").join(&segment), &partial);
+        let configuration = dir.join("data.pgbackrest/pgbackrest.conf");
+        let mut push = Command::new(PGBACKREST);
+        push.arg(format!("--config={}", configuration.display()))
+            .args(["--stanza=demo", "archive-push"])
+            .arg(&partial)
+            .current_dir(data);
+        assert!(as_database_user(&mut push).status().unwrap().success());
+        self.say(&format!("finds {segment}.partial in the archive"));
         Ok(())
     }
 
@@ -368,10 +396,8 @@ impl Site {
         let label = |made: &serde_json::Value| made["label"].as_str().unwrap().to_owned();
         let mut listed: Vec<String> = listed.iter().map(label).collect();
         listed.sort();
-        let mut there: Vec<String> = Vec::new();
-        for repository in &self.repositories {
-            there.extend(repository.known().to_vec());
-        }
+        let mut there = self.known_backups();
+        there.retain(|label| !self.backups_before_upgrade.contains(label));
         there.sort();
         match listed == there {
             true => Ok(()),
@@ -379,6 +405,11 @@ impl Site {
                 "the member tells of the backups {listed:?}, and there are {there:?}"
             )),
         }
+    }
+
+    pub(crate) fn known_backups(&self) -> Vec<String> {
+        let known = self.repositories.iter().flat_map(Repository::known);
+        known.cloned().collect()
     }
 
     /// Everything that was written comes into the archive.

@@ -12,8 +12,8 @@ use crate::cluster::{Cluster, Node, PROGRAMS, as_database_user, give};
 use crate::site::{keep_backups, small};
 
 /// Every backup and every copy is smaller without the other databases.
-const STATEMENTS: &str = "UPDATE pg_database SET datistemplate = false\nDROP DATABASE template0\nDROP DATABASE template1\n\
-    CREATE TABLE kept (v int PRIMARY KEY)\n";
+const DROP_TEMPLATES: &str = "UPDATE pg_database SET datistemplate = false\nDROP DATABASE template0\nDROP DATABASE template1\n";
+const CREATE_TABLE: &str = "CREATE TABLE kept (v int PRIMARY KEY)\n";
 
 /// How many repositories a cluster has at most.
 const REPOSITORIES: usize = 2;
@@ -31,16 +31,22 @@ impl Template {
         static MADE: Mutex<Weak<Template>> = Mutex::new(Weak::new());
         let mut made = MADE.lock().unwrap();
         made.upgrade().unwrap_or_else(|| {
-            let template = Arc::new(Template::make().unwrap());
+            let template =
+                Arc::new(Template::make(&[DROP_TEMPLATES, CREATE_TABLE].concat()).unwrap());
             *made = Arc::downgrade(&template);
             template
         })
     }
 
-    fn make() -> Told<Template> {
+    /// One with the template databases, which `pg_upgrade` needs.
+    pub(crate) fn for_upgrades() -> Template {
+        Template::make(CREATE_TABLE).unwrap()
+    }
+
+    fn make(statements: &str) -> Told<Template> {
         let mut cluster = Cluster::prepare(1);
         let node = &mut cluster.nodes[0];
-        initdb(&node.data());
+        initdb(&node.data(), statements);
         let dirs = (0..REPOSITORIES).map(|number| {
             let place = place(&node.dir, number);
             let dir = place.join("repository");
@@ -97,7 +103,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     assert!(status.unwrap().success());
 }
 
-fn initdb(data: &Path) {
+fn initdb(data: &Path, statements: &str) {
     let mut initdb = Command::new(format!("{PROGRAMS}/initdb"));
     initdb
         .args(["--no-sync", "--username=postgres", "--auth=trust"])
@@ -105,6 +111,13 @@ fn initdb(data: &Path) {
         .arg(data)
         .stdout(Stdio::null());
     assert!(as_database_user(&mut initdb).status().unwrap().success());
+    // Single-user mode would give the table an OID of the system's range, which `pg_upgrade` cannot carry over.
+    let mut reset = Command::new(format!("{PROGRAMS}/pg_resetwal"));
+    reset
+        .arg("--next-oid=20000")
+        .arg(data)
+        .stdout(Stdio::null());
+    assert!(as_database_user(&mut reset).status().unwrap().success());
     let mut server = Command::new(format!("{PROGRAMS}/postgres"));
     server
         .args(["--single", "-F", "-c", "log_checkpoints=off", "-D"])
@@ -114,7 +127,7 @@ fn initdb(data: &Path) {
         .stdout(Stdio::null());
     let mut server = as_database_user(&mut server).spawn().unwrap();
     let mut input = server.stdin.take().unwrap();
-    input.write_all(STATEMENTS.as_bytes()).unwrap();
+    input.write_all(statements.as_bytes()).unwrap();
     drop(input);
     assert!(server.wait().unwrap().success());
 }

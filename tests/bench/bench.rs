@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | ONLY | parts of it, as `takeover,router` |
 //! | RUNS | repetitions (5) |
-//! | KILLS | leaders that are lost in each way in `takeover` and `death` (20) |
+//! | KILLS | leaders that are lost in each way in `takeover`, `death` and `silence` (20) |
 //! | TIMINGS | the short lease: ttl, loop_wait and retry_timeout in seconds (5,1,2; Patroni takes no ttl below 20) |
 //! | IMAGE | another image |
 
@@ -49,12 +49,13 @@ use report::Report;
 /// Measures some rows; the number is how often.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 14] = [
+const PARTS: [Part; 15] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
     ("takeover", takeover::measure),
     ("death", takeover::measure_deaths),
+    ("silence", takeover::measure_silence),
     ("commits", commits::measure),
     ("lease", lease::measure),
     ("idle", idle::measure),

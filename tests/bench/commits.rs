@@ -20,7 +20,7 @@ struct Fault {
 
 const FAULTS: [Fault; 3] = [
     Fault {
-        name: "quorum commits: postmaster killed until a commit",
+        name: "quorum commits: postmaster killed",
         begin: |cluster| cluster.primary().container.signal_postmaster("KILL"),
         phases: &[
             ("PostgreSQL is started again", "postmaster started"),
@@ -40,7 +40,7 @@ const FAULTS: [Fault; 3] = [
         ],
     },
     Fault {
-        name: "quorum commits: the leader's container killed until a commit",
+        name: "quorum commits: the leader's container killed",
         begin: |cluster| cluster.primary().container.kill(),
         phases: &[
             ("it is noticed", "taking the leader lock over"),
@@ -67,7 +67,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         let phases = fault
             .phases
             .iter()
-            .map(|(name, _)| format!("of that, until {name}"));
+            .map(|(name, _)| format!("… until {name}"));
         let rows = std::iter::once(fault.name.to_owned()).chain(phases);
         for (row, values) in rows.zip(seen) {
             report.medians(&row, "s", values);

@@ -76,7 +76,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let check = |_| slowest_check(to, &connector, || processes.memory());
     let (slowest, memory) = (0..runs).map(check).unzip();
     report.medians(
-        "slowest health check beside 10,000 silent connections, 400 that only begin and 64 busy ones, over TLS",
+        "slowest TLS health check with 10,000 silent, 400 unfinished and 64 busy connections",
         "ms",
         slowest,
     );

@@ -14,7 +14,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let cluster = with_short_lease("bench-failover", Store::Etcd);
     let kill = |cluster: &Cluster| cluster.primary().container.signal_postmaster("KILL");
     report.medians(
-        "postmaster killed until a write anywhere",
+        "the postmaster is killed",
         "s",
         harmed(runs, FINE, &cluster, kill, |_| ()),
     );

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Store, await_quorum};
+use crate::cluster::{Cluster, Store, await_members_lease, await_quorum};
 use crate::processes::Processes;
 use crate::report::Report;
 use crate::scene::{USUAL, pass};
@@ -14,17 +14,20 @@ const SAMPLE: Duration = Duration::from_secs(30);
 
 pub(crate) fn measure(report: &mut Report, runs: usize) {
     let quorum = [&USUAL[..], &["PATRONI_SYNCHRONOUS_MODE=quorum"]].concat();
+    let silence = [&USUAL[..], &["PATRONI_SILENCE_FAILOVER_TIMEOUT=10000"]].concat();
     let clusters = [
         Cluster::start("bench-idle", Store::Etcd, 3, &USUAL),
         Cluster::start("bench-idle-quorum", Store::Etcd, 3, &quorum),
+        Cluster::start("bench-idle-silence", Store::Etcd, 3, &silence),
     ];
     await_quorum(&clusters[1].nodes);
+    await_members_lease(&clusters[2].nodes);
     pass(SETTLES);
     let leaders = clusters
         .each_ref()
         .map(|cluster| Processes::of(&cluster.primary().container));
     let mut memory = Vec::new();
-    let mut times = [Vec::new(), Vec::new()];
+    let mut times = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..runs {
         let before = leaders.each_ref().map(Processes::time);
         pass(SAMPLE);
@@ -33,7 +36,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         }
         memory.push(leaders[0].memory());
     }
-    let [asynchronous, quorum] = times;
+    let [asynchronous, quorum, silence] = times;
     let unit = "ms per minute";
     report.medians(
         "resident memory of agent and init, idle leader",
@@ -46,4 +49,6 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         asynchronous,
     );
     report.medians("the same with quorum commits", unit, quorum);
+    let row = "the same, asynchronous with a `silence_failover_timeout` of 10 s";
+    report.medians(row, unit, silence);
 }

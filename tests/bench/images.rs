@@ -19,7 +19,7 @@ pub(crate) fn measure(report: &mut Report, _: usize) {
     if sizes.is_empty() {
         report.medians("image", "MB", size(&image()).into_iter().collect());
     }
-    let name = "image above base and PostgreSQL";
+    let name = "what Howdah adds to the image";
     report.medians(name, "MB", own_size().into_iter().collect());
 }
 

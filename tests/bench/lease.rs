@@ -29,7 +29,7 @@ const STORES: [(Store, &str); 6] = [
 
 pub(crate) fn measure(report: &mut Report, runs: usize) {
     let [ttl, ..] = short_lease();
-    let first = format!("the leader's container killed until a write, `ttl` {ttl}");
+    let first = format!("the leader's container is killed, `ttl` {ttl}");
     for stores in STORES.chunks(SIDE_BY_SIDE) {
         let measured: Vec<Vec<f64>> = std::thread::scope(|scope| {
             let begin = |(store, _): &(Store, _)| {
@@ -45,7 +45,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         }
     }
     report.medians(
-        "the leader's key gone until a write, `loop_wait` 10",
+        "the leader's key is deleted, `loop_wait` 10",
         "s",
         after_the_key(runs),
     );

@@ -46,7 +46,7 @@ impl Report {
         self.add(Column::Range, what, unit, values);
     }
 
-    /// The median, and what 99 of 100 reach.
+    /// The median, and the 99th percentile.
     pub(crate) fn percentiles(&mut self, what: &str, unit: &str, values: Vec<f64>) {
         self.add(Column::Slowest, what, unit, values);
     }
@@ -86,7 +86,7 @@ impl Report {
             self.column = Some(column);
             let beside = match column {
                 Column::Range => "from … to",
-                Column::Slowest => "99 of 100",
+                Column::Slowest => "99th percentile",
             };
             self.line(&format!(
                 "\n| what | median | {beside} |\n| --- | --- | --- |"

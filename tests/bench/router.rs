@@ -84,7 +84,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
     for (way, name) in ways[1..].iter().zip(["the router", "HAProxy"]) {
         report.medians(
-            &format!("processor time of {name} for 1,000 of them"),
+            &format!("processor time of {name} per 1,000 queries"),
             "ms",
             way.costs.clone(),
         );

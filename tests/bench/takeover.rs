@@ -7,7 +7,9 @@ use howdah::clock;
 use howdah::types::Moment;
 
 use crate::client::{Ack, Recorder, longest_gap, missing};
-use crate::cluster::{Cluster, Node, PATIENCE, Store, await_lifelines, await_quorum};
+use crate::cluster::{
+    Cluster, Node, PATIENCE, Store, await_lifelines, await_members_lease, await_quorum,
+};
 use crate::docker::image;
 use crate::number;
 use crate::report::Report;
@@ -38,15 +40,39 @@ const SILENT: [(Harm, Harm); 2] = [
 pub(crate) fn measure(report: &mut Report, _: usize) {
     let kills = number("KILLS").unwrap_or(20);
     for (store, name) in STORES {
-        Field::new(store, Commits::Quorum).measure(report, kills, name);
+        Field::new(store, Commits::Quorum, &[]).measure(report, kills, name);
     }
 }
 
 pub(crate) fn measure_deaths(report: &mut Report, _: usize) {
     let kills = number("KILLS").unwrap_or(20);
     for (store, name) in STORES {
-        Field::new(store, Commits::Asynchronous).measure_deaths(report, kills, name);
+        Field::new(store, Commits::Asynchronous, &[]).measure_deaths(report, kills, name);
     }
+}
+
+/// The members' lease with its shortest timeout.
+pub(crate) fn measure_silence(report: &mut Report, _: usize) {
+    let kills = number("KILLS").unwrap_or(20);
+    let timeout = ["PATRONI_SILENCE_FAILOVER_TIMEOUT=5000"];
+    let mut field = Field::new(Store::Etcd, Commits::Asynchronous, &timeout);
+    let (mut outages, mut replaced) = (Vec::new(), 0);
+    for number in 0..kills {
+        await_members_lease(&field.cluster.nodes);
+        outages.push(field.lose(SILENT[number % SILENT.len()]).0);
+        // A new agent does not wait a minute before it lists members again.
+        field.cluster.primary().container.signal_agent("KILL");
+        field.cluster.await_healthy();
+        await_members_lease(&field.cluster.nodes);
+        replaced += usize::from(field.stalls(Duration::from_secs(4)));
+    }
+    let row = "asynchronous, timeout 5 s: the leader is frozen or cut off";
+    report.percentiles(row, "s", outages);
+    let row = format!("leaders replaced because they stalled for 4 s, of {kills}");
+    report.fact(&row, &replaced.to_string());
+    let at_once = field.lost_at_once.to_string();
+    report.fact("rows acknowledged by two members at once", &at_once);
+    field.recorder.finish();
 }
 
 /// What a commit waits for.
@@ -75,12 +101,12 @@ struct Field {
 }
 
 impl Field {
-    fn new(store: Store, commits: Commits) -> Field {
+    fn new(store: Store, commits: Commits, more: &[&str]) -> Field {
         let mode = match commits {
             Commits::Quorum => "PATRONI_SYNCHRONOUS_MODE=quorum",
             Commits::Asynchronous => "PATRONI_SYNCHRONOUS_MODE=off",
         };
-        let settings = [&USUAL[..], &[mode]].concat();
+        let settings = [&USUAL[..], &[mode], more].concat();
         let cluster = Cluster::start("bench-takeover", store, 3, &settings);
         commits.await_successors(&cluster);
         let options = [
@@ -106,7 +132,7 @@ impl Field {
     }
 
     fn measure(mut self, report: &mut Report, kills: usize, store: &str) {
-        let replaced = (0..kills).filter(|_| self.stalls()).count();
+        let replaced = (0..kills).filter(|_| self.stalls(STALL)).count();
         let killed: Vec<_> = (0..kills).map(|_| self.lose(KILLED)).collect();
         self.cluster.renew_agents();
         let silent: Vec<_> = (0..kills)
@@ -119,16 +145,13 @@ impl Field {
         let (direct, routed) = killed.into_iter().unzip();
         let (silent, _): (_, Vec<f64>) = silent.into_iter().unzip();
         report.percentiles(
-            &format!("quorum commits over {store}: the leader's container killed until a write"),
+            &format!("quorum commits over {store}: the leader's container is killed"),
             "s",
             direct,
         );
         report.percentiles("the same behind the router", "s", routed);
-        report.percentiles(
-            "the leader paused or cut off until a write, by turns",
-            "s",
-            silent,
-        );
+        let row = format!("quorum commits over {store}: the leader is frozen or cut off");
+        report.percentiles(&row, "s", silent);
         report.fact(
             &format!("leaders replaced because they stalled for 0.5 s, of {kills}"),
             &replaced.to_string(),
@@ -150,7 +173,7 @@ impl Field {
         let killed: Vec<_> = (0..kills).map(|_| self.lose(KILLED)).collect();
         let (direct, routed) = killed.into_iter().unzip();
         report.percentiles(
-            &format!("asynchronous over {store}: the leader's container killed until a write"),
+            &format!("asynchronous over {store}: the leader's container is killed"),
             "s",
             direct,
         );
@@ -168,14 +191,14 @@ impl Field {
     }
 
     /// Whether somebody took over meanwhile.
-    fn stalls(&self) -> bool {
+    fn stalls(&self, stall: Duration) -> bool {
         let leader = self.cluster.primary().clone();
         leader.container.pause();
         // The length of the fault is what is tried here, not a wait for something.
-        std::thread::sleep(STALL);
+        std::thread::sleep(stall);
         leader.container.unpause();
         let next = self.written(clock::now(), false);
-        await_quorum(&self.cluster.nodes);
+        self.commits.await_successors(&self.cluster);
         next.node != leader.name()
     }
 

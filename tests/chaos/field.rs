@@ -1,5 +1,6 @@
 //! Three members with small disks over three etcd servers, and what can be asked of them.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ const PATIENT: Duration = Duration::from_secs(10);
 const HAND_OVER: Duration = Duration::from_secs(10);
 
 pub(crate) struct Field {
+    has_members_lease: AtomicBool,
     pub(crate) cluster: Cluster,
     /// Holds every member's disk, also while the member does not run.
     pub(crate) disks: Container,
@@ -67,6 +69,7 @@ impl Field {
         }
         cluster.await_healthy();
         let field = Field {
+            has_members_lease: AtomicBool::new(false),
             cluster,
             disks,
             addresses: Arc::new(Mutex::new(Vec::new())),
@@ -187,7 +190,12 @@ impl Field {
 
     pub(crate) fn change_mode(&self, mode: Mode) -> Result<(), String> {
         let leader = self.present_leader()?;
-        let wish = json!({ "synchronous_mode": mode.setting() }).to_string();
+        // Every other stretch of asynchronous rounds has the members' lease.
+        let toggle = mode == Mode::Asynchronous;
+        let has_lease = self.has_members_lease.fetch_xor(toggle, Ordering::Relaxed) ^ toggle;
+        let timeout = if has_lease { 5000 } else { 0 };
+        let wish = json!({"synchronous_mode": mode.setting(), "silence_failover_timeout": timeout});
+        let wish = wish.to_string();
         match leader.patch("/config", &wish) {
             (200, _) => Ok(()),
             (status, answer) => Err(format!("PATCH /config: {status} {answer}")),

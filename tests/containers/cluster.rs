@@ -351,6 +351,17 @@ pub(crate) fn await_lifelines(nodes: &[Node]) {
     );
 }
 
+/// Waits until the leader has listed both standbys for the members' lease.
+pub(crate) fn await_members_lease(nodes: &[Node]) {
+    wait_until("both standbys are listed in tenure", PATIENCE * 2, || {
+        let is_listed = |node: &&Node| {
+            node.status()
+                .is_some_and(|it| it["members_lease"].is_object())
+        };
+        nodes.iter().filter(is_listed).count() == 2
+    });
+}
+
 fn start_etcd(lab: &Lab, count: usize) -> Vec<Container> {
     let members = (1..=count)
         .map(|n| format!("etcd{n}=http://etcd{n}:2380"))

@@ -57,6 +57,7 @@ pub(crate) fn cases() -> Vec<Case> {
         put_anything,
         put_absent,
         put_at_revision,
+        initialize_written_again_makes_a_late_write_fail,
         delete_conditions,
         a_document_made_again_is_another_one,
         #[needs_limit]
@@ -387,6 +388,17 @@ async fn put_absent(h: &dyn Harness) -> Outcome {
             .await,
     )?;
     ensure!(latest(&store).await?.sync.leader == Some(name("a")));
+    Ok(())
+}
+
+async fn initialize_written_again_makes_a_late_write_fail(h: &dyn Harness) -> Outcome {
+    let (a, b) = (h.open("a").await, h.open("b").await);
+    let (old, new) = ("7000000000000000001", "7000000000000000002");
+    let first = done(a.put(Document::Initialize, old, Expect::Absent).await)?;
+    ensure!(latest(&b).await?.initialize_revision == Some(first));
+    let second = done(b.put(Document::Initialize, old, Expect::At(first)).await)?;
+    refused(a.put(Document::Initialize, new, Expect::At(first)).await)?;
+    ensure!(latest(&a).await?.initialize_revision == Some(second));
     Ok(())
 }
 

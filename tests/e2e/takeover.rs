@@ -2,6 +2,8 @@
 //! lost; and whatever else is lost in that moment, nothing acknowledged is. In the asynchronous mode that holds for a leader whose container
 //! has ended, but for what had not reached a standby. The recording client of the chaos tier judges.
 
+mod members_lease;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -138,7 +140,7 @@ impl Trial {
 fn await_successors(cluster: &Cluster, is_synchronous: bool) {
     match cluster.store {
         _ if is_synchronous => await_quorum(&cluster.nodes),
-        Store::Etcd2 | Store::Kubernetes => await_explanation(cluster, "has no sessions"),
+        Store::Etcd2 => await_explanation(cluster, "has no session"),
         _ => await_lifelines(&cluster.nodes),
     }
 }
@@ -361,6 +363,29 @@ fn a_dead_leader_of_asynchronous_standbys_over_zookeeper() {
     is_replaced_early_without_synchronous_commits("death-zookeeper", Store::Zookeeper);
 }
 
+#[test]
+fn a_dead_leader_of_asynchronous_standbys_over_kubernetes() {
+    is_replaced_early_without_synchronous_commits("death-kubernetes", Store::Kubernetes);
+}
+
+/// This store has no sessions, so the lease decides.
+#[test]
+fn a_dead_leader_of_asynchronous_standbys_over_etcds_old_api() {
+    let short = ["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"];
+    let mut trial = Trial::of("death-etcd2", Store::Etcd2, &short);
+    trial.lose("leader killed", |_, leader| leader.container.kill(), start);
+    let restart = |_: &Cluster, leader: &Node| {
+        leader.container.kill();
+        leader.container.start();
+    };
+    trial.lose(
+        "leader killed and started again at once",
+        restart,
+        |_, _| {},
+    );
+    assert!(!has_seen_a_death(&trial.cluster));
+}
+
 /// Whether a member has taken the key because it believed that the leader's container had ended.
 fn has_seen_a_death(cluster: &Cluster) -> bool {
     let said = |node: &Node| node.container.logs().contains("whose container has ended");
@@ -436,6 +461,11 @@ fn silence_is_no_death_over_zookeeper() {
 #[test]
 fn silence_is_no_death_over_etcds_old_api() {
     silence_is_no_death("silence-etcd2", Store::Etcd2);
+}
+
+#[test]
+fn silence_is_no_death_over_kubernetes() {
+    silence_is_no_death("silence-kubernetes", Store::Kubernetes);
 }
 
 /// A proxy can end a connection by itself, so the end of one proves nothing.

@@ -316,6 +316,45 @@ async fn a_client_that_hangs_does_not_hold_up_a_fast_stop() {
     cluster.start().await;
 }
 
+#[tokio::test]
+async fn a_fast_stop_during_the_restart_after_a_crash_ends() {
+    drop_root();
+    let cluster = Cluster::create();
+    let postmaster = cluster.start().await;
+    cluster.psql("CREATE TABLE replayed AS SELECT generate_series(1, 10)");
+    // The recovery reads this file before it replays anything, and waits there if it is a pipe.
+    let data_dir = &cluster.settings.data_dir;
+    let origins = data_dir.join("pg_logical/replorigin_checkpoint");
+    let content = fs::read(&origins).unwrap();
+    fs::remove_file(&origins).unwrap();
+    let made = std::process::Command::new("mkfifo").arg(&origins).status();
+    assert!(made.unwrap().success());
+    let child = |name: &str| {
+        let is_it = |it: &Process| it.command_line().is_some_and(|title| title.contains(name));
+        postmaster.children().into_iter().find(is_it)
+    };
+    child("checkpointer").unwrap().signal(Signal::KILL).unwrap();
+    let mut pipe = fs::File::options().write(true).open(&origins).unwrap();
+    let resume = async {
+        eventually("the postmaster has been told to stop", async || {
+            let file = pidfile::PidFile::read(data_dir);
+            file.is_some_and(|file| file.status == Some(pidfile::Status::Stopping))
+        })
+        .await;
+        fs::remove_file(&origins).unwrap();
+        fs::write(&origins, &content).unwrap();
+        std::io::Write::write_all(&mut pipe, &content).unwrap();
+        drop(pipe);
+    };
+    let mut hooks = ();
+    let stopping = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);
+    let stopping = tokio::time::timeout(Duration::from_secs(30), stopping);
+    let (how, ()) = tokio::join!(stopping, resume);
+    how.expect("it ends").unwrap();
+    cluster.start().await;
+    assert_eq!(cluster.psql("SELECT count(*) FROM replayed"), "10");
+}
+
 /// What a fast stop may take is not granted to the immediate one after it once more.
 #[tokio::test]
 async fn a_stop_takes_hardly_longer_than_its_bound() {

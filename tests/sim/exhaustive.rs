@@ -143,6 +143,7 @@ fn upstream(node: usize) -> Upstream {
 }
 
 const ALLOWED: Allowed = Allowed {
+    members_timeout: None,
     rewind: true,
     replace: true,
     hand_over: true,
@@ -636,6 +637,7 @@ impl Model {
             streaming: self.streams(node).is_some(),
             tie: n.memory.tie(),
             suspects: n.memory.suspects().cloned(),
+            grant: None,
             received: n.memory.received().cloned(),
         })
     }
@@ -675,6 +677,7 @@ impl Model {
             | Write::ClearFailover
             | Write::FailoverWithoutLeader
             | Write::Status(_)
+            | Write::Tenure(_)
             | Write::Failsafe(_) => Outcome::Done,
         }
     }

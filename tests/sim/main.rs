@@ -21,6 +21,7 @@ mod exhaustive;
 mod failsafe;
 mod faults;
 mod invariants;
+mod members_lease;
 mod observation;
 mod planted;
 mod postgres;
@@ -166,6 +167,9 @@ fn all_seeds_keep_the_rules() {
         "TakingOver",
         "LeaderDied",
         "LastWalArrives",
+        "RevokingTenure",
+        "Frozen",
+        "ReplacedForSilence",
         "TurnedAway",
         "TakingBack",
         "CutEnds",

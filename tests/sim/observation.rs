@@ -49,6 +49,8 @@ pub(crate) fn plain(
         disk_hangs_since: None,
         silence: None,
         death: None,
+        holder: howdah::ha::ledger::HolderView::default(),
+        grant: None,
     }
 }
 
@@ -108,7 +110,9 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         watchdog_required: allowed.watchdog == Watchdog::Required,
         use_slots: true,
         hand_over: allowed.hand_over,
+        members_timeout: allowed.members_timeout.filter(|_| allowed.fast),
         stop_margin: howdah::lease::stop_margin(TTL),
+        reset_margin: Duration::ZERO,
         fast_failover: allowed.fast,
         silence_limit: allowed.fast.then_some(SILENCE),
     }

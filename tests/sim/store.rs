@@ -425,6 +425,14 @@ impl Store {
                 };
                 self.replace_sync(node, based_on, value)
             }
+            Write::Tenure(tenure) => {
+                let same = seen.tenure_revision == self.cluster.tenure_revision;
+                if same {
+                    self.changing().tenure = Some(tenure);
+                    self.changing().tenure_revision = Some(revision);
+                }
+                same
+            }
             Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
             Write::Failsafe(topology) => {
                 let same = seen.failsafe_revision == self.cluster.failsafe_revision;

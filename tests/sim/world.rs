@@ -8,6 +8,7 @@ mod job;
 mod leader_monitor;
 mod lifeline;
 mod logical;
+mod members_lease;
 mod network;
 mod node;
 mod peer_heartbeat;
@@ -116,6 +117,8 @@ pub(crate) struct Allowed {
     pub(crate) restore: bool,
     /// A silent leader is replaced before its lease ends.
     pub(crate) fast: bool,
+    /// `silence_failover_timeout`.
+    pub(crate) members_timeout: Option<Duration>,
 }
 
 /// What a leader's server may take to start, where nothing else is said.
@@ -193,6 +196,7 @@ impl World {
             reloads: true,
             restore: false,
             fast: false,
+            members_timeout: None,
         };
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         let mut plan = Plan::new(&mut rng, count);
@@ -205,6 +209,8 @@ impl World {
         plan.room(&mut Rng::new(seed ^ (9 * STREAM)), count);
         let upgrades = plan.upgrade(&mut Rng::new(seed ^ (12 * STREAM)));
         allowed.fast = Rng::new(seed ^ (10 * STREAM)).per_mille(800);
+        let has_lease = Rng::new(seed ^ (13 * STREAM)).per_mille(500);
+        allowed.members_timeout = has_lease.then_some(howdah::lease::SHORTEST_MEMBERS_TIMEOUT);
         let mut chance = Rng::new(seed ^ (6 * STREAM));
         if chance.per_mille(300) {
             // Zero: others go first.
@@ -242,6 +248,7 @@ impl World {
             reloads: true,
             restore: false,
             fast: false,
+            members_timeout: None,
         };
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         for node in &mut nodes {

@@ -16,6 +16,7 @@
 )]
 
 mod picture;
+mod tenure;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

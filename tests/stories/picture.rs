@@ -30,17 +30,17 @@ pub(crate) struct Picture {
 
 type Change = Result<(), String>;
 
-fn name(text: &str) -> MemberName {
+pub(crate) fn name(text: &str) -> MemberName {
     MemberName::new(text).expect("a name")
 }
 
-fn secs(text: &str) -> Result<Duration, String> {
+pub(crate) fn secs(text: &str) -> Result<Duration, String> {
     text.parse::<f64>()
         .map(Duration::from_secs_f64)
         .map_err(|error| error.to_string())
 }
 
-fn number(text: &str) -> Result<u64, String> {
+pub(crate) fn number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("{text} is no number"))
 }
 
@@ -164,8 +164,10 @@ impl Picture {
                 use_slots: true,
                 hand_over: true,
                 stop_margin: Duration::from_secs(5),
+                reset_margin: Duration::ZERO,
                 fast_failover: true,
                 silence_limit: Some(Duration::from_millis(1200)),
+                members_timeout: None,
             },
             tags: Tags::default(),
             store: StoreView::Fresh(Arc::new(cluster.clone())),
@@ -223,6 +225,8 @@ impl Picture {
             disk_hangs_since: None,
             silence: None,
             death: None,
+            holder: howdah::ha::ledger::HolderView::default(),
+            grant: None,
         };
         Picture {
             obs,
@@ -313,6 +317,10 @@ impl Picture {
                         self.cluster.initialize_revision = Some(Revision(2));
                         Initialize::InProgress
                     }
+                    ["mine", "at", revision] => {
+                        self.cluster.initialize_revision = Some(Revision(number(revision)?));
+                        Initialize::Done(system_id(MINE))
+                    }
                     ["other"] => Initialize::Done(system_id(OTHER)),
                     _ => Initialize::Done(system_id(MINE)),
                 }
@@ -381,6 +389,7 @@ impl Picture {
             }
             "silence" => self.silence(rest)?,
             "container" => self.death(rest)?,
+            "tenure" => crate::tenure::change(&mut self.obs, &mut self.cluster, rest)?,
             "cut" => {
                 self.obs.postgres.cut = match rest {
                     ["from", revision, how @ ..] => Some(Cut {
@@ -773,6 +782,7 @@ impl Picture {
                             }
                             _ => None,
                         },
+                        grant: None,
                         received: (kind == "heir").then(|| Received {
                             from: name("b"),
                             timeline: Timeline(1),
@@ -854,6 +864,10 @@ impl Picture {
             }
             ["clone-without-leader"] => settings.may_clone_without_leader = true,
             ["watchdog-required"] => settings.watchdog_required = true,
+            ["watchdog-timeout", time] => {
+                let margins = howdah::lease::margins(settings.ttl, Some(secs(time)?));
+                (settings.stop_margin, settings.reset_margin) = (margins.stop, margins.reset);
+            }
             ["check-timeline"] => settings.check_timeline = true,
             ["backoff", time] => settings.primary_race_backoff = secs(time)?,
             ["start-timeout", time] => settings.primary_start_timeout = secs(time)?,

@@ -236,6 +236,26 @@ fn links_lead_somewhere() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
+#[test]
+fn every_metric_is_described() {
+    let page = texts("docs/reference/metrics.md").remove(0).1;
+    for file in ["src/api/metrics.rs", "src/router/figures.rs"] {
+        let source = texts(file).remove(0).1;
+        let names: Vec<&str> = (source.split('"'))
+            .filter(|it| it.strip_prefix("howdah_").is_some_and(is_metric_name))
+            .collect();
+        assert!(names.len() > 3, "only {names:?} were found in {file}");
+        for name in names {
+            let is_described = page.contains(&format!("`{name}`"));
+            assert!(is_described, "docs/reference/metrics.md lacks {name}");
+        }
+    }
+}
+
+fn is_metric_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
+}
+
 /// The README's first screen repeats a few figures; they are measured and kept up to date in one place.
 #[test]
 fn the_headline_figures_are_those_of_their_page() {

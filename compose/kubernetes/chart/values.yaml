@@ -1,39 +1,39 @@
-# The cluster is called as the release is: helm install demo compose/kubernetes/chart
+# The cluster is named after the release: helm install demo compose/kubernetes/chart
 replicas: 3
 
 image: howdah:pg17
 imagePullPolicy: IfNotPresent
-# Names of Secrets for a registry that asks for a password.
+# Names of Secrets with credentials for a private registry.
 imagePullSecrets: []
 
-# The Secret with the passwords `superuser`, `replication` and `restapi`; without a name, the one that is called as the release is.
+# The Secret that holds the `superuser`, `replication` and `restapi` passwords. Defaults to the release name.
 secret: ""
 
-# Each member's volume. Without a class, the one that the cluster of Kubernetes has for everybody.
+# Each member's volume. An empty class selects the default StorageClass.
 storage:
   size: 5Gi
   class: ""
 
-# For a small database; shared_buffers and the memory of sessions have to fit in. No limit of the processor's time: a member that is held up
-# by one renews its lease too late.
+# Sized for a small database. The memory must cover shared_buffers and all sessions. There is no CPU limit, because a throttled member
+# renews its lease too late.
 resources:
   requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 1Gi}
 
-# Where the cluster's state is kept: `kubernetes`; `members`, who keep it among themselves; or `other`, a store that `variables` name, as
-# PATRONI_ETCD3_HOSTS does.
+# Where the cluster keeps its state: `kubernetes`, `members` (the embedded store), or `other` (a store that you configure in `variables`,
+# for example with PATRONI_ETCD3_HOSTS).
 store: kubernetes
 
 backups:
-  # s3://bucket/path, azure://container/path, gs://bucket/path, or /backups with a claim. Without one there are no backups.
+  # s3://bucket/path, azure://container/path, gs://bucket/path, or /backups if `claim` is set. Leave empty to disable backups.
   repository: ""
-  # A PersistentVolumeClaim that all members can write to at once (ReadWriteMany); it is mounted at /backups.
+  # A ReadWriteMany PersistentVolumeClaim that all members mount at /backups.
   claim: ""
 
-# Has Prometheus' operator read the members' figures.
+# Adds a PodMonitor for the Prometheus Operator, so that the members' metrics are scraped.
 monitor: false
 
-# Any other variable of docs/settings.md, by its name: PATRONI_TTL: "20"
+# Any other variables from docs/settings.md, for example PATRONI_TTL: "20"
 variables: {}
-# Names of Secrets whose keys are such variables: the keys of a bucket, for one.
+# Names of Secrets that hold more variables, such as bucket credentials.
 variablesFrom: []

@@ -22,6 +22,8 @@ use crate::types::{MemberName, PgVersion};
 use super::effective::Effective;
 use super::refusals::{Refusals, without_refused};
 
+pub(super) const WAL_INIT_ZERO: &str = "wal_init_zero";
+
 /// Everything jobs and observation need to know about this node's PostgreSQL.
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::agent) struct Plan {
@@ -42,6 +44,8 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
     pub(in crate::agent) feedback: bool,
+    /// This standby creates WAL segments without filling them with zeros (`instance::sparse_wal`).
+    pub(in crate::agent) sparse_wal: bool,
     pub(in crate::agent) citus: Option<Citus>,
     /// Where this cluster's backups are.
     pub(in crate::agent) backup: Option<Backup>,
@@ -129,7 +133,7 @@ impl Plan {
             LocalHost::DefaultSocket => "localhost".to_owned(),
         };
         let (configured, refused) = without_refused(&self.effective.parameters, &self.refused);
-        let server = params::server_settings(&ServerInputs {
+        let mut server = params::server_settings(&ServerInputs {
             configured: &configured,
             listen_addresses: &listen,
             port: self.effective.settings.port,
@@ -152,6 +156,9 @@ impl Plan {
             own_slot: &self.slot,
             citus_local_host: self.citus.as_ref().map(|_| local_host.as_str()),
         });
+        if self.sparse_wal && matches!(way, StartAs::Standby(_) | StartAs::AnyStandby) {
+            server.parameters.set(WAL_INIT_ZERO, "off");
+        }
         let mut problems = refused;
         problems.extend(server.problems.iter().map(ToString::to_string));
         let (recovery, passwords) = match way {

@@ -23,7 +23,7 @@ impl Work {
 
     /// Whoever continues from the archive of a cluster that has become a standby cluster needs its very last record too: with it no
     /// rewind is needed here later (spec/postgres-management.md §4.4).
-    pub(super) async fn archive_the_end(&self, limit: Duration, name: Last) {
+    pub(super) async fn archive_the_end(&self) {
         let Some(command) = self.archive_command().await else {
             return;
         };
@@ -40,8 +40,9 @@ impl Work {
             }
         };
         // An archive that stands still must not keep the cluster's only leader from coming back.
-        let late = tokio::time::sleep(limit);
-        match archive::archive_until(settings, self.version, &command, (&file, name), late).await {
+        let late = tokio::time::sleep(ARCHIVE_LIMIT);
+        let last = (file.as_str(), Last::Whole);
+        match archive::archive_until(settings, self.version, &command, last, late).await {
             Ok(failed) if failed.is_empty() => {
                 tracing::info!(file, "archived the WAL up to the shutdown checkpoint");
             }
@@ -52,7 +53,7 @@ impl Work {
 
     /// Hands the archive what this server wrote and did not archive any more: a new primary archives its own WAL only, so what is lost here
     /// is missing there for ever (spec/postgres-management.md §10.6).
-    pub(super) async fn archive_waiting(&self) {
+    pub(super) async fn archive_waiting(&self, limit: Duration) {
         let waiting = match archive::not_archived(self.settings(), self.version) {
             Ok(waiting) if waiting.is_empty() => return,
             Ok(waiting) => waiting.len(),
@@ -66,7 +67,7 @@ impl Work {
                 "{waiting} WAL segments were not archived and will not be: archive_mode is off, or there is no archive_command"
             );
         };
-        let late = tokio::time::sleep(ARCHIVE_LIMIT);
+        let late = tokio::time::sleep(limit);
         match archive::archive_ready(self.settings(), self.version, &command, late).await {
             Ok(failed) if failed.is_empty() => {
                 tracing::info!("archived {waiting} WAL segments that had waited for it");

@@ -18,7 +18,7 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::stop::Mode;
 use crate::postgres::wal::archive;
 
-use super::{Sessions, Work, passwords};
+use super::{ARCHIVE_LIMIT, Sessions, Work, passwords};
 
 impl Work {
     pub(super) async fn copy_from(
@@ -210,7 +210,7 @@ impl Work {
         let data_dir = &self.settings().data_dir;
         if directory::incomplete(data_dir).is_none() && directory::half_rewound(data_dir).is_none()
         {
-            self.archive_waiting().await;
+            self.archive_waiting(ARCHIVE_LIMIT).await;
         }
         self.copy_from(from, Some(because), reporter).await
     }

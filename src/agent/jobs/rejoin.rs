@@ -14,13 +14,13 @@ use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::missing_wal::{self, Missing};
 use crate::postgres::{files::write, process::single_user};
 
-use super::{Sessions, Work, passwords};
+use super::{ARCHIVE_LIMIT, Sessions, Work, passwords};
 
 impl Work {
     pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
         directory::check_startable(&self.settings().data_dir)?;
         stop::bury(self.settings()).await;
-        self.archive_waiting().await;
+        self.archive_waiting(ARCHIVE_LIMIT).await;
         single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
         Ok(JobEnd::Done.into())
     }
@@ -120,7 +120,7 @@ impl Work {
                 .await?;
             self.caller.tell(&self.plan, Known::stopped);
         }
-        self.archive_waiting().await;
+        self.archive_waiting(ARCHIVE_LIMIT).await;
         let source = Conninfo::new(&address, credentials, &settings.database, self.version);
         let lines = passwords(&address, credentials);
         let (options, problems) = rewind::options(&self.plan.effective.rewind);

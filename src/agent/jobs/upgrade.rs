@@ -12,7 +12,7 @@ use crate::ha::observation::Upstream;
 use crate::postgres::directory::exchange::Occasion;
 use crate::postgres::stop::Mode;
 use crate::postgres::upgrade::{Prepared, marks};
-use crate::postgres::wal::archive::{self, Last};
+use crate::postgres::wal::archive;
 use crate::postgres::{control, directory};
 use crate::{causes, clock};
 
@@ -95,6 +95,9 @@ impl Work {
 
     /// Hands the archive what the server has written until it stopped, for as long as it takes some. What it does not take would be gone with the old
     /// data. Whether there is an archive.
+    ///
+    /// The last segment stays out, because the server goes on writing in it if the upgrade fails. It holds only the shutdown checkpoint:
+    /// a server that archives switches to a new segment before it writes that record.
     async fn archive_everything(&self) -> anyhow::Result<bool> {
         if self.archive_command().await.is_none() {
             return Ok(false);
@@ -102,7 +105,7 @@ impl Work {
         let waiting = || archive::not_archived(self.settings(), self.version).map(|it| it.len());
         let mut left = waiting()?;
         loop {
-            self.archive_the_end(ARCHIVE_LIMIT, Last::Partial).await;
+            self.archive_waiting(ARCHIVE_LIMIT).await;
             match waiting()? {
                 0 => return Ok(true),
                 now if now < left => left = now,

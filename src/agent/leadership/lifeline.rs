@@ -69,6 +69,13 @@ impl Lifeline {
     ) {
         let whom = leader.and_then(|leader| Watched::of(leader, cluster, members));
         self.whom.send_if_modified(|now| {
+            // A pod that is deleted by force leaves the list of members before its container ends.
+            let is_same = now.as_ref().zip(leader).is_some_and(|(watched, key)| {
+                watched.member.name == key.name && key.session.as_ref() == Some(&watched.session)
+            });
+            if whom.is_none() && is_same {
+                return false;
+            }
             let changed = *now != whom;
             *now = whom;
             changed
@@ -161,12 +168,51 @@ async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Fin
         // Once, when it has been tried for a while.
         if pause < SELDOM && pause * 2 >= SELDOM {
             tracing::info!(
-                "if {name} is lost, another member leads when its lease has ended: its container cannot be watched from here ({trouble})"
+                "if {name} is lost, the failover takes longer: its container cannot be watched from here ({trouble})"
             );
         } else {
             tracing::debug!("the container of {name} cannot be watched: {trouble}");
         }
         tokio::time::sleep_until(clock::beat(pause)).await;
         pause = (pause * 2).min(SELDOM);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::wire::parse_member;
+    use crate::peers::ClientSettings;
+    use crate::types::{MemberName, Revision};
+
+    /// Kubernetes removes a pod that is deleted by force from the list of members while its container still runs.
+    #[test]
+    fn a_leader_that_leaves_the_list_of_members_stays_watched_under_its_session() {
+        let client = Client::new(&ClientSettings::default()).unwrap();
+        let members = Members::new(client, "demo", Vec::new());
+        let lifeline = Lifeline {
+            whom: watch::channel(None).0,
+            findings: watch::channel(Findings::default()).1,
+        };
+        let name = MemberName::new("a").unwrap();
+        let document = r#"{"api_url": "http://127.0.0.1:1/patroni"}"#;
+        let mut listed = Cluster::default();
+        (listed.members).insert(name.clone(), parse_member(name.clone(), None, document));
+        let unlisted = Cluster::default();
+        let watched_session = |session: Option<&str>, cluster: &Cluster| {
+            let leader = session.map(|session| Leader {
+                name: name.clone(),
+                revision: Revision(1),
+                session: Some(session.to_owned()),
+            });
+            lifeline.watch(leader.as_ref(), cluster, &members);
+            lifeline.whom.borrow().clone().map(|it| it.session)
+        };
+
+        assert_eq!(watched_session(Some("1"), &listed).as_deref(), Some("1"));
+        assert_eq!(watched_session(Some("1"), &unlisted).as_deref(), Some("1"));
+        assert_eq!(watched_session(Some("2"), &unlisted), None);
+        assert_eq!(watched_session(Some("2"), &listed).as_deref(), Some("2"));
+        assert_eq!(watched_session(None, &unlisted), None);
     }
 }

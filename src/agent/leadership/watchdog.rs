@@ -43,7 +43,14 @@ impl Agent {
         let (ttl, loop_wait) = (self.settings.ttl, self.settings.loop_wait);
         let rules = rules(&self.loaded.config.watchdog, ttl, loop_wait);
         self.lead.configure_watchdog(rules);
-        self.settings.stop_margin = self.lead.margins(ttl).stop;
+        self.update_margins();
+    }
+
+    /// Tells the core how much of the lease the device leaves it.
+    fn update_margins(&mut self) {
+        let margins = self.lead.margins(self.settings.ttl);
+        self.settings.stop_margin = margins.stop;
+        self.settings.reset_margin = margins.reset;
     }
 
     /// Arms the device; only right after the lease was confirmed.
@@ -53,8 +60,9 @@ impl Agent {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.lead.arm_watchdog();
-        self.settings.stop_margin = self.lead.margins(self.settings.ttl).stop;
+        self.update_margins();
         obs.settings.stop_margin = self.settings.stop_margin;
+        obs.settings.reset_margin = self.settings.reset_margin;
         obs.watchdog = self.lead.watchdog_view();
         // Whoever depends on the lease has less time now.
         self.confirm_lease();
@@ -63,7 +71,7 @@ impl Agent {
     /// Nothing here accepts writes (any more), or the cluster is paused: neither init nor the device has anything to guard.
     pub(in crate::agent) fn disarm(&mut self) {
         self.lead.disarm();
-        self.settings.stop_margin = self.lead.margins(self.settings.ttl).stop;
+        self.update_margins();
     }
 }
 

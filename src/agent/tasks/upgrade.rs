@@ -19,7 +19,7 @@ use crate::node::{Command, CommandSender, RestartOutcome, ViewReceiver};
 use crate::postgres::majors;
 use crate::postgres::sql::Target;
 use crate::postgres::upgrade::{self, Prepared};
-use crate::postgres::wal::archiver;
+use crate::postgres::wal::archiver::{self, CatchUpError};
 use crate::postgres::{Settings, directory};
 use crate::types::{Moment, PgVersion};
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
@@ -200,10 +200,12 @@ async fn upgrade_now(
     rebuild_indexes(&settings).await.map_err(|reason| {
         format!("what sorts text by other rules is rebuilt first, and that has failed: {reason}")
     })?;
-    // With the old data goes what the archive has not taken. An earlier attempt has archived a part of this segment.
+    // WAL that the archive has not taken is lost with the old data.
     let archived = async {
         let session = Target::local(&settings).named("Patroni").connect().await?;
-        archiver::catch_up(&session, ARCHIVE_LIMIT).await
+        archiver::catch_up(&session, ARCHIVE_LIMIT).await?;
+        // The moment before the upgrade is the one that users will want back. The stop archives this commit.
+        Ok::<_, CatchUpError>(archiver::mark_time(&session).await?)
     };
     archived.await.map_err(|error| error.to_string())?;
     let (reply, outcome) = oneshot::channel();

@@ -16,8 +16,8 @@ use crate::types::{MemberName, Moment, Revision};
 fn lease(object: &Object) -> Lease {
     Lease {
         token: LeaseToken {
-            // The tenure: what tells this lease from an earlier one of the same name.
-            session: object.annotation("acquireTime").map(str::to_owned),
+            // It ends with the tenure, which tells this lease from an earlier one of the same name.
+            session: Record::of(object).session(),
             revision: Some(Revision(object.version)),
         },
     }
@@ -154,7 +154,9 @@ impl Kubernetes {
         }
         let ttl = self.ttl_seconds();
         let Some(current) = current else {
-            let record = Record::default().claimed(me, ttl, clock::wall());
+            let record = Record::default()
+                .claimed(me, ttl, clock::wall())
+                .signed(&self.process);
             let annotations = record.annotations();
             let routes = self.routes(None);
             let created = self
@@ -176,7 +178,9 @@ impl Kubernetes {
         let now = clock::wall();
         let changed = self
             .change_leader(deadline, current, Record::eq, &|object| {
-                let record = Record::of(object).claimed(me, ttl, now);
+                let record = Record::of(object)
+                    .claimed(me, ttl, now)
+                    .signed(&self.process);
                 (record, self.routes(Some(object)))
             })
             .await;
@@ -196,7 +200,8 @@ impl Kubernetes {
         lease: &Lease,
         change: impl Fn(&Object) -> (Record, Option<Value>) + Send + Sync,
     ) -> Write<Object> {
-        let tenure = lease.token.session.as_deref();
+        let session = lease.token.session.as_deref();
+        let tenure = session.and_then(|it| Some(it.split_once('@')?.1));
         let mine = |object: &Object| self.is_mine(object, tenure);
         let current = match self.leader_object_if(deadline, mine).await {
             Write::Done(current) => current,
@@ -224,7 +229,7 @@ impl Kubernetes {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let changed = self
             .change_leader(deadline, current, Record::is_same_tenure, &|object| {
-                let record = Record::of(object).renewed(ttl, now);
+                let record = Record::of(object).renewed(ttl, now).signed(&self.process);
                 (record, self.routes(Some(object)))
             })
             .await;
@@ -249,7 +254,9 @@ impl Kubernetes {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let changed = self
             .change_leader(deadline, current, Record::eq, &|object| {
-                let record = Record::of(object).claimed(me, ttl, now);
+                let record = Record::of(object)
+                    .claimed(me, ttl, now)
+                    .signed(&self.process);
                 (record, self.routes(Some(object)))
             })
             .await;
@@ -273,7 +280,7 @@ impl Kubernetes {
         }
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let renewed = self.change_mine(deadline, lease, |object| {
-            let record = Record::of(object).renewed(ttl, now);
+            let record = Record::of(object).renewed(ttl, now).signed(&self.process);
             (record, self.routes(Some(object)))
         });
         renewed.await.map(|_| ())

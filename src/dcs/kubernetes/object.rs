@@ -109,6 +109,8 @@ pub(super) struct Record {
     pub(super) renewed: Option<String>,
     pub(super) ttl: Option<String>,
     pub(super) transitions: Option<String>,
+    /// The process that wrote `renewed`, followed by `@` and that time. Patroni neither reads nor updates it.
+    pub(super) renewed_by: Option<String>,
 }
 
 impl Record {
@@ -120,6 +122,7 @@ impl Record {
             renewed: text("renewTime"),
             ttl: text("ttl"),
             transitions: text("transitions"),
+            renewed_by: text("renewed_by"),
         }
     }
 
@@ -144,6 +147,7 @@ impl Record {
             renewed: Some(now),
             ttl: Some(ttl.to_string()),
             transitions: Some(transitions.to_string()),
+            renewed_by: None,
         }
     }
 
@@ -156,6 +160,20 @@ impl Record {
         }
     }
 
+    /// Names the process that holds the key under this renewal.
+    pub(super) fn signed(mut self, process: &str) -> Record {
+        self.renewed_by = self.renewed.as_ref().map(|at| format!("{process}@{at}"));
+        self
+    }
+
+    /// What stands in for a session (`ha::death`): the tenure and the process that holds it. There is none once a program that does not
+    /// sign has renewed the key.
+    pub(super) fn session(&self) -> Option<String> {
+        let (process, at) = self.renewed_by.as_ref()?.split_once('@')?;
+        let acquired = self.acquired.as_deref()?;
+        (self.renewed.as_deref() == Some(at)).then(|| format!("{process}@{acquired}"))
+    }
+
     pub(super) fn annotations(&self) -> Annotations {
         Annotations::from([
             ("leader", self.leader.clone()),
@@ -163,6 +181,7 @@ impl Record {
             ("renewTime", self.renewed.clone()),
             ("ttl", self.ttl.clone()),
             ("transitions", self.transitions.clone()),
+            ("renewed_by", self.renewed_by.clone()),
         ])
     }
 }
@@ -184,7 +203,8 @@ pub(super) fn part_of(document: Document) -> Option<Part> {
         Document::Status | Document::Failsafe => Some(Part::Leader),
         Document::Initialize | Document::Config | Document::History => Some(Part::Config),
         Document::Failover => Some(Part::Failover),
-        Document::Sync => Some(Part::Sync),
+        // A cluster uses only one of the two at a time, so they can share a version.
+        Document::Sync | Document::Tenure => Some(Part::Sync),
         // The position is an annotation of the leader object since the first version.
         Document::LegacyOptime => None,
     }
@@ -200,6 +220,7 @@ fn names(document: Document) -> &'static [&'static str] {
         Document::Failover => &["leader", "member", "scheduled_at"],
         Document::History => &["history"],
         Document::Failsafe => &["failsafe"],
+        Document::Tenure => &["tenure"],
         Document::LegacyOptime => &[],
     }
 }
@@ -222,7 +243,7 @@ pub(super) fn holds(object: &Object, document: Document) -> bool {
 /// Of those that are split up, what is no JSON object.
 pub(super) fn split(document: Document, value: &str) -> Result<Annotations, String> {
     match document {
-        Document::Initialize | Document::Config | Document::History => {
+        Document::Initialize | Document::Config | Document::History | Document::Tenure => {
             let name = names(document)[0];
             Ok(Annotations::from([(name, Some(value.to_owned()))]))
         }
@@ -369,11 +390,13 @@ impl Names {
         let mut add = |document: Document, value: String, object: &Object| {
             entries.push((document.key().to_owned(), value, object.version));
         };
-        let mut leader = None;
+        let (mut leader, mut session) = (None, None);
         for object in objects {
             let is = |part| object.name == self.name_in(part, group);
             if is(Part::Leader) {
-                leader = Record::of(object).leader.map(|name| (name, object.version));
+                let record = Record::of(object);
+                session = record.session();
+                leader = record.leader.map(|name| (name, object.version));
                 if holds(object, Document::Status) {
                     add(Document::Status, joined(object, Document::Status), object);
                 }
@@ -394,6 +417,9 @@ impl Names {
                 );
             } else if is(Part::Sync) {
                 add(Document::Sync, joined(object, Document::Sync), object);
+                if let Some(text) = object.annotation("tenure") {
+                    add(Document::Tenure, text.to_owned(), object);
+                }
             }
         }
         if let Some((name, version)) = leader.filter(|_| leads) {
@@ -410,7 +436,7 @@ impl Names {
             key,
             value,
             revision: Revision(*version),
-            session: None,
+            session: session.as_deref().filter(|_| key == keys::LEADER),
         }))
     }
 }

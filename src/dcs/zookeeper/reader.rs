@@ -48,7 +48,7 @@ pub(super) struct Reader {
 }
 
 /// Every key of a cluster that is not a member's.
-const DOCUMENTS: [&str; 9] = [
+const DOCUMENTS: [&str; 10] = [
     "leader",
     "initialize",
     "config",
@@ -57,6 +57,7 @@ const DOCUMENTS: [&str; 9] = [
     "failover",
     "history",
     "failsafe",
+    "tenure",
     "optime/leader",
 ];
 

@@ -92,7 +92,7 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
 }
 
 impl Turn<'_> {
-    /// The time at which PostgreSQL must be down; `None` without a lease.
+    /// When the agent must begin to stop PostgreSQL; `None` without a lease.
     pub(in crate::ha) fn deadline(&self) -> Option<Moment> {
         self.obs
             .lease

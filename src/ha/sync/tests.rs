@@ -1079,6 +1079,7 @@ fn a_primary_is_started_again_with_what_goes_with_the_published_state() {
 
 fn answer(lsn: u64) -> PeerAnswer {
     PeerAnswer {
+        grant: None,
         in_recovery: true,
         lsn: Lsn(lsn),
         timeline: Some(Timeline(1)),
@@ -1142,6 +1143,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         now: Moment(Duration::from_secs(1000)),
         wall: WallTime(0),
         settings: Settings {
+            members_timeout: None,
             ttl: Duration::from_secs(30),
             loop_wait: Duration::from_secs(10),
             retry_timeout: Duration::from_secs(10),
@@ -1169,6 +1171,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             use_slots: true,
             hand_over: true,
             stop_margin: Duration::from_secs(5),
+            reset_margin: Duration::ZERO,
             fast_failover: false,
             silence_limit: None,
         },
@@ -1218,5 +1221,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         disk_hangs_since: None,
         silence: None,
         death: None,
+        holder: crate::ha::ledger::HolderView::default(),
+        grant: None,
     }
 }

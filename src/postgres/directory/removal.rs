@@ -17,6 +17,8 @@ pub enum Removal {
     /// An operator asked for a reinitialisation, or for a major upgrade, after which each replica needs a new copy.
     Reinitialise,
     /// The configuration allows it, as with `remove_data_directory_on_rewind_failure` or `remove_data_directory_on_diverged_timelines`.
+    /// This also covers a `.diverged` copy whose space a clone needs. Without such a setting, a directory that cannot be rewound is
+    /// only renamed (`only_if_kept` in `postgres::clone`).
     Configured,
     /// A directory that was set aside earlier (`.failed`, `.diverged`) makes way for a newer one of the same name.
     OlderSetAside,

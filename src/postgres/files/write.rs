@@ -223,7 +223,7 @@ fn ensure_include(files: &ManagedFiles, wanted: &Wanted) -> Result<(), FileError
     .map_err(FileError::wrap("write", &files.base_conf))
 }
 
-fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
+pub(crate) fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
     let path = settings.data_dir.join("postgresql.auto.conf");
     let text = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

@@ -86,7 +86,7 @@ pub async fn archive_ready(
 pub enum Last {
     /// Its own: nobody writes there any more.
     Whole,
-    /// With `.partial`, as PostgreSQL does it. The server may go on writing there, and an archive takes a name but once.
+    /// With `.partial`, as PostgreSQL does it. Another member may go on writing there, and an archive takes each name only once.
     Partial,
 }
 
@@ -150,7 +150,10 @@ async fn archive_one(
 ) -> Result<bool, ArchiveError> {
     let path = wal.join(name).display().to_string();
     let line = substitute(archive_command, &path, name, "");
-    let output = binaries::run_until(shell(settings, &line), cancelled).await?;
+    let mut command = shell(settings, &line);
+    // pgBackRest's asynchronous mode takes only files that PostgreSQL has marked as ready, which the last segment is not.
+    command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
+    let output = binaries::run_until(command, cancelled).await?;
     let taken = output.status.success();
     if !taken {
         tracing::error!(file = name, status = %output.status, stderr = in_message(output.complaint()), "WAL could not be archived");

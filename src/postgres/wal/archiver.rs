@@ -39,6 +39,16 @@ pub async fn waiting(session: &Session) -> Result<i64, SqlError> {
     Ok(session.query_one(&query, &[]).await?.get(0))
 }
 
+/// Commits an empty transaction. A recovery reaches a target time only at a later commit, so an idle server's latest moments cannot be
+/// restored without one.
+///
+/// # Errors
+/// [`SqlError`].
+pub async fn mark_time(session: &Session) -> Result<(), SqlError> {
+    let commit = "SELECT pg_catalog.txid_current()";
+    session.query_one(commit, &[]).await.map(drop)
+}
+
 /// Ends the present segment and waits until the archive has it with all before it, for as long as it takes one within `limit`. At once where there is
 /// no archive.
 ///

@@ -63,7 +63,9 @@ pub(crate) fn won(world: &mut World, node: usize) {
 
 /// The second was there for the first to ask, with what it has now, and could have led.
 pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> bool {
-    let (now, peer) = (world.now, &world.nodes[other]);
+    // The winner decided when it sent its request, however late the store answered.
+    let now = world.nodes[node].last_request().unwrap_or(world.now);
+    let peer = &world.nodes[other];
     let failsafe = world.store.cluster.failsafe.as_ref();
     other != node
         && world.reaches(node, other)

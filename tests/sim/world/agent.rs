@@ -16,6 +16,7 @@ use super::failsafe::{Agreement, FailsafeRequest, Pledge};
 use super::job::Running;
 use super::leader_monitor::LeaderMonitor;
 use super::lifeline::Lifeline;
+use super::members_lease::{Extension, MembersLease};
 use super::peer_heartbeat::PeerHeartbeat;
 use super::{Event, LOOP_WAIT, TTL, World};
 use crate::observation::member;
@@ -28,6 +29,7 @@ pub(super) enum AgentEvent {
         token: u64,
     },
     Notified,
+    Extended(Extension),
     Reply {
         id: u64,
         reply: Box<Reply>,
@@ -143,6 +145,7 @@ pub(super) struct Agent {
     pub(super) peer_heartbeat: PeerHeartbeat,
     pub(super) leader_monitor: LeaderMonitor,
     pub(super) lifeline: Lifeline,
+    pub(super) members_lease: MembersLease,
     /// Whose slots it keeps, while it leads.
     pub(super) retention: Retention,
     /// Logical slots that the leader has and its own server has not.
@@ -182,6 +185,7 @@ impl Agent {
             peer_heartbeat: PeerHeartbeat::default(),
             leader_monitor: LeaderMonitor::default(),
             lifeline: Lifeline::default(),
+            members_lease: MembersLease::new(local),
             retention: Retention::default(),
             missing_slots: Vec::new(),
             recent: false,
@@ -250,6 +254,7 @@ impl World {
                 }
             }
             AgentEvent::Notified => self.wake(node),
+            AgentEvent::Extended(extension) => self.extended(node, &extension),
             AgentEvent::Stage { job, stage } => match self.nodes[node].disk_hangs(self.now) {
                 Some(until) if !self.is_stopping(node) => {
                     let incarnation = self.nodes[node].incarnation;

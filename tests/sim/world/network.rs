@@ -313,7 +313,7 @@ impl World {
             let talks = index.filter(|i| {
                 self.reaches(node, *i) && !self.frozen(*i) && self.nodes[*i].agent.is_some()
             });
-            let answer = talks.and_then(|i| self.nodes[i].answer());
+            let answer = talks.and_then(|i| self.nodes[i].answer(self.now));
             if talks.is_none() {
                 wait = wait.max(u64::try_from(asked.patience.as_millis()).unwrap_or(0));
             }

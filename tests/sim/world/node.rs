@@ -44,6 +44,8 @@ pub(crate) struct Node {
     /// Its server's connections to standbys.
     pub(super) senders: BTreeMap<usize, Sender>,
     pub(super) promise: Option<(Moment, u64)>,
+    /// When init freezes PostgreSQL, in true time.
+    pub(super) freeze_at: Option<Moment>,
     /// Until when this node could know that it leads; survives its agent.
     pub(crate) leads_until: Option<Moment>,
     pub(crate) slow: bool,
@@ -108,6 +110,7 @@ impl Node {
             wrote: Moment(Duration::ZERO),
             senders: BTreeMap::new(),
             promise: None,
+            freeze_at: None,
             leads_until: None,
             slow: rng.per_mille(200),
             cached: Dynamic::default(),
@@ -127,8 +130,10 @@ impl Node {
         }
     }
 
-    pub(super) fn answer(&self) -> Option<PeerAnswer> {
-        let position = self.pg.position()?;
+    pub(super) fn answer(&self, now: Moment) -> Option<PeerAnswer> {
+        let runs = self.freeze_at.is_none_or(|at| now < at);
+        let position = self.pg.position().filter(|_| runs)?;
+        let grantor = self.agent.as_ref().map(|it| it.members_lease.grantor);
         let memory = self.agent.as_ref().map(|agent| &agent.memory);
         Some(PeerAnswer {
             in_recovery: self.pg.recovery,
@@ -143,6 +148,7 @@ impl Node {
             tie: memory.map(Memory::tie).unwrap_or_default(),
             suspects: memory.and_then(Memory::suspects).cloned(),
             received: memory.and_then(Memory::received).cloned(),
+            grant: grantor.and_then(|it| it.report(self.clock.read(now))),
         })
     }
 
@@ -155,6 +161,11 @@ impl Node {
     pub(crate) fn cannot_serve(&self) -> bool {
         let agent = self.agent.as_ref();
         agent.is_some_and(|agent| agent.memory.cannot_serve().is_some())
+    }
+
+    /// When its agent last sent something to the store.
+    pub(crate) fn last_request(&self) -> Option<Moment> {
+        self.agent.as_ref().map(|agent| agent.sent.0)
     }
 
     /// What its agent said last.
@@ -258,6 +269,7 @@ impl World {
         n.device.leave();
         n.incarnation += 1;
         n.promise = None;
+        n.freeze_at = None;
         n.pg.kill(false);
         n.senders.clear();
         n.halted_until = self.now;

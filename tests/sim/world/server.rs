@@ -99,8 +99,11 @@ impl World {
                     self.stage(node, id, 8, bound, bound);
                 }
             }
-            (Server::Up, StopMode::Immediate) | (Server::Starting { .. }, _) => {
-                self.stage(node, id, 8, 10, 40)
+            (Server::Up, StopMode::Immediate) => self.stage(node, id, 8, 10, 40),
+            (Server::Starting { .. }, _) => {
+                self.stage(node, id, 8, 10, 40);
+                // The signal ends the start even if the agent dies right after sending it.
+                self.pg_at(node, 50, PgEvent::StartFailed);
             }
         }
     }

@@ -236,6 +236,7 @@ impl World {
             self.planned = Some((self.nodes[node].pg.clone(), to));
         }
         match (&step, outcome) {
+            (Step::Write(Write::Tenure(it)), Outcome::Done) => self.tenure_written(node, it, shown),
             (Step::Acquire, Outcome::Done) => invariants::won(self, node),
             (Step::TakeOver, Outcome::Done) if !self.is_synchronous() => {
                 invariants::won(self, node);
@@ -283,7 +284,7 @@ impl World {
             let silence = agent.leader_monitor.silence();
             let death = agent.lifeline.death.clone();
             let failsafe = self.failsafe_view(node);
-            let (watchdog, stop_margin) = (self.watchdog_view(node), self.stop_margin(node));
+            let (watchdog, margins) = (self.watchdog_view(node), self.margins(node));
             let Some(agent) = self.nodes[node].agent.as_mut() else {
                 return;
             };
@@ -298,13 +299,21 @@ impl World {
             obs.silence = silence;
             obs.death = death;
             obs.watchdog = watchdog;
-            obs.settings.stop_margin = stop_margin;
+            obs.settings.stop_margin = margins.stop;
+            obs.settings.reset_margin = margins.reset;
+            self.observe_members_lease(node);
+            let agent = self.nodes[node].agent.as_mut().expect("it decides");
+            let obs = agent.obs.as_mut().expect("it has observed");
             let whom = howdah::ha::heartbeat_peers(obs);
             let watched = howdah::ha::watched(obs).map(|leader| leader.name.clone());
             let outlived = howdah::ha::outlived(obs).cloned();
             let decision = core(obs, &agent.memory);
             let ailed = agent.memory.cannot_serve().is_some();
             agent.memory = decision.memory;
+            agent
+                .members_lease
+                .grantor
+                .close(agent.memory.closed_edition());
             let turned = agent.memory.cannot_serve().is_some() != ailed;
             if let Some(at) = decision.wake_at {
                 agent.wake_at = Some(agent.wake_at.map_or(at, |sooner: Moment| sooner.min(at)));
@@ -410,7 +419,12 @@ impl World {
                     publish: *publish,
                 }
             }
-            Step::Write(write) => self.document(node, write.clone()),
+            Step::Write(write) => {
+                if let Write::Tenure(tenure) = write {
+                    self.sending_tenure(node, tenure);
+                }
+                self.document(node, write.clone())
+            }
             Step::ForgetLease => {
                 if let Some(agent) = self.nodes[node].agent.as_mut() {
                     agent.held = None;

@@ -62,6 +62,10 @@ impl World {
     pub(super) fn server_of(&self, node: usize, agent: &Agent) -> Local {
         Local {
             role: self.role(node, agent),
+            position: self.nodes[node]
+                .pg
+                .position()
+                .filter(|_| !self.is_server_frozen(node)),
             divergence: agent.divergence.clone(),
             standby_names: agent.names.clone(),
             replication: self.replication(node),

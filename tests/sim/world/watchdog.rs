@@ -188,7 +188,7 @@ impl World {
     }
 
     /// With an armed device everybody else has to be done before it fires.
-    fn margins(&self, node: usize) -> Margins {
+    pub(super) fn margins(&self, node: usize) -> Margins {
         margins(TTL, self.nodes[node].device.is_armed().then_some(TIMEOUT))
     }
 

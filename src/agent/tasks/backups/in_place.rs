@@ -25,6 +25,7 @@ use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::archive::{self, Last};
+use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::{causes, clock};
 
@@ -114,7 +115,15 @@ impl BackupWorker {
                 return None;
             }
         };
-        let _gone = reply.send(Taken::Restoring).is_err();
+        // The caller has been told of a failure or has given up, and does not expect to lose commits.
+        if reply.send(Taken::Restoring).is_err() {
+            clear(settings).await;
+            tracing::warn!(
+                "no restore to {}: the request ended before its check did; ask again",
+                restore_spec.target
+            );
+            return None;
+        }
         let target = restore_spec.target.to_string();
         tracing::warn!(
             backup = task.found.backup.label,
@@ -226,8 +235,7 @@ impl BackupWorker {
 async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
     let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
-    let commit = "SELECT pg_catalog.txid_current()";
-    session.query_one(commit, &[]).await?;
+    archiver::mark_time(&session).await?;
     let wal = Occasion::Restore.grows(&settings.data_dir).join("pg_wal");
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
     Ok(spawn_blocking(note)
@@ -334,12 +342,9 @@ async fn examine(
     Ok(Task { found, shared })
 }
 
-/// Brings what was written up to this moment into the archive. PostgreSQL knows that a time has passed by the first commit after it, so there
-/// is one.
+/// Brings what was written up to this moment into the archive.
 async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(), Obstacle> {
-    session
-        .query_one("SELECT pg_catalog.txid_current()", &[])
-        .await?;
+    archiver::mark_time(session).await?;
     let switch = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())";
     let last: String = session.query_one(switch, &[]).await?.get(0);
     let until = clock::now() + ARCHIVED;
@@ -372,6 +377,8 @@ async fn prepare(
     let spaces = home.join("tablespaces");
     program::restore_beside(&address, &task.found.backup, &dir, &spaces).await?;
     Occasion::Restore.check_inside(&dir)?;
+    crate::postgres::files::write::clean_auto_conf(&scratch.settings)
+        .map_err(std::io::Error::other)?;
     fs::write(dir.join("recovery.signal"), "")?;
 
     let recovery = restoring::recovery(&task.found.restore, address.restore_command_at(&dir), None);

@@ -335,7 +335,7 @@ pub(in crate::agent) async fn restore_beside(
     command
         .arg(format!("--pg1-path={}", dir.display()))
         .arg(format!("--tablespace-map-all={}", spaces.display()))
-        .args(["--type=none", "restore"]);
+        .args([crate::backup::options::OWN_TIMELINE, "restore"]);
     run(command, None).await.map(drop)
 }
 

@@ -226,3 +226,14 @@ fn role_labels_by_situation() {
         ["", "", "yes"]
     );
 }
+
+#[test]
+fn a_session_lasts_only_while_the_same_process_renews_the_key() {
+    let first = Record::default().claimed("a", 30, WallTime(0)).signed("p");
+    let renewed = || first.renewed(30, WallTime(10_000));
+    assert!(first.session().is_some());
+    assert_eq!(renewed().signed("p").session(), first.session());
+    assert_ne!(renewed().signed("restarted").session(), first.session());
+    assert_eq!(renewed().session(), None, "Patroni has renewed it");
+    assert_eq!(first.claimed("b", 30, WallTime(0)).session(), None);
+}

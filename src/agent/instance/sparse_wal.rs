@@ -1,0 +1,71 @@
+//! Saves a new leader's first commits the wait for a standby's zero-filled WAL segment.
+//!
+//! A new timeline starts with a new segment. A standby fills it with 16 MB of zeros and flushes them before it confirms anything, so
+//! `wal_init_zero` is turned off while its leader is being promoted. Filled segments are faster to flush, so it is turned on again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Instance;
+use super::plan::{StartAs, WAL_INIT_ZERO};
+use crate::agent::{Agent, FILES_LIMIT};
+use crate::clock;
+use crate::ha::observation::Upstream;
+use crate::types::Role;
+
+/// A promotion that takes longer than this gains nothing worth having.
+const LASTS: Duration = Duration::from_secs(2);
+
+impl Instance {
+    /// Changes the plan for a caller that writes the files itself. The user's configuration has not changed, so no callback is due.
+    fn set_sparse_wal(&mut self, sparse: bool) {
+        for plan in self.applied.iter_mut().chain([&mut self.plan]) {
+            Arc::make_mut(plan).sparse_wal = sparse;
+        }
+    }
+}
+
+impl Agent {
+    /// Turns zero-filling off if this standby is about to follow a leader that has yet to be promoted and will wait for it.
+    pub(in crate::agent) fn begin_sparse_wal(&mut self, upstream: &Upstream) {
+        let cluster = self.last_cluster.as_deref();
+        let leader = cluster.and_then(|cluster| cluster.leader_member());
+        let is_promoted = leader.is_some_and(|leader| {
+            matches!(upstream, Upstream::Member { name, .. } if *name == leader.name)
+                && matches!(leader.role, Some(Role::Replica | Role::Promoted))
+        });
+        let plan = self.instance.plan();
+        let is_ours = plan.effective.parameters.get(WAL_INIT_ZERO).is_none();
+        if is_promoted && plan.synchronous && is_ours && self.instance.version().at_least(13) {
+            self.instance.set_sparse_wal(true);
+            self.replication.sparse_wal_until = Some(clock::now() + LASTS);
+        }
+    }
+
+    /// Turns zero-filling on again when its time has come. No job may be running.
+    pub(in crate::agent) async fn end_sparse_wal(&mut self) {
+        let Some(until) = self.replication.sparse_wal_until else {
+            return;
+        };
+        if clock::now() < until {
+            return self.wake_by(until);
+        }
+        self.replication.sparse_wal_until = None;
+        let limit = self.budget(FILES_LIMIT);
+        let instance = &mut self.instance;
+        instance.set_sparse_wal(false);
+        let is_standby = instance.sample.as_ref().is_some_and(|it| it.in_recovery);
+        if is_standby && !instance.is_unsettled() {
+            let limits = instance.control.as_ref().map(|control| control.limits);
+            let layout = instance
+                .plan
+                .layout(instance.version(), &StartAs::AnyStandby, limits);
+            let written = instance.write(&layout.wanted, limit).await;
+            if written.and_then(|_| instance.reload()).is_ok() {
+                return;
+            }
+        }
+        // The usual comparison with the running server does it, and reports what fails.
+        instance.set_applied(None);
+    }
+}

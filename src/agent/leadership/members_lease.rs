@@ -1,0 +1,242 @@
+//! Asks the members to extend this leader's lease, and tells init how long it holds. The core decides the rest (`ha::members_lease`).
+//!
+//! This runs beside the loop, because the members' answers must carry a leader whose loop is waiting for the store.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, watch};
+
+use crate::agent::Agent;
+use crate::clock;
+use crate::cluster::{Cluster, Member, Tenure, wire};
+use crate::dcs::{Document, Expect};
+use crate::ha::ledger::{Holder, Limit};
+use crate::ha::observation::Outcome;
+use crate::ha::{self, Observation};
+use crate::init::Guard;
+use crate::lease::{members_interval, members_term};
+use crate::mutex::lock;
+use crate::node::MembersLedger;
+use crate::peers::Client;
+use crate::postgres::process::Postmaster;
+use crate::types::MemberName;
+
+/// The handle of the asking task, which ends with it.
+pub(in crate::agent) struct MembersLease {
+    shared: Arc<Shared>,
+    requests: watch::Sender<Option<Requests>>,
+    /// The log has said that the setting needs init.
+    has_warned: bool,
+}
+
+/// What is asked of whom.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Requests {
+    edition: u64,
+    timeout: Duration,
+    members: Vec<Addressee>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Addressee {
+    name: MemberName,
+    api_url: String,
+    /// The process that must answer. Whoever else has got its address refuses.
+    instance: String,
+}
+
+impl Addressee {
+    /// `None` for Patroni's members, which publish no instance.
+    fn of(member: &Member) -> Option<Addressee> {
+        Some(Addressee {
+            name: member.name.clone(),
+            api_url: member.api_url.clone()?,
+            instance: member.instance.clone()?,
+        })
+    }
+}
+
+struct Shared {
+    ledger: MembersLedger,
+    guard: Guard,
+    /// The limit that init knows.
+    told: Mutex<Limit>,
+    /// The last message to init could not be sent, so nobody may rely on a freeze.
+    is_unguarded: AtomicBool,
+    news: Notify,
+}
+
+impl Shared {
+    /// Changes the record and passes its limit on. Returns whether init knows it.
+    fn update(&self, change: impl FnOnce(&mut Holder)) -> bool {
+        let mut holder = self.ledger.holder();
+        change(&mut holder);
+        let mut told = lock(&self.told);
+        let at = match holder.limit() {
+            limit if limit == *told => return true,
+            Limit::Inherited => return true,
+            Limit::Unlimited => None,
+            Limit::Until(at) => Some(at),
+        };
+        let sent = self.guard.freeze_at(at);
+        let is_unguarded = sent.is_err() || !self.guard.is_active();
+        let was_unguarded = self.is_unguarded.swap(is_unguarded, Ordering::Relaxed);
+        match sent {
+            Ok(()) => *told = holder.limit(),
+            Err(_) if was_unguarded => {}
+            Err(error) => {
+                tracing::error!("{error}");
+                self.news.notify_one();
+            }
+        }
+        *told == holder.limit()
+    }
+}
+
+impl MembersLease {
+    pub(in crate::agent) fn new(client: Client, ledger: MembersLedger, guard: Guard) -> Self {
+        let shared = Arc::new(Shared {
+            ledger,
+            is_unguarded: AtomicBool::new(!guard.is_active()),
+            guard,
+            told: Mutex::default(),
+            news: Notify::new(),
+        });
+        let (requests, wanted) = watch::channel(None);
+        tokio::spawn(run(client, wanted, Arc::clone(&shared)));
+        MembersLease {
+            shared,
+            requests,
+            has_warned: false,
+        }
+    }
+
+    /// Brings the records and the observation up to date with each other, before each decision.
+    pub(in crate::agent) fn observe(&mut self, obs: &mut Observation) {
+        let is_ignored = self.shared.is_unguarded.load(Ordering::Relaxed)
+            && obs.settings.members_timeout.take().is_some();
+        if is_ignored && !std::mem::replace(&mut self.has_warned, true) {
+            tracing::warn!(
+                "silence_failover_timeout has no effect while this member leads, because no init process guards it; set PATRONI_GUARD=on"
+            );
+        }
+        self.shared.update(|holder| ha::track_tenure(holder, obs));
+        obs.holder = self.shared.ledger.holder().view(obs.now);
+        obs.grant = self.shared.ledger.grantor().report(obs.now);
+        let confirmed = obs.holder.confirmed.as_ref();
+        let requests = confirmed
+            .filter(|it| !it.timeout.is_zero())
+            .map(|tenure| Requests {
+                edition: tenure.edition,
+                timeout: tenure.timeout,
+                members: ha::grantors(obs)
+                    .into_iter()
+                    .filter_map(Addressee::of)
+                    .collect(),
+            });
+        if *self.requests.borrow() != requests {
+            self.requests.send_replace(requests);
+        }
+    }
+
+    /// Refuses this edition of `tenure` and all earlier ones from here on.
+    pub(in crate::agent) fn close(&self, edition: Option<u64>) {
+        self.shared.ledger.grantor().close(edition);
+    }
+
+    pub(in crate::agent) fn is_frozen(&self) -> bool {
+        self.shared.ledger.is_frozen(clock::now())
+    }
+
+    /// Whether init has frozen this server, possibly at an earlier agent's deadline. A query would then only use up the time to thaw it.
+    pub(in crate::agent) fn has_frozen(&self, postmaster: &Postmaster) -> bool {
+        let is_inherited = self.shared.ledger.holder().limit() == Limit::Inherited;
+        self.is_frozen() || (is_inherited && postmaster.is_stopped())
+    }
+
+    /// Resolves when members have begun or ceased to answer, or PostgreSQL was frozen or thawed.
+    pub(in crate::agent) async fn changed(&self) {
+        self.shared.news.notified().await;
+    }
+}
+
+impl Agent {
+    /// Writes `tenure`. Init learns of a leader's new restrictions before the store does.
+    pub(in crate::agent) async fn write_tenure(
+        &mut self,
+        tenure: Tenure,
+        seen: &Cluster,
+    ) -> Outcome {
+        let shared = Arc::clone(&self.monitors.members_lease.shared);
+        let (is_mine, sent) = (tenure.leader == self.me, clock::now());
+        if is_mine
+            && !shared.update(|holder| holder.sending(&tenure, sent))
+            && !tenure.heard_by.is_empty()
+        {
+            return Outcome::Refused;
+        }
+        let expect = Expect::unchanged(seen.tenure_revision);
+        let text = wire::tenure_text(&tenure);
+        let outcome = self.put(Document::Tenure, &text, expect).await;
+        if is_mine && outcome == Outcome::Done {
+            shared.update(|holder| holder.written(tenure, sent));
+        }
+        outcome
+    }
+}
+
+async fn run(client: Client, mut wanted: watch::Receiver<Option<Requests>>, shared: Arc<Shared>) {
+    loop {
+        let requests = wanted.borrow_and_update().clone();
+        let changed = match requests {
+            None => wanted.changed().await,
+            Some(requests) => tokio::select! {
+                never = keep_asking(&client, &requests, &shared) => match never {},
+                changed = wanted.changed() => changed,
+            },
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+/// Asks every member at each interval, without waiting for the slow ones.
+async fn keep_asking(
+    client: &Client,
+    requests: &Requests,
+    shared: &Shared,
+) -> std::convert::Infallible {
+    let ask = |member| ask(client, member, requests, shared);
+    let mut ticks = tokio::time::interval(members_interval(requests.timeout));
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut calls = FuturesUnordered::new();
+    let mut last = None;
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => calls.extend(requests.members.iter().map(ask)),
+            Some(()) = calls.next() => {}
+        }
+        let view = Some(shared.ledger.holder().view(clock::now()));
+        if view != last {
+            last = view;
+            shared.news.notify_one();
+        }
+    }
+}
+
+async fn ask(client: &Client, member: &Addressee, requests: &Requests, shared: &Shared) {
+    let (sent, edition) = (clock::now(), requests.edition);
+    let limit = (members_term(requests.timeout) / 2).min(Duration::from_secs(5));
+    let asking = client.extend_lease(&member.api_url, &member.instance, edition, limit);
+    match asking.await {
+        Ok(grant) => {
+            shared.update(|holder| holder.answered(&member.name, edition, sent, grant));
+        }
+        Err(why) => tracing::debug!("{} has not extended the lease: {why}", member.name),
+    }
+}

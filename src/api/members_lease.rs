@@ -1,0 +1,28 @@
+//! `POST /lease` (new beyond Patroni): the leader asks this member to extend its lease (`ha::members_lease`).
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use serde_json::Value;
+
+use crate::clock;
+use crate::cluster::wire;
+
+use super::actions::Answer;
+use super::{Api, Need, read_object};
+
+pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
+    let body = read_object(request, Need::Body).await?;
+    let Some(edition) = body.get("edition").and_then(Value::as_u64) else {
+        return Err(api.text(400, "\"edition\" has to be a number"));
+    };
+    let view = api.view();
+    if body.get("instance").and_then(Value::as_str) != Some(&view.instance) {
+        return Err(api.text(409, "The request is meant for another process"));
+    }
+    let grant = view.ledger.grantor().answer(edition, clock::now());
+    match grant {
+        Some(grant) => Ok(api.json(&wire::grant_value(grant))),
+        None => Err(api.text(503, "This member has not read the store yet")),
+    }
+}

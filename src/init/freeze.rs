@@ -1,0 +1,73 @@
+//! Freezes PostgreSQL (SIGSTOP) when the members' lease runs out. Unlike a stop, this can be undone without ending a session.
+
+use rustix::process::Signal;
+
+use super::fence::STEP;
+use super::process::{ProcessId, children_of};
+use crate::types::Moment;
+
+#[derive(Debug, Default)]
+pub(super) struct Freezer {
+    at: Option<Moment>,
+    /// The frozen postmaster and its children.
+    frozen: Option<(ProcessId, Vec<ProcessId>)>,
+}
+
+/// What [`Freezer::advance`] has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Frozen,
+    Thawed,
+}
+
+impl Freezer {
+    pub(super) fn set(&mut self, at: Option<Moment>) {
+        self.at = at;
+    }
+
+    /// When to call [`Freezer::advance`] again. Past the deadline, a server that is started late must be caught, too.
+    pub(super) fn next_look(&self, now: Moment) -> Option<Moment> {
+        self.at.map(|at| if at > now { at } else { now + STEP })
+    }
+
+    /// Freezes the postmaster that `find` returns if the deadline has passed, and thaws it if the deadline has moved.
+    pub(super) fn advance(
+        &mut self,
+        now: Moment,
+        find: impl FnOnce() -> Option<ProcessId>,
+    ) -> Option<Change> {
+        if self.frozen.as_ref().is_some_and(|(it, _)| !it.is_alive()) {
+            self.kill();
+        }
+        if self.at.is_none_or(|at| now < at) {
+            let (postmaster, children) = self.frozen.take()?;
+            for process in children.iter().chain([&postmaster]) {
+                process.signal(Signal::CONT);
+            }
+            return Some(Change::Thawed);
+        }
+        if self.frozen.is_some() {
+            return None;
+        }
+        let postmaster = find().filter(|it| it.signal(Signal::STOP))?;
+        let mut children = Vec::new();
+        // The second pass finds a child whose fork was under way when the postmaster got the signal.
+        for _ in 0..2 {
+            children = children_of(postmaster.pid);
+            for child in &children {
+                child.signal(Signal::STOP);
+            }
+        }
+        self.frozen = Some((postmaster, children));
+        Some(Change::Frozen)
+    }
+
+    /// Kills whatever is frozen. Any gentler stop would wake sessions that may have a successor by now.
+    pub(super) fn kill(&mut self) {
+        if let Some((postmaster, children)) = self.frozen.take() {
+            for process in children.iter().chain([&postmaster]) {
+                process.signal(Signal::KILL);
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Major upgrades that succeed and that fail. They need a second version of PostgreSQL, which the image has.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::ask::{Told, run, within};
+use crate::cluster::{Node, PROGRAMS};
+use crate::history::Upgrade;
+use crate::repository::{New, replace};
+use crate::site::Site;
+
+const NEWER: &str = "17";
+const NEWER_PROGRAMS: &str = "/usr/lib/postgresql/17/bin";
+
+fn newer_programs(node: &Node) -> PathBuf {
+    node.dir.join("versions/newer/bin")
+}
+
+/// Gives the member both versions in directories of its own, where `pg_upgrade` can be replaced.
+pub(crate) fn install(node: &mut Node) {
+    let (older, newer) = (node.dir.join("versions/older/bin"), newer_programs(node));
+    for (from, to) in [(PROGRAMS, &older), (NEWER_PROGRAMS, &newer)] {
+        fs::create_dir_all(to).unwrap();
+        for program in fs::read_dir(from).unwrap().map(Result::unwrap) {
+            symlink(program.path(), to.join(program.file_name())).unwrap();
+        }
+    }
+    let name = "PATRONI_POSTGRESQL_BIN_DIR".to_owned();
+    node.environment.insert(name, older.display().to_string());
+}
+
+impl Site {
+    /// The cluster keeps its rows however the upgrade ends, and has a new backup if it succeeds.
+    pub(crate) fn upgrade(&mut self, end: Upgrade) -> Told<()> {
+        let real = Path::new(NEWER_PROGRAMS).join("pg_upgrade");
+        let fault = match end {
+            Upgrade::Succeeds => String::new(),
+            Upgrade::FailsEarly => "exit 1".to_owned(),
+            Upgrade::FailsLate => format!(r#"{} "$@"; exit 1"#, real.display()),
+        };
+        let script = format!(r#"case "$*" in *--check*|*--version*) ;; *) {fault} ;; esac"#);
+        replace(&newer_programs(self.node()), &real, &script);
+        let (rows, offered) = (self.model.last().seen.rows.clone(), self.offered()?);
+        let report = self.await_upgrade()?;
+        self.goes_on_with(&rows, &rows)?;
+        self.mark(&[])?;
+        self.say(&format!("has had an upgrade: {end:?}"));
+        let version = run(self.node(), &["SHOW server_version"])?;
+        let succeeds = end == Upgrade::Succeeds;
+        if version.starts_with(NEWER) != succeeds || report["failed"].is_null() != succeeds {
+            return Err(format!("the upgrade left version {version}: {report}"));
+        }
+        if self.node().log().contains("WAL could not be archived") {
+            return Err("the archive lacks the last WAL before the upgrade".to_owned());
+        }
+        if !succeeds {
+            return Ok(());
+        }
+        self.model.upgrade();
+        self.backups_before_upgrade = self.known_backups();
+        // With a limit, the next backups push the old version's out.
+        if self.keep.is_none() {
+            self.offered_before_upgrade = offered;
+        }
+        self.await_backups(New::Exactly(1))
+    }
+
+    fn await_upgrade(&self) -> Told<Value> {
+        let last = || {
+            let (_, body) = self.node().ask("GET", "/upgrade", "")?;
+            Some(serde_json::from_str::<Value>(&body).ok()?["upgrade"].take())
+        };
+        let before = within(self.patience, "the last upgrade is reported", last)?;
+        let request = json!({"to": NEWER}).to_string();
+        let answer = self.node().ask("POST", "/upgrade", &request);
+        let (status, text) = answer.ok_or("no answer to an upgrade")?;
+        if status != 202 {
+            return Err(format!("the upgrade is refused: {status} {text}"));
+        }
+        within(self.patience, "the upgrade ends", || {
+            let report = last().filter(|it| it["since"] != before["since"])?;
+            let is_over =
+                report["failed"].is_string() || report["seconds_without_writes"].is_number();
+            is_over.then_some(report)
+        })
+    }
+}

@@ -1,0 +1,367 @@
+//! The members' lease alone, under far worse conditions than whole clusters meet: the leader lists any members at any time, messages take
+//! many seconds, and agents restart often. The members run the real core, and both sides keep the real records.
+//!
+//! The rule is that a leader whose `tenure` is revoked has been frozen, even by an init that ran late, and stays frozen.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use howdah::cluster::{Cluster, Grant, Leader, Tags, Tenure, Tie};
+use howdah::ha::decision::Write;
+use howdah::ha::ledger::{Grantor, Holder, Limit};
+use howdah::ha::observation::{Peer, PeerAnswer, Position, Process, StoreView};
+use howdah::ha::{Memory, Observation, Step, decide};
+use howdah::lease::{FREEZE_LEAD, SHORTEST_MEMBERS_TIMEOUT};
+use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
+
+use crate::observation;
+use crate::rng::Rng;
+use crate::store::Dynamic;
+use crate::world::World;
+
+const TICK: Duration = Duration::from_millis(250);
+const TICKS: u64 = 400;
+const SEEDS: u64 = 3000;
+const INIT_IS_LATE: Duration = Duration::from_millis(2600);
+const MEMBERS: [usize; 2] = [0, 1];
+const LEADER: usize = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Planted {
+    RestartForgetsClosedEditions,
+    RestartClaimsLongSilence,
+    ClosedEditionsAreExtended,
+    OneMemberIsEnough,
+    AnswerCountsFromArrival,
+    RevokesWithoutRevision,
+    WaitsOnlyForTheTerm,
+    UnansweredWriteDoesNotCount,
+    WriteCountsBeforeItIsConfirmed,
+    NewAgentLiftsTheLimit,
+}
+
+enum Message {
+    Request {
+        to: usize,
+        edition: u64,
+        sent: Moment,
+    },
+    Answer {
+        by: usize,
+        edition: u64,
+        sent: Moment,
+        grant: Grant,
+    },
+    Write {
+        tenure: Tenure,
+        on: Option<Revision>,
+        sent: Moment,
+    },
+    Written {
+        tenure: Tenure,
+        sent: Moment,
+    },
+}
+
+struct Model {
+    planted: Option<Planted>,
+    rng: Rng,
+    now: Moment,
+    /// What every member observes, but for the store, the time and the grants.
+    standby: Observation,
+    cluster: Arc<Cluster>,
+    holder: Holder,
+    /// When the leader's agent started, and when it sent the write that it waits for.
+    started: Moment,
+    awaited: Option<Moment>,
+    freeze_at: Option<Moment>,
+    members: [(Grantor, Memory); 2],
+    is_cut: [bool; 2],
+    messages: BTreeMap<Moment, Vec<Message>>,
+}
+
+fn name(node: usize) -> MemberName {
+    MemberName::new(format!("n{node}")).unwrap()
+}
+
+impl Model {
+    fn new(seed: u64, planted: Option<Planted>) -> Model {
+        let now = Moment(Duration::from_secs(100));
+        let mut world = World::calm(0, 0, Dynamic::PLAIN);
+        super::switch_on(&mut world);
+        let mut standby = observation::plain(name(0), now, Dynamic::PLAIN, world.allowed);
+        standby.postgres.process = Process::Up;
+        standby.postgres.position = Some(Position::Standby {
+            timeline: None,
+            received: Lsn::ZERO,
+            replayed: Lsn::ZERO,
+            replication: None,
+        });
+        let member = |node| {
+            let (name, tags) = (name(node), Tags::default());
+            let it =
+                observation::member(&name, Role::Replica, PgState::Running, None, tags, Lsn(0));
+            (name, it)
+        };
+        let cluster = Cluster {
+            leader: Some(Leader {
+                name: name(LEADER),
+                revision: Revision(1),
+                session: None,
+            }),
+            members: (0..=LEADER).map(member).collect(),
+            ..Cluster::default()
+        };
+        Model {
+            planted,
+            rng: Rng::new(seed),
+            now,
+            standby,
+            cluster: Arc::new(cluster),
+            holder: Holder::default(),
+            started: now,
+            awaited: None,
+            freeze_at: None,
+            members: MEMBERS.map(|_| (Grantor::new(now), Memory::default())),
+            is_cut: [false; 2],
+            messages: BTreeMap::new(),
+        }
+    }
+
+    fn has(&self, fault: Planted) -> bool {
+        self.planted == Some(fault)
+    }
+
+    fn is_revoked(&self) -> bool {
+        self.cluster.tenure.iter().any(|it| it.revoked.is_some())
+    }
+
+    /// `None` if nobody has revoked the lease, else whether the rule was kept.
+    fn run(mut self) -> Option<bool> {
+        for _ in 0..TICKS {
+            self.now = self.now + TICK;
+            for message in self.messages.remove(&self.now).unwrap_or_default() {
+                self.deliver(message);
+            }
+            self.lead();
+            for member in MEMBERS {
+                self.follow(member);
+            }
+            let runs = self.freeze_at.is_none_or(|at| self.now < at + INIT_IS_LATE);
+            if runs && self.is_revoked() {
+                return Some(false);
+            }
+        }
+        self.is_revoked().then_some(true)
+    }
+
+    fn send(&mut self, message: Message) {
+        let ticks = match self.rng.below(10) {
+            0 => return,
+            1 | 2 => self.rng.between(2, 40),
+            _ => 1,
+        };
+        let arrival = self.now + TICK * u32::try_from(ticks).unwrap();
+        self.messages.entry(arrival).or_default().push(message);
+    }
+
+    fn deliver(&mut self, message: Message) {
+        match message {
+            Message::Request { to, edition, sent } => {
+                if let Some(grant) = self.members[to].0.answer(edition, self.now) {
+                    self.send(Message::Answer {
+                        by: to,
+                        edition,
+                        sent,
+                        grant,
+                    });
+                }
+            }
+            Message::Answer {
+                by,
+                edition,
+                mut sent,
+                mut grant,
+            } if sent >= self.started => {
+                match self.planted {
+                    Some(Planted::AnswerCountsFromArrival) => sent = self.now,
+                    Some(Planted::ClosedEditionsAreExtended) => grant.closed = 0,
+                    _ => {}
+                }
+                self.holder.answered(&name(by), edition, sent, grant);
+            }
+            Message::Write { tenure, on, sent } => {
+                let revokes = tenure.revoked.is_some();
+                let revision = self.cluster.tenure_revision;
+                if on != revision && !(revokes && self.has(Planted::RevokesWithoutRevision)) {
+                    return;
+                }
+                let cluster = Arc::make_mut(&mut self.cluster);
+                cluster.tenure_revision = Some(Revision(revision.map_or(1, |it| it.0 + 1)));
+                cluster.tenure = Some(tenure.clone());
+                if !revokes {
+                    self.send(Message::Written { tenure, sent });
+                }
+            }
+            Message::Written { tenure, sent } if self.awaited == Some(sent) => {
+                if self.has(Planted::UnansweredWriteDoesNotCount) {
+                    self.holder.sending(&tenure, sent);
+                }
+                self.holder.written(tenure, sent);
+            }
+            Message::Answer { .. } | Message::Written { .. } => {}
+        }
+    }
+
+    fn lead(&mut self) {
+        let sent = self.now;
+        if self.rng.per_mille(40) && !self.is_revoked() {
+            self.publish();
+        }
+        if let Some(edition) = self.holder.confirmed().map(|it| it.edition) {
+            for to in MEMBERS {
+                self.is_cut[to] ^= self.rng.per_mille(25);
+                if !self.is_cut[to] && self.rng.per_mille(400) {
+                    self.send(Message::Request { to, edition, sent });
+                }
+            }
+        }
+        match self.holder.limit() {
+            Limit::Inherited if !self.has(Planted::NewAgentLiftsTheLimit) => {}
+            Limit::Inherited | Limit::Unlimited => self.freeze_at = None,
+            Limit::Until(at) => self.freeze_at = Some(at),
+        }
+        if self.rng.per_mille(3) {
+            (self.holder, self.started, self.awaited) = (Holder::default(), sent + TICK, None);
+        }
+    }
+
+    /// Writes any list and any timeout. As in the core, an agent's first edition lists nobody.
+    fn publish(&mut self) {
+        let (sent, on) = (self.now, self.cluster.tenure_revision);
+        let is_first = self.holder.confirmed().is_none();
+        let listed = MEMBERS
+            .into_iter()
+            .filter(|_| !is_first && self.rng.per_mille(650));
+        let tenure = Tenure {
+            leader: name(LEADER),
+            session: None,
+            instance: None,
+            heard_by: listed.map(name).collect(),
+            edition: self.cluster.tenure.as_ref().map_or(1, |it| it.edition + 1),
+            timeout: SHORTEST_MEMBERS_TIMEOUT * if self.rng.per_mille(200) { 2 } else { 1 },
+            revoked: None,
+        };
+        if !self.has(Planted::UnansweredWriteDoesNotCount) {
+            self.holder.sending(&tenure, sent);
+        }
+        if self.has(Planted::WriteCountsBeforeItIsConfirmed) {
+            self.holder.written(tenure.clone(), sent);
+        }
+        self.awaited = Some(sent);
+        self.send(Message::Write { tenure, on, sent });
+    }
+
+    fn report(&self, member: usize) -> Option<Grant> {
+        let mut grant = self.members[member].0.report(self.now)?;
+        if self.has(Planted::WaitsOnlyForTheTerm) {
+            grant.age += FREEZE_LEAD;
+        }
+        Some(grant)
+    }
+
+    fn follow(&mut self, member: usize) {
+        if self.rng.per_mille(10) {
+            let long_ago = self.has(Planted::RestartClaimsLongSilence);
+            let since = if long_ago {
+                Moment(Duration::ZERO)
+            } else {
+                self.now
+            };
+            self.members[member] = (Grantor::new(since), Memory::default());
+        }
+        let other = 1 - member;
+        let speaker = if self.has(Planted::OneMemberIsEnough) {
+            member
+        } else {
+            other
+        };
+        let obs = Observation {
+            me: name(member),
+            now: self.now,
+            store: StoreView::Fresh(Arc::clone(&self.cluster)),
+            grant: self.report(member),
+            peers: Some(vec![peer(other, self.report(speaker))]),
+            ..self.standby.clone()
+        };
+        let forgets = self.has(Planted::RestartForgetsClosedEditions);
+        let (grantor, memory) = &mut self.members[member];
+        let before = memory.closed_edition();
+        let decision = decide(&obs, memory);
+        *memory = decision.memory;
+        let closed = memory.closed_edition();
+        let is_from_start = before.is_none() || before == closed;
+        grantor.close(if forgets && is_from_start {
+            Some(0)
+        } else {
+            closed
+        });
+        if let Step::Write(Write::Tenure(tenure)) = decision.step {
+            let (sent, on) = (self.now, self.cluster.tenure_revision);
+            self.send(Message::Write { tenure, on, sent });
+        }
+    }
+}
+
+fn peer(node: usize, grant: Option<Grant>) -> Peer {
+    let answer = PeerAnswer {
+        in_recovery: true,
+        lsn: Lsn::ZERO,
+        timeline: None,
+        system_id: None,
+        tags: Tags::default(),
+        watchdog_failed: false,
+        cannot_serve: false,
+        replaying: false,
+        streaming: false,
+        tie: Tie::Unknown,
+        suspects: None,
+        received: None,
+        grant,
+    };
+    Peer {
+        answer: Some(answer),
+        ..Peer::silent(name(node))
+    }
+}
+
+#[test]
+fn a_revoked_leader_is_frozen_and_stays_so() {
+    let mut revoked = 0;
+    for seed in 0..SEEDS {
+        let kept = Model::new(seed, None).run();
+        assert_ne!(kept, Some(false), "seed {seed}");
+        revoked += u64::from(kept.is_some());
+    }
+    assert!(revoked > SEEDS / 4, "only {revoked} leases were revoked");
+}
+
+#[test]
+fn each_planted_fault_is_found() {
+    for fault in [
+        Planted::RestartForgetsClosedEditions,
+        Planted::RestartClaimsLongSilence,
+        Planted::ClosedEditionsAreExtended,
+        Planted::OneMemberIsEnough,
+        Planted::AnswerCountsFromArrival,
+        Planted::RevokesWithoutRevision,
+        Planted::WaitsOnlyForTheTerm,
+        Planted::UnansweredWriteDoesNotCount,
+        Planted::WriteCountsBeforeItIsConfirmed,
+        Planted::NewAgentLiftsTheLimit,
+    ] {
+        let breaks = |seed| Model::new(seed, Some(fault)).run() == Some(false);
+        assert!((0..SEEDS).any(breaks), "{fault:?} is not found");
+    }
+}

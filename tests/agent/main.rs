@@ -21,6 +21,7 @@ mod commits;
 mod configuration;
 mod copies;
 mod disk;
+mod drivers;
 mod etcd;
 mod failsafe;
 mod failures;

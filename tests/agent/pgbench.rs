@@ -11,13 +11,13 @@ use crate::pooler::{await_pooler, prepare};
 
 const CLIENTS: usize = 4;
 
-/// How many planned switchovers a test makes in a row: three, or what this variable says.
+/// How many planned switchovers a test makes in a row: three, or what `HOWDAH_SWITCHOVERS` says.
 #[allow(
     clippy::disallowed_methods,
     reason = "how long a test takes is for its caller to say"
 )]
-pub(crate) fn switchovers(variable: &str) -> usize {
-    std::env::var(variable).map_or(3, |it| it.parse().unwrap())
+pub(crate) fn switchovers() -> usize {
+    std::env::var("HOWDAH_SWITCHOVERS").map_or(3, |it| it.parse().unwrap())
 }
 
 /// Clients at work, with what they have said.
@@ -87,7 +87,7 @@ fn start() -> (Cluster, Vec<u16>) {
 }
 
 #[track_caller]
-fn await_poolers(leader: &Node, count: usize) {
+pub(crate) fn await_poolers(leader: &Node, count: usize) {
     wait_until("the primary knows of its poolers", PATIENCE, || {
         let known = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'howdah_pooler'";
         leader.query(known).parse::<usize>().unwrap() >= count
@@ -96,7 +96,7 @@ fn await_poolers(leader: &Node, count: usize) {
 
 #[test]
 fn pgbench_sees_no_error_in_planned_switchovers_one_after_the_other() {
-    let count = switchovers("HOWDAH_SWITCHOVERS");
+    let count = switchovers();
     let (cluster, ports) = start();
     let forever = "-T 3600 -R 40 -b simple-update";
     let mut benches = [

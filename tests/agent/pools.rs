@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio_postgres::{Client, NoTls};
 
-use crate::pgbench::switchovers;
 use crate::router;
 
 /// How long a transaction goes on after its first row: the server is stopped in the middle of one unless it waits.
@@ -14,6 +13,7 @@ const WORK: Duration = Duration::from_millis(60);
 /// Between two uses of a connection.
 const REST: Duration = Duration::from_millis(90);
 const CLIENTS: i64 = 6;
+const SWITCHOVERS: usize = 3;
 
 /// What a client has seen.
 #[derive(Default)]
@@ -86,8 +86,7 @@ fn a_planned_switchover_breaks_no_transaction() {
         })
     });
     let clients: Vec<_> = clients.collect();
-    let count = switchovers("HOWDAH_POOL_SWITCHOVERS");
-    for _ in 0..count {
+    for _ in 0..SWITCHOVERS {
         let to = cluster.others(cluster.await_primary())[0];
         cluster.switchover(to);
         cluster.await_healthy();
@@ -110,5 +109,5 @@ fn a_planned_switchover_breaks_no_transaction() {
         committed.len()
     );
     // Each client has a connection that ends in each of them; hardly ever is it the one that it is about to use.
-    assert!(missed < count * CLIENTS as usize / 2, "{missed}");
+    assert!(missed < SWITCHOVERS * CLIENTS as usize / 2, "{missed}");
 }

@@ -1,12 +1,13 @@
 #!/bin/bash
 # Installs, below target/, what only the tests need, mostly from the Python package index: the Patroni that the tier `interop` runs beside
-# ours, testcontainers for `e2e`, and a server that speaks S3 for `agent`. Arguments: which of them; none: all.
+# ours, testcontainers for `e2e`, and a server that speaks S3 and clients
+# in four languages for `agent`. Arguments: which of them; none: all.
 #
 # With the system's Python: the members run as another user, who may not see one in somebody's home.
 set -eu
 cd "$(dirname "$0")/../.."
 
-chosen=" ${*:-patroni testcontainers s3} "
+chosen=" ${*:-patroni testcontainers s3 drivers} "
 
 # fetch PLACE PACKAGE…: unless they are there, or nobody wants them.
 fetch() {
@@ -34,3 +35,5 @@ case $chosen in
     *" testcontainers "*) cargo build --quiet --locked --manifest-path tests/testcontainers/Cargo.toml --target-dir target/interop/rust ;;
 esac
 fetch s3 'moto==5.*' flask flask-cors py-partiql-parser PyYAML
+fetch drivers 'SQLAlchemy==2.*' 'psycopg[binary]==3.*'
+case $chosen in *" drivers "*) tests/agent/drivers/build.sh ;; esac

@@ -1,0 +1,16 @@
+#!/bin/sh
+# Unpacks Debian's drivers for Java, Node and Go below target/drivers, and compiles their clients there.
+#
+# They are not installed, because node-pg would refuse any Node but Debian's own.
+set -eu
+sources=$(cd "$(dirname "$0")" && pwd)
+place=$sources/../../../target/drivers
+mkdir -p "$place"
+cd "$place"
+if [ ! -e unpacked ]; then
+    apt-get download -qq -o APT::Sandbox::User= libpostgresql-jdbc-java golang-github-lib-pq-dev node-pg node-split2 node-xtend
+    for package in *.deb; do dpkg-deb -x "$package" .; done
+    touch unpacked
+fi
+javac -d . "$sources/Client.java"
+GO111MODULE=off GOPATH=$PWD/usr/share/gocode GOCACHE=$PWD/cache CGO_ENABLED=0 go build -o go-client "$sources/client.go"

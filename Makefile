@@ -39,7 +39,7 @@ demo: ## Three members and a router on this machine; DEMO=consul, etcd, etcd2, e
 demo-down: ## Removes the demo with its data
 	@docker/demo.sh down $(DEMO)
 
-test: ## What a change is most likely to break; ALL=1 for every tier but kubelet
+test: ## What a change is most likely to break; CI=true for every tier but kubelet, ALL=1 for all their tests
 	@tests/run.sh
 
 sim: ## The simulator alone; SEEDS=N for more histories

@@ -1,8 +1,8 @@
 #!/bin/bash
 # The tests, tier by tier; `make test`. One result line per tier, and one at the end that counts everything.
 #
-# What a change is most likely to break. ALL=1 runs every tier but `kubelet`,
-# and so does CI=true, which CI servers set.
+# By default it runs what a change is most likely to break. ALL=1 runs every test but the tier `kubelet`. CI=true, which CI servers set, runs
+# the same tiers with fewer histories and without the tests in tests/only-with-all.txt, because two slow processors need over 90 minutes for all.
 #
 # Installs what is missing when it may (root, Debian). Leaves no container, network or volume behind, also when it fails.
 # TIERS="unit pid1" runs only those; FOLLOW=1 shows what they say while they run.
@@ -15,11 +15,14 @@ cd "$(dirname "$0")/.."
 
 if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories postgres pid1 agent archive demo sim form"
-    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6}
+    export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6} ARCHIVE_ON_HOST=1
     # Backups, copies and second sites: the slowest, and little else depends on them.
-    export AGENT_WITHOUT="backups bucket copies imports citus standby_cluster subscribers"
+    export AGENT_WITHOUT="backups bucket copies drivers imports citus standby_cluster subscribers"
+elif [ -n "${ALL:-}" ]; then
+    export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
+elif [ -n "${CI:-}" ]; then
+    export HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-8} LEFT_OUT=tests/only-with-all.txt
 fi
-[ -z "${ALL:-}${CI:-}" ] || export HOWDAH_SWITCHOVERS="${HOWDAH_SWITCHOVERS:-50}"
 
 # What is compiled for the first time is mostly compiled once: no notes are kept for the next time.
 [ -d target/debug/incremental ] || export CARGO_INCREMENTAL=0
@@ -52,9 +55,11 @@ trap 'exit 143' TERM
 
 # tier NAME LIMIT COMMAND…: runs it, counts its tests, prints one line. A tier that cannot be counted is one failure.
 tier() {
-    local name=$1 limit=$2 log=$logs/$1.log started=$SECONDS passed failed status took
+    local name=$1 limit=$2 log=$logs/$1.log started=$SECONDS passed failed status took left_out=
     shift 2
     case " ${TIERS:-$name} " in *" $name "*) ;; *) return 0 ;; esac
+    # The log must exist before `tail` looks for it.
+    : >"$log"
     # Waited for in the background: a signal must not have to wait, too.
     timeout --kill-after=20 "$limit" bash -c "$*" >"$log" 2>&1 </dev/null &
     running=$!
@@ -76,7 +81,8 @@ tier() {
     [ ! -e "$logs/$name.ended" ] || took=$(cut -d " " -f 2 "$logs/$name.ended")
     total_passed=$((total_passed + passed))
     total_failed=$((total_failed + failed))
-    echo "tier $name: $passed passed, $failed failed ($took s)"
+    case $name in agent | e2e) left_out=$(sed -n 's/^test result: .* \([1-9][0-9]*\) filtered out.*/, \1 left to ALL=1/p' "$log") ;; esac
+    echo "tier $name: $passed passed, $failed failed$left_out ($took s)"
     # Of the clusters whose members change or mix their program under load.
     sed -n 's/.*longest time without one \([0-9]* ms\).*/\1/p' "$log" | paste -sd, - | sed -n 's/./    longest times without a write: &/p'
     if [ "$failed" != 0 ]; then
@@ -93,6 +99,16 @@ wanted() {
     local name
     for name; do case " ${TIERS:-$name} " in *" $name "*) return 0 ;; esac done
     return 1
+}
+
+# with_drivers: whether the clients in other languages are to run.
+with_drivers() {
+    wanted agent && [ -z "${AGENT_WITHOUT:-}${LEFT_OUT:-}" ]
+}
+
+# skips TIER: the options that leave out what only ALL=1 runs.
+skips() {
+    [ -z "${LEFT_OUT:-}" ] || awk -v tier="$1" '$1 == tier { print "--skip", $2 }' "$LEFT_OUT"
 }
 
 # Jobs beside the tiers.
@@ -119,6 +135,11 @@ packages() {
         missing /usr/lib/postgresql/15/bin/postgres postgresql-15
         missing pgbackrest pgbackrest
         ! wanted agent || missing /usr/lib/postgresql/15/lib/pg_cron.so postgresql-15-cron
+        if with_drivers; then
+            missing javac default-jdk-headless
+            missing node nodejs
+            missing go golang-go
+        fi
         if wanted interop; then
             missing /usr/sbin/haproxy haproxy
             missing vip-manager vip-manager
@@ -128,7 +149,7 @@ packages() {
         ! wanted page || missing chromium chromium
         # Judges the units of the Debian package.
         ! wanted e2e || missing systemd-analyze systemd
-        if wanted dcs interop e2e chaos demo kubelet; then
+        if wanted archive dcs interop e2e chaos demo kubelet; then
             missing docker docker.io
             missing mmdebstrap mmdebstrap
         fi
@@ -162,6 +183,7 @@ fetch() {
     local places=
     ! wanted interop e2e || places="patroni testcontainers"
     ! wanted agent || [ -n "${AGENT_WITHOUT:-}" ] || places="$places s3"
+    ! with_drivers || places="$places drivers"
     # shellcheck disable=SC2086  # a list
     [ -z "$places" ] || { ended packages && tests/interop/fetch.sh $places; }
 }
@@ -190,8 +212,9 @@ image() {
     for major in $(majors); do
         PG_MAJOR=$major QUIET=1 docker/image.sh howdah "howdah-test:pg$major" || return 1
     done
-    wanted e2e || return 0
+    wanted e2e || in_image || return 0
     PG_MAJOR=17 PG_OLDER=15 QUIET=1 docker/image.sh howdah howdah-test:pg17-upgrade || return 1
+    wanted e2e || return 0
     PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
@@ -233,11 +256,15 @@ ended() {
     return "$(cut -d " " -f 1 "$logs/$1.ended")"
 }
 
+programs_of() {
+    sed -n "s,^ *Executable .*(\(.*/deps/$1-[0-9a-f]*\))\$,\1,p" "$logs/build.log"
+}
+
 # tests_of NAME: runs the test program that was compiled for a tier, or the two of the crate itself.
 tests_of() {
     local name=$1 program failed=0 found=
     shift
-    for program in $(sed -n "s,^ *Executable .*(\(.*/deps/$name-[0-9a-f]*\))\$,\1,p" "$logs/build.log"); do
+    for program in $(programs_of "$name"); do
         found=yes
         "$program" "$@" || failed=1
     done
@@ -275,15 +302,30 @@ dcs() {
 }
 
 agent() {
-    local options=
+    local options
+    options=$(skips agent)
     for module in ${AGENT_WITHOUT:-}; do options="$options --skip $module::"; done
     # shellcheck disable=SC2086  # a list
     ended fetch && RUST_TEST_THREADS=4 tests_of agent $options
 }
 
+# The histories run in the image, which has the pgBackRest that users get and two versions of PostgreSQL. The short run does without it.
+in_image() {
+    wanted archive && [ -z "${ARCHIVE_ON_HOST:-}" ]
+}
+
 archive() {
+    in_image || { RUST_TEST_THREADS=6 tests_of archive --nocapture; return; }
+    ended image || return 1
+    local program failed=0
     # One history is looked at alone.
-    RUST_TEST_THREADS=6 tests_of archive --nocapture ${HOWDAH_ARCHIVE_SEED:+whatever_is_offered}
+    [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || RUST_TEST_THREADS=6 tests_of archive planted:: || failed=1
+    program=$(realpath "$(programs_of archive)")
+    # A full repository is a small file system of its own, and the harness finds its processes in /proc.
+    docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
+        --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
+        -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
+        --entrypoint "$program" howdah-test:pg17-upgrade --nocapture whatever_is_offered && return $failed
 }
 
 interop() {
@@ -291,7 +333,8 @@ interop() {
 }
 
 e2e() {
-    ended image && ended fetch && ended kubernetes && docker/image.sh control-plane && RUST_TEST_THREADS="${E2E_THREADS:-3}" tests_of e2e
+    # shellcheck disable=SC2046  # a list
+    ended image && ended fetch && ended kubernetes && docker/image.sh control-plane && RUST_TEST_THREADS="${E2E_THREADS:-3}" tests_of e2e $(skips e2e)
 }
 
 # One of the demos, which e2e has, too.
@@ -311,16 +354,16 @@ export HOWDAH_IMAGE=${HOWDAH_IMAGE:-howdah-test:pg17}
 export TIERS=${TIERS:-} E2E_THREADS=${E2E_THREADS:-}
 [ -n "$TIERS" ] || unset TIERS
 [ -n "$E2E_THREADS" ] || unset E2E_THREADS
-export -f wanted missing packages bases fetch majors servers form image kubernetes simulator sim ended tests_of compile pid1 page dcs agent archive interop e2e demo chaos kubelet
+export -f wanted with_drivers skips missing packages bases fetch majors servers form image kubernetes simulator sim ended programs_of tests_of in_image compile pid1 page dcs agent archive interop e2e demo chaos kubelet
 
 NICE=0 do_beside packages
-if wanted e2e chaos demo kubelet; then
+if wanted archive e2e chaos demo kubelet; then
     NICE=0 do_beside bases
     NICE=5 do_beside servers
 fi
 ! wanted agent interop e2e || do_beside fetch
 ! wanted dcs interop e2e chaos || do_beside kubernetes
-if wanted e2e chaos demo kubelet && [ -z "${BINARY:-}" ]; then
+if wanted archive e2e chaos demo kubelet && [ -z "${BINARY:-}" ]; then
     export BINARY=target/debug/howdah
 else
     program() { :; }
@@ -332,14 +375,14 @@ if ! { compile && program; } >"$logs/build.log" 2>&1; then
 fi
 ended packages
 # What is built once on a machine wants both processors, and the tests have deadlines.
-! wanted e2e chaos demo kubelet || ended servers >/dev/null
+! wanted archive e2e chaos demo kubelet || ended servers >/dev/null
 ! wanted dcs interop e2e chaos || ended kubernetes >/dev/null
 echo "compiled ($SECONDS s)"
 jobs=
 wanted sim && jobs="$jobs simulator"
 wanted form && jobs="$jobs form"
 do_beside $jobs
-! wanted e2e chaos demo kubelet || NICE=0 do_beside image
+! wanted archive e2e chaos demo kubelet || NICE=0 do_beside image
 
 # Nearly all that the tests' servers write is gone a minute later: memory takes it where there is enough.
 if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/dev/null \
@@ -353,12 +396,12 @@ tier unit 15m RUST_TEST_THREADS=8 tests_of howdah
 tier tidy 5m tests_of tidy
 tier stories 5m tests_of stories
 # Tiers with real servers have deadlines of seconds, so they run one after the other, and only once the images are built.
-! wanted e2e chaos demo kubelet || ended image >/dev/null
+! wanted archive e2e chaos demo kubelet || ended image >/dev/null
 tier postgres 15m tests_of postgres
 tier pid1 10m pid1
 tier agent 30m agent
 # Each history takes some seconds of a processor.
-tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-0} / 4))m archive
+tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
 # Only where it is asked for: e2e runs it, too.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop

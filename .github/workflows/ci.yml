@@ -6,6 +6,8 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
 
 permissions:
   contents: read
@@ -17,6 +19,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: .ci/in-debian .ci/run
+        env:
+          # Every test runs each night and before a release.
+          ALL: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && '1' || '' }}
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

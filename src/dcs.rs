@@ -260,7 +260,8 @@ pub trait Dcs: Send + Sync {
     /// Makes me leader right after bootstrap, over any stale key; create-only where the specification says so.
     async fn take(&self) -> Write<Lease>;
 
-    /// Proves ownership and extends it for another `ttl`. `Refused` = definitely not mine any more.
+    /// Proves ownership and extends it for another `ttl`. A refusal for a failed precondition means that the key is lost. A rejected
+    /// request says nothing about the key and counts as unanswered.
     async fn renew(&self, lease: &Lease) -> Write;
 
     /// Whether the lease that was granted or renewed last holds for its whole `ttl`, whatever happens to this node and to the server it

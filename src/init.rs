@@ -3,8 +3,8 @@
 //! whether the agent is slow, stopped, dead or wedged.
 //!
 //! One thread, no runtime, no configuration, no network, no memory that grows. It never starts PostgreSQL and never decides
-//! who leads. Outside a container the agent runs alone under its own pid, unless the guard is asked for; then init is a
-//! subreaper and otherwise does the same.
+//! who leads. Outside a container the agent runs alone under its own pid, unless the guard or a router is asked for; then init
+//! is a subreaper and otherwise does the same.
 //!
 //! How the container ends: see [`run`].
 

@@ -133,7 +133,7 @@ fn answer(question: Question) -> ExitCode {
     ))
 }
 
-/// As PID 1, in the image, or where the guard is asked for, init comes first and runs this again as its child.
+/// As PID 1, in the image, or where the guard or a router is asked for, init comes first and runs this again as its child.
 fn run_daemon(given: &[OsString], config: Option<&Path>) -> ExitCode {
     // Otherwise nothing is read or touched before init stands.
     let guarded = init::is_guarded();

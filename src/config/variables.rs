@@ -250,7 +250,7 @@ fn build() -> Vec<Variable> {
         Is("524288"),
         "Accepted for compatibility.",
     );
-    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. It always runs as PID 1, in Howdah's image and with a router; elsewhere `on` enables it.");
+    rows.add("GUARD", "guard", BooleanOr(&["auto"]), Is("auto"), "Run an init process that stops PostgreSQL if the agent misses its deadline. Init always runs if Howdah is PID 1, if you use Howdah's image, or if the router is enabled. Otherwise, set `on` to enable it.");
 
     rows.section(
         "log",
@@ -573,7 +573,7 @@ fn build() -> Vec<Variable> {
                 "data_dir",
                 Text,
                 Computed("`$PGDATA`, else /var/lib/postgresql/data"),
-                "The data directory. Its parent holds the embedded store and generated passwords.",
+                "The data directory. The embedded store and generated passwords are kept next to it, or in /var/lib/postgresql if it is a top-level directory.",
             ),
             (
                 "config_dir",
@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. Data that pg_rewind can never repair is replaced regardless of the settings above, but is first renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept, and none if the replica method has `keep_data`. Data that pg_rewind can never repair is replaced regardless of the settings above, but is first renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",
@@ -881,7 +881,7 @@ fn build() -> Vec<Variable> {
             "isolation_hold",
             Boolean,
             Is("true"),
-            "Block commits on a primary that can reach neither the store nor any other member.",
+            "Block commits on a primary that can reach neither the store nor any failover candidate.",
         ),
         (
             "fast_failover",
@@ -1029,7 +1029,7 @@ fn build() -> Vec<Variable> {
         "throwaway",
         Boolean,
         Is("false"),
-        "Run a test database that need not survive a machine crash: nothing is flushed and no WAL is kept. Only for a single member or a test cluster whose data was created in this mode.",
+        "Run a test database that need not survive a machine crash: nothing is flushed and no extra WAL is kept. Only for a single member or a test cluster whose data was created in this mode.",
     );
     rows.add(
         "TUNE_BY_MEMORY",

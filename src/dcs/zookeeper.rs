@@ -591,8 +591,8 @@ impl Zookeeper {
         self.one(deadline, owner, node).await
     }
 
-    /// The owner's session, just renewed; a new one if `ttl` was raised beyond it, unless the servers allow none that long: then the leader
-    /// key goes on with the old one, as it does where `ttl` was too long from the beginning.
+    /// Renews the owner's session, or opens a longer one if `ttl` was raised. If the servers allow none that long, the old session stays,
+    /// and `long_enough` refuses to take or renew the leader key on it.
     async fn renewed(&self, deadline: Moment) -> Result<MutexGuard<'_, Owner>, Failure> {
         let mut owner = self.owner.lock().await;
         self.reopen(deadline, &mut owner).await?;

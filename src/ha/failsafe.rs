@@ -1,5 +1,5 @@
 //! Failsafe mode (spec/ha.md §14): a leader that the store does not answer goes on as long as every member of the published topology
-//! says yes. A member that says yes gives its word: it leaves the leader key alone for one ttl from the moment it was asked.
+//! says yes. A member that says yes gives its word: it leaves the leader key alone for at least one ttl from the moment it was asked.
 //!
 //! That is as good as a renewal (S1): the agreement counts from when the question was SENT, nobody in the topology tries to get the key
 //! before `sent + ttl`, and whoever is outside of it tries only after all of it has said that nobody there is a primary.

@@ -11,13 +11,13 @@ pub(super) fn add(rows: &mut Rows) {
             (
                 "self_addr",
                 Text,
-                Computed("this host's, if it is among the partners or there are none"),
-                "This node's address in the embedded store. A member that has none is only a client of the partners.",
+                Computed("this host's address, if `partner_addrs` lists this host or is empty"),
+                "This node's address in the embedded store. A member without this address is not a store node, only a client of the partners.",
             ),
             (
                 "bind_addr",
                 Text,
-                Computed("`self_addr`; 0.0.0.0 and its port when that was computed"),
+                Computed("`self_addr` if you set it, else 0.0.0.0 with the port of the default `self_addr`"),
                 "Address to listen on.",
             ),
             (

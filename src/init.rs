@@ -610,6 +610,10 @@ impl Init {
                 }
                 return;
             };
+            // A machine that resumes after its deadline may have a successor already, so its sessions stop before anything else is done.
+            if now >= deadline {
+                process::stop_family(postmaster);
+            }
             let left = now.until(deadline).as_millis();
             say(
                 "ERROR",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::process::{ProcessId, children_of, postmaster_of};
+use super::process::{ProcessId, children_of, postmaster_of, stop_family};
 use crate::types::Moment;
 
 /// How often a stop in progress is looked at when no signal reports its end.
@@ -62,8 +62,8 @@ impl Stop {
     /// A frozen postmaster neither forks nor reaps, so the list of its children is complete and none of their pids can be
     /// taken over until it is dead; after that they are init's own children, and init reaps nobody in between.
     fn kill(&mut self) {
-        if self.postmaster.signal(Signal::STOP) {
-            for child in children_of(self.postmaster.pid) {
+        if let Some(children) = stop_family(self.postmaster) {
+            for child in children {
                 if !self.orphans.contains(&child) {
                     self.orphans.push(child);
                 }

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use super::fence::STEP;
-use super::process::{ProcessId, children_of};
+use super::process::{ProcessId, stop_family};
 use crate::types::Moment;
 
 #[derive(Debug, Default)]
@@ -49,16 +49,8 @@ impl Freezer {
         if self.frozen.is_some() {
             return None;
         }
-        let postmaster = find().filter(|it| it.signal(Signal::STOP))?;
-        let mut children = Vec::new();
-        // The second pass finds a child whose fork was under way when the postmaster got the signal.
-        for _ in 0..2 {
-            children = children_of(postmaster.pid);
-            for child in &children {
-                child.signal(Signal::STOP);
-            }
-        }
-        self.frozen = Some((postmaster, children));
+        let postmaster = find()?;
+        self.frozen = Some((postmaster, stop_family(postmaster)?));
         Some(Change::Frozen)
     }
 

@@ -94,6 +94,31 @@ pub(super) fn children_of(parent: i32) -> Vec<ProcessId> {
         .collect()
 }
 
+/// Stops a process and its children with SIGSTOP, and returns the children. `None` means that it does not run or may not be signalled.
+///
+/// A stopped parent neither forks nor reaps, so none of its children's pids can be reused until it goes on or dies.
+pub(super) fn stop_family(parent: ProcessId) -> Option<Vec<ProcessId>> {
+    if !parent.signal(Signal::STOP) {
+        return None;
+    }
+    // Sessions commit for as long as a search of /proc takes, so those on the kernel's own list are stopped first. Not every kernel has it.
+    let listed = fs::read_to_string(format!("/proc/{0}/task/{0}/children", parent.pid));
+    for child in listed.unwrap_or_default().split_ascii_whitespace() {
+        if let Some(pid) = child.parse().ok().and_then(Pid::from_raw) {
+            let _has_ended = kill_process(pid, Signal::STOP).is_err();
+        }
+    }
+    let mut children = Vec::new();
+    // The second pass finds a child whose fork was under way when the parent got the signal.
+    for _ in 0..2 {
+        children = children_of(parent.pid);
+        for child in &children {
+            child.signal(Signal::STOP);
+        }
+    }
+    Some(children)
+}
+
 /// The running postmaster of a data directory, by its lock file; `None` unless the process it names works in that directory.
 ///
 /// A postmaster changes into its data directory at start, which no other program with a reused pid does.
@@ -142,6 +167,32 @@ mod tests {
             }
             .is_alive()
         );
+    }
+
+    #[test]
+    fn a_family_is_stopped_whole() {
+        use std::io::Read as _;
+        let mut shell = std::process::Command::new("sh")
+            .args(["-c", "sleep 60 & sleep 60 & echo; wait"])
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let parent = ProcessId::of(i32::try_from(shell.id()).unwrap()).unwrap();
+        let mut family = stop_family(parent).unwrap();
+        family.push(parent);
+        let is_stopped = |it: &ProcessId| Stat::read(it.pid).is_some_and(|stat| stat.state == 'T');
+        let until = crate::clock::now() + std::time::Duration::from_secs(10);
+        while !family.iter().all(is_stopped) && crate::clock::now() < until {
+            std::thread::yield_now();
+        }
+        let stopped = family.iter().filter(|it| is_stopped(it)).count();
+        for process in &family {
+            process.signal(Signal::KILL);
+        }
+        shell.wait().unwrap();
+        assert_eq!(stopped, 3);
+        assert_eq!(stop_family(parent), None);
     }
 
     #[test]

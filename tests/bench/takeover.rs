@@ -56,10 +56,11 @@ pub(crate) fn measure_silence(report: &mut Report, _: usize) {
     let kills = number("KILLS").unwrap_or(20);
     let timeout = ["PATRONI_SILENCE_FAILOVER_TIMEOUT=5000"];
     let mut field = Field::new(Store::Etcd, Commits::Asynchronous, &timeout);
-    let (mut outages, mut replaced) = (Vec::new(), 0);
-    for number in 0..kills {
+    let (mut outages, mut replaced, mut at_once) = (Vec::new(), 0, [0; SILENT.len()]);
+    for fault in (0..SILENT.len()).cycle().take(kills) {
         await_members_lease(&field.cluster.nodes);
-        outages.push(field.lose(SILENT[number % SILENT.len()]).0);
+        outages.push(field.lose(SILENT[fault]).0);
+        at_once[fault] += std::mem::take(&mut field.lost_at_once);
         // A new agent does not wait a minute before it lists members again.
         field.cluster.primary().container.signal_agent("KILL");
         field.cluster.await_healthy();
@@ -70,8 +71,10 @@ pub(crate) fn measure_silence(report: &mut Report, _: usize) {
     report.percentiles(row, "s", outages);
     let row = format!("leaders replaced because they stalled for 4 s, of {kills}");
     report.fact(&row, &replaced.to_string());
-    let at_once = field.lost_at_once.to_string();
-    report.fact("rows acknowledged by two members at once", &at_once);
+    for (fault, rows) in ["paused", "cut off"].into_iter().zip(at_once) {
+        let row = format!("rows that a replaced leader acknowledged after it was {fault}");
+        report.fact(&row, &rows.to_string());
+    }
     field.recorder.finish();
 }
 

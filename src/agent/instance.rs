@@ -336,6 +336,12 @@ impl Instance {
         Arc::make_mut(&mut self.plan).standby_names = Some(names);
     }
 
+    /// Whether this standby had replayed all that it received at the last look, and runs with the planned settings.
+    pub(super) fn is_caught_up(&self) -> bool {
+        let has_replayed = |it: &Sample| it.in_recovery && it.replayed >= it.received_effectively();
+        !self.is_unsettled() && self.sample.as_ref().is_some_and(has_replayed)
+    }
+
     /// Takes a decision about `synchronous_standby_names` into the plan, and into the files of a running server. Returns the value
     /// that is to be in force.
     pub(super) async fn set_standby_names(

@@ -77,6 +77,8 @@ pub(super) struct Work {
     /// It was begun under a lease: without one no primary may be started by then.
     pub(super) leased: bool,
     pub(super) guard: Guard,
+    /// The standby has replayed all that it received, and runs with the settings of `plan`.
+    pub(super) is_caught_up: bool,
     /// Whom the configuration on disk follows: a restart keeps it.
     pub(super) restart_upstream: Option<Upstream>,
     /// The newest timeline that a standby started here may follow by itself; `None`: any.

@@ -296,6 +296,10 @@ impl Agent {
             tracing::info!("Demoting self ({how})");
         }
         self.give_up_restart();
+        let is_caught_up = self.instance.is_caught_up();
+        if job == Job::Promote {
+            self.disk.put_off_trial();
+        }
         if matches!(
             job,
             Job::Promote | Job::StartPrimary { .. } | Job::Restart { .. }
@@ -367,6 +371,7 @@ impl Agent {
                 && (!self.settings.pause || matches!(job, Job::StartPrimary { .. })),
             guard: self.lead.guard().clone(),
             logical_slots: self.logical_slots(),
+            is_caught_up,
             restart_upstream: self.instance.follows.clone(),
             newest_history: self.newest_history(),
             was_primary_on: self.memory.was_primary_on(),

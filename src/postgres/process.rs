@@ -166,9 +166,7 @@ impl Process {
     /// Its command line as `/proc` shows it: for PostgreSQL's children their title. Arguments separated by NUL.
     #[must_use]
     pub fn command_line(&self) -> Option<String> {
-        let raw = fs::read(format!("/proc/{}/cmdline", self.pid())).ok()?;
-        self.is_alive()
-            .then(|| String::from_utf8_lossy(&raw).into_owned())
+        command_line(self.pid()).filter(|_| self.is_alive())
     }
 
     /// Whether SIGSTOP has stopped it.
@@ -184,6 +182,18 @@ impl Process {
             .into_iter()
             .filter(|stat| stat.parent == self.pid())
             .filter_map(|stat| stat.handle())
+            .collect()
+    }
+
+    /// Its living children whose command line is wanted. A busy server has hundreds, so only these are opened.
+    #[must_use]
+    pub fn children_that(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Process> {
+        scan()
+            .into_iter()
+            .filter(|stat| stat.parent == self.pid())
+            .filter(|stat| command_line(stat.pid).is_some_and(|line| is_wanted(&line)))
+            .filter_map(|stat| stat.handle())
+            .filter(Process::is_alive)
             .collect()
     }
 
@@ -252,6 +262,11 @@ impl Stat {
         let process = Process::open(self.pid).ok().flatten()?;
         (process.started == self.started).then_some(process)
     }
+}
+
+fn command_line(pid: i32) -> Option<String> {
+    let raw = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    Some(String::from_utf8_lossy(&raw).into_owned())
 }
 
 /// All processes that are not zombies.

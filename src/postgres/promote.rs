@@ -159,28 +159,25 @@ pub async fn cut_receiver(
 /// The WAL receiver's process; more than one only for an instant.
 #[must_use]
 pub fn receivers(postmaster: &Postmaster) -> Vec<Process> {
-    let mut found = titled(postmaster, "walreceiver");
-    found.extend(titled(postmaster, "wal receiver process"));
-    found
+    postmaster.children_that(|title| {
+        has_part(title, "walreceiver") || has_part(title, "wal receiver process")
+    })
 }
 
 /// The postmaster's children with this title.
 pub(in crate::postgres) fn titled(postmaster: &Postmaster, name: &str) -> Vec<Process> {
-    let is_titled = |child: &Process| {
-        child.command_line().is_some_and(|title| {
-            title.strip_prefix("postgres: ").is_some_and(|rest| {
-                let mut at_part = std::iter::once(rest).chain(
-                    rest.match_indices(": ")
-                        .filter_map(|(at, _)| rest.get(at + 2..)),
-                );
-                at_part.any(|part| {
-                    part.strip_prefix(name)
-                        .is_some_and(|more| matches!(more.chars().next(), None | Some(' ' | '\0')))
-                })
-            })
-        })
+    postmaster.children_that(|title| has_part(title, name))
+}
+
+/// Whether a part of a process title begins with this name. The part before it can be `cluster_name`.
+fn has_part(title: &str, name: &str) -> bool {
+    let Some(rest) = title.strip_prefix("postgres: ") else {
+        return false;
     };
-    let mut children = postmaster.children();
-    children.retain(is_titled);
-    children
+    let later = rest.match_indices(": ");
+    let mut parts = std::iter::once(rest).chain(later.filter_map(|(at, _)| rest.get(at + 2..)));
+    parts.any(|part| {
+        part.strip_prefix(name)
+            .is_some_and(|more| matches!(more.chars().next(), None | Some(' ' | '\0')))
+    })
 }

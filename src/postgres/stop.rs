@@ -15,7 +15,7 @@ use crate::postgres::Settings;
 use crate::postgres::control::{self, ControlData, ControlState};
 use crate::postgres::process::pidfile::{PidFile, Status};
 use crate::postgres::process::watch::Watch;
-use crate::postgres::process::{self, Postmaster, Process};
+use crate::postgres::process::{self, Postmaster};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::consumers::Consumers;
 use crate::types::{Lsn, PgVersion};
@@ -390,15 +390,7 @@ async fn written_down(
 pub async fn clients_gone(postmaster: &Postmaster) {
     let cluster_name = cluster_name(postmaster);
     while postmaster.is_alive() {
-        let clients: Vec<Process> = postmaster
-            .children()
-            .into_iter()
-            .filter(|child| {
-                child
-                    .command_line()
-                    .is_some_and(|title| is_client(&title, cluster_name.as_deref()))
-            })
-            .collect();
+        let clients = postmaster.children_that(|title| is_client(title, cluster_name.as_deref()));
         if clients.is_empty() {
             return;
         }

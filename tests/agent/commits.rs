@@ -107,6 +107,11 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
             node.sql("SHOW wal_init_zero").is_ok_and(|it| it == "on")
         });
     }
+    let leader = &cluster.nodes[cluster.await_primary()];
+    wait_until("the primary names no upstream", PATIENCE, || {
+        let upstream = leader.sql("SHOW primary_conninfo");
+        upstream.is_ok_and(|it| it.is_empty())
+    });
     let acks = writer.finish();
     println!(
         "planned switchovers: {} ms without a commit at most",

@@ -256,3 +256,22 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     found.extend(offences(&module("init"), &["tokio", "async fn"]));
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
+
+/// A line that matches nothing would put its tests back into CI, which has a time limit.
+#[test]
+fn the_tests_left_out_of_ci_exist() {
+    let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/only-with-all.txt");
+    let list = std::fs::read_to_string(list).unwrap();
+    let lines = list.lines().filter(|line| !line.starts_with('#'));
+    for (tier, part) in lines.filter_map(|line| line.split_once(' ')) {
+        let folder = format!("tests/{tier}");
+        let exists = sources(&folder).iter().any(|(path, text)| {
+            let module = path.trim_start_matches(&folder).trim_end_matches(".rs");
+            let module = module.trim_start_matches('/').replace('/', "::");
+            let lines = text.lines();
+            let mut functions = lines.filter_map(|line| line.strip_prefix("fn "));
+            functions.any(|function| format!("{module}::{function}").contains(part))
+        });
+        assert!(exists, "no test of the tier {tier} has {part} in its name");
+    }
+}

@@ -34,6 +34,13 @@ pub(in crate::agent) struct Disk {
 /// A busy disk has somebody who waits at any time.
 const BETWEEN_TRIALS: Duration = Duration::from_secs(3);
 
+impl Disk {
+    /// Puts the next trial off for a promotion, which always waits for the disk and would have to share it.
+    pub(in crate::agent) fn put_off_trial(&mut self) {
+        self.last_trial = Some(clock::now());
+    }
+}
+
 impl Agent {
     /// Since when something that was written has not been flushed. Begins a trial where somebody waits for the disk.
     pub(in crate::agent) fn disk_hangs_since(&mut self) -> Option<Moment> {

@@ -130,14 +130,14 @@ async fn watch_over(
                 changed
             }
             Some(standby) => tokio::select! {
-                       () = keep_connected(&standby) => watched.changed().await,
-                       changed = watched.changed() => changed,
-                       Ok(()) = forgotten.changed() => {
-                let lost = forgotten.borrow_and_update().clone();
-                standby.replace_connection(&client, lost).await;
-                continue;
-            }
-                   },
+                () = keep_connected(&standby) => watched.changed().await,
+                changed = watched.changed() => changed,
+                Ok(()) = forgotten.changed() => {
+                    let lost = forgotten.borrow_and_update().clone();
+                    standby.replace_connection(&client, lost).await;
+                    continue;
+                }
+            },
         };
         if changed.is_err() {
             return;

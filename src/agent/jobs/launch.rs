@@ -122,7 +122,7 @@ impl Work {
         let takes_histories = match &layout.wanted.recovery {
             Recovery::Set(recovery) => recovery.parameters.get("restore_command").is_some(),
             Recovery::Untouched => true,
-            Recovery::Removed => false,
+            Recovery::Removed | Recovery::Promoted(_) => false,
         };
         let newest = match takes_histories {
             true => self.newest_history().await,

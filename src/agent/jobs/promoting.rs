@@ -14,6 +14,7 @@ use crate::ha::observation::{Divergence, JobEnd, Upstream};
 use crate::postgres::conflicts;
 use crate::postgres::control;
 use crate::postgres::directory::promotion;
+use crate::postgres::files::write::Recovery;
 use crate::postgres::process::{self, Postmaster};
 use crate::postgres::promote::{self, Promoted};
 use crate::postgres::skipped_history;
@@ -24,6 +25,8 @@ use super::Work;
 
 /// For the archive to hand out a few small files after a promotion.
 const HISTORIES_LIMIT: Duration = Duration::from_secs(10);
+/// A promotion with nothing to replay is over within this time. Looking for sessions in its way any earlier would only slow it down.
+const UNBLOCKED_PROMOTION: Duration = Duration::from_millis(300);
 
 impl Work {
     pub(super) async fn promote(&self, reporter: &Reporter) -> anyhow::Result<Ended> {
@@ -46,8 +49,15 @@ impl Work {
             )
             .await?;
         }
-        let told = self.tell_citus(Phase::BeforePromote);
-        let (cut, ()) = tokio::join!(self.cut_receiver(&postmaster), told);
+        // With nothing left to receive or replay, a reload would only make every process parse the files while clients wait.
+        let is_at_end = self.is_caught_up && promote::receivers(&postmaster).is_empty();
+        let cutting = async {
+            match is_at_end {
+                true => Ok(()),
+                false => self.cut_receiver(&postmaster).await,
+            }
+        };
+        let (cut, ()) = tokio::join!(cutting, self.tell_citus(Phase::BeforePromote));
         cut?;
         // The number of its timeline must be one that the archive does not have yet.
         write::limit_histories(settings, None)?;
@@ -62,18 +72,30 @@ impl Work {
         self.caller.tell(&self.plan, Known::promoted);
         // The loop looks again.
         reporter.send_modify(|_| {});
+        let ending_blockers = async {
+            if is_at_end {
+                tokio::time::sleep(UNBLOCKED_PROMOTION).await;
+            }
+            conflicts::end_blockers(settings, self.version, &postmaster).await
+        };
         let promoted = tokio::select! {
             promoted = promote::finished(settings, &postmaster) => promoted,
-            never = conflicts::end_blockers(settings, self.version, &postmaster) => match never {},
+            never = ending_blockers => match never {},
             never = silent_archive::give_up(&postmaster, is_fetch) => match never {},
         };
         match promoted {
             Promoted::InProduction => {}
             Promoted::Exited => bail!("PostgreSQL ended while it was being promoted"),
         }
-        let layout = self
+        let mut layout = self
             .plan
             .layout(self.version, &StartAs::RunningPrimary, None);
+        // A primary's files must not name an upstream. Before 13 taking that away asks for a restart.
+        if self.version.at_least(13) {
+            let major = self.version.first_of_major();
+            let (recovery, _) = self.plan.recovery(major, &Upstream::Nobody);
+            layout.wanted.recovery = Recovery::Promoted(recovery);
+        }
         write::write(settings, &layout.wanted)?;
         process::reload(&postmaster)?;
         self.supply_histories().await;

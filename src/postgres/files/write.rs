@@ -30,6 +30,8 @@ pub enum Recovery {
     Removed,
     /// Write these settings and the signal file.
     Set(RecoverySettings),
+    /// Write these settings and no signal file, for a running server that has left recovery (12 and later).
+    Promoted(RecoverySettings),
 }
 
 /// Everything that goes into the managed files.
@@ -114,6 +116,7 @@ pub fn write(settings: &Settings, wanted: &Wanted) -> Result<Written, FileError>
     ensure_include(&files, wanted)?;
     let recovery = match &wanted.recovery {
         Recovery::Set(recovery) if wanted.major.at_least(12) => Some(&recovery.parameters),
+        Recovery::Promoted(recovery) => Some(&recovery.parameters),
         _ => None,
     };
     let kept = match &wanted.recovery {
@@ -244,7 +247,7 @@ fn place_recovery(settings: &Settings, wanted: &Wanted) -> Result<bool, FileErro
         in_data("recovery.conf"),
     );
     match &wanted.recovery {
-        Recovery::Untouched => Ok(false),
+        Recovery::Untouched | Recovery::Promoted(_) => Ok(false),
         Recovery::Removed => {
             let mut removed = false;
             for path in [&standby, &recovery, &old] {

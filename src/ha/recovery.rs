@@ -24,7 +24,7 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         (None, _) if down || control.is_none() => Some(if turn.leads && down {
             (Step::Release { publish: None }, Why::NoDataWithLock)
         } else {
-            (Step::Rest, Why::DirectoryBroken)
+            stop_without_key(turn, cluster).unwrap_or((Step::Rest, Why::DirectoryBroken))
         }),
         (Some(mine), Initialize::Done(theirs)) if mine != theirs => {
             let choice = upgrade::succession(turn, cluster, mine, theirs);
@@ -56,6 +56,12 @@ pub(super) fn foreign(turn: &mut Turn<'_>, mine: SystemId, theirs: SystemId) -> 
 
 /// The directory cannot be read.
 pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str) -> (Step, Why) {
+    // A disk that has not answered since the agent started looks the same, and then no server is known to run.
+    if turn.memory.history.was_primary_on.is_some()
+        && let Some(choice) = stop_without_key(turn, cluster)
+    {
+        return choice;
+    }
     if turn.leads && matches!(turn.obs.postgres.process, Process::Down { .. }) {
         return (Step::Release { publish: None }, Why::NoDataWithLock);
     }
@@ -92,10 +98,21 @@ pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
+/// Stops a server that may take writes, does not lead, and is in no state to run for a free key (S1). Where no other member could take
+/// that key, it keeps running: this may be a server from before the cluster, whose password the agent has got wrong.
+fn stop_without_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    if cluster.leader.is_some() {
+        return give_way(turn, cluster);
+    }
+    let has_rivals = matches!(cluster.initialize, Initialize::Done(_))
+        && cluster.members.keys().any(|name| *name != turn.obs.me);
+    (has_rivals && lease::may_write(turn)).then(|| (turn.stop_for_lost_lease(), Why::KeyGone))
+}
+
 /// The postmaster runs and does not answer queries. A primary that does so for long has failed like one that is down: the lease must
 /// not be renewed for it for ever.
 pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) = give_way(turn, cluster) {
+    if let Some(choice) = stop_without_key(turn, cluster) {
         return choice;
     }
     if turn.obs.postgres.refusal.is_some() {
@@ -127,7 +144,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 
 /// The postmaster does not accept connections yet and no job of ours starts it.
 pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) -> (Step, Why) {
-    if let Some(choice) = give_way(turn, cluster) {
+    if let Some(choice) = stop_without_key(turn, cluster) {
         return choice;
     }
     let obs = turn.obs;

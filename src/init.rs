@@ -503,10 +503,11 @@ impl Init {
         self.agent = Agent::Gone;
         self.freezer.kill();
         // Outside a container PostgreSQL may outlive a normal end: in pause that is what the operator asked for. A container ends with
-        // init, also where PID 1 is a smaller one.
+        // init, also where PID 1 is a smaller one. A primary under a deadline must not be left without anybody to keep it, as when a
+        // restarted agent is told to stop before its first turn.
         let ends_all = self.is_pid1 || self.options.container.is_some();
         let left = fence::find(self.postmaster, self.data_dir.as_deref())
-            .filter(|_| ends_all || status != 0);
+            .filter(|_| ends_all || status != 0 || self.deadline.is_some());
         let stop = left.map(|postmaster| {
             say(
                 "WARNING",

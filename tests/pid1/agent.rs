@@ -67,6 +67,12 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
             start_postgres(dir, &guard, OBEDIENT);
             return ExitCode::from(0);
         }
+        "end-with-primary" => {
+            start_postgres(dir, &guard, OBEDIENT);
+            let deadline = clock::now() + Duration::from_secs(60);
+            guard.promise(deadline).unwrap();
+            return ExitCode::from(0);
+        }
         // A primary: promises once, for this many milliseconds.
         "promise" => {
             start_postgres(dir, &guard, OBEDIENT);

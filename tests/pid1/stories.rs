@@ -10,7 +10,7 @@ use crate::stage::{Kind, Stage, wait_until};
 
 type Story = fn(Kind);
 
-pub(crate) const ALL: [(&str, Story); 19] = [
+pub(crate) const ALL: [(&str, Story); 20] = [
     (
         "the_agents_status_is_the_containers",
         the_agents_status_is_the_containers,
@@ -68,6 +68,10 @@ pub(crate) const ALL: [(&str, Story); 19] = [
     (
         "the_watchdog_of_a_dead_agent_counts_for_the_next",
         the_watchdog_of_a_dead_agent_counts_for_the_next,
+    ),
+    (
+        "a_primary_does_not_outlive_its_guard",
+        a_primary_does_not_outlive_its_guard,
     ),
     ("released_means_released", released_means_released),
     ("renewing_keeps_postgres", renewing_keeps_postgres),
@@ -176,6 +180,12 @@ fn postgres_left_over_at_a_normal_end(kind: Kind) {
     );
 }
 
+fn a_primary_does_not_outlive_its_guard(kind: Kind) {
+    let mut stage = Stage::start(kind, &["end-with-primary"]);
+    stage.ends_with(0);
+    assert!(!stage.postgres_runs());
+}
+
 fn the_guard_fires_on_a_frozen_agent(kind: Kind) {
     let mut stage = Stage::start(kind, &["promise", "2000"]);
     let begin = clock::now();
@@ -269,11 +279,9 @@ fn the_watchdog_of_a_dead_agent_counts_for_the_next(kind: Kind) {
     );
     stage.signal(Signal::TERM);
     stage.ends_with(0);
-    // Only where PostgreSQL is gone with PID 1.
-    let stopped = !stage.postgres_runs();
-    assert_eq!(stopped, kind == Kind::Namespace);
-    let written = fs::read_to_string(&device).unwrap();
-    assert_eq!(written, if stopped { "V" } else { "" });
+    // Init stops the primary as it ends, so the device has no reason to reset the host.
+    assert!(!stage.postgres_runs());
+    assert_eq!(fs::read_to_string(&device).unwrap(), "V");
 }
 
 fn released_means_released(kind: Kind) {

@@ -853,6 +853,18 @@ mod tests {
     }
 
     #[test]
+    fn a_link_to_the_data_volume_outlives_an_unfinished_clone() {
+        let root = tempfile::tempdir().unwrap();
+        let (volume, data) = (root.path().join("volume"), root.path().join("data"));
+        fs::create_dir(&volume).unwrap();
+        fs::write(volume.join("half"), "").unwrap();
+        symlink(&volume, &data).unwrap();
+        remove(&data, Removal::OwnUnfinished).unwrap();
+        assert!(data.is_symlink());
+        assert_eq!(fs::read_dir(&volume).unwrap().count(), 0);
+    }
+
+    #[test]
     fn removing_takes_wal_and_tablespaces_along() {
         let root = tempfile::tempdir().unwrap();
         let data = cluster(root.path());

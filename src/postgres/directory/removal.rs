@@ -9,10 +9,11 @@ use std::path::Path;
 use super::outside;
 use crate::postgres::files::write::FileError;
 
-/// Why data may be deleted. Only the first three can apply to the member's data directory as a whole, and their names appear in the log.
+/// Why data may be deleted. Only the first three delete the member's data directory under its own name, and they appear in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
-    /// A bootstrap or clone of ours did not finish.
+    /// A bootstrap or clone of ours did not finish, or a clone is about to fill a directory that counts as empty. Such a directory can
+    /// hold hidden files, which pg_basebackup would refuse.
     OwnUnfinished,
     /// An operator asked for a reinitialisation, or for a major upgrade, after which each replica needs a new copy.
     Reinitialise,
@@ -60,10 +61,12 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
 }
 
 /// Removes the data directory with what it has in the WAL directory and the tablespaces that its links lead to, and nothing of another
-/// cluster there. A link or a file in its place is just removed. A mount point stays, empty.
+/// cluster there. A mount point stays, empty. A link or a file in its place is just removed, as Patroni does it. Our own unfinished work is
+/// the exception: its link stays, because the next attempt belongs on the same volume.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
     tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
-    if data_dir.is_symlink() || data_dir.is_file() {
+    let keeps_link = why == Removal::OwnUnfinished && data_dir.is_symlink() && data_dir.is_dir();
+    if (data_dir.is_symlink() && !keeps_link) || data_dir.is_file() {
         return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
     }
     if !data_dir.exists() {
@@ -83,7 +86,10 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
             Ok(()) => {}
         }
     }
-    remove_tree(data_dir)
+    match keeps_link {
+        true => empty_directory(data_dir),
+        false => remove_tree(data_dir),
+    }
 }
 
 /// Removes everything in a directory except `lost+found`.

@@ -4,8 +4,8 @@
 //!
 //! 1. Implement `dcs::Dcs` in a new module of `dcs`, with `dcs/memory.rs` as the reference. Override `keeps_leases` if the store can end
 //!    a lease early.
-//! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, to the Makefile's `features` target, and to the `cfg` of the shared
-//!    code that it uses in `dcs` and `tls`.
+//! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, to the lists in the Makefile and `tests/features.sh`, and to the `cfg`
+//!    of the shared code that it uses in `dcs` and `tls`.
 //! 3. Add a row below. The compiler then asks for the function that reads its section (`config/stores.rs`) and for the call that opens it
 //!    (`dcs/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.

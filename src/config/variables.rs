@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept, and none if the replica method has `keep_data`. Data that pg_rewind can never repair is replaced regardless of the settings above, but is first renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. No copy is kept if the replica method has `keep_data`. If no `remove_data_directory_on_*` setting applies, data that pg_rewind can never repair is renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",
@@ -1103,7 +1103,7 @@ fn build() -> Vec<Variable> {
                 "replica_wal",
                 Amount("MB"),
                 Is("10240"),
-                "Create a new replica from the latest backup if the WAL written since then exceeds neither this size nor the database's; 0: never. Not used in the synchronous modes.",
+                "Create a new replica from the latest backup, unless the WAL written since is larger than this limit or than the database. 0: never use a backup. Not used in the synchronous modes.",
             ),
             (
                 "trial_schedule",

@@ -95,7 +95,7 @@ fn unanswered(turn: &mut Turn<'_>) -> Choice {
     Some((Step::Rest, why))
 }
 
-/// The store is silent: the lease covers a primary to its end (then `deadline` stops it), nothing else is begun.
+/// The store is silent: the lease covers a primary until `deadline` stops it. Only failsafe mode and a read-only start can begin.
 pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
     if turn.paused() {
         return (Step::Rest, Why::StoreSilentPaused);

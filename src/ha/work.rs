@@ -189,6 +189,7 @@ pub enum ReplaceReason {
     /// The operator asked for a base backup of the leader, whatever methods are configured (spec/postgres-management.md §9.4).
     RequestedFromLeader,
     Diverged,
+    /// A rewind failed or the WAL that it needs is gone, and `remove_data_directory_on_rewind_failure` is on.
     RewindFailed,
     /// No rewind can mend it. It must be kept aside, or stay where it is.
     Unrewindable,
@@ -197,7 +198,7 @@ pub enum ReplaceReason {
 }
 
 impl ReplaceReason {
-    /// Whether an operator asked for it; then no setting is needed that allows it, and it is done in a pause, too.
+    /// Whether an operator asked for it; then no setting is needed that allows it.
     pub fn on_request(self) -> bool {
         match self {
             ReplaceReason::Requested

@@ -76,7 +76,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let check = |_| slowest_check(to, &connector, || processes.memory());
     let (slowest, memory) = (0..runs).map(check).unzip();
     report.medians(
-        "slowest TLS health check with 10,000 silent, 400 unfinished and 64 busy connections",
+        "slowest TLS health check while 10,000 connections send nothing, 400 stall midway and 64 ask nonstop",
         "ms",
         slowest,
     );

@@ -12,7 +12,7 @@ pub(super) fn add(rows: &mut Rows) {
                 "self_addr",
                 Text,
                 Computed("this host's address, if `partner_addrs` lists this host or is empty"),
-                "This node's address in the embedded store. A member without this address is not a store node, only a client of the partners.",
+                "This node's address in the embedded store. If this is unset and `partner_addrs` lists only other hosts, the member is their client and not a store node.",
             ),
             (
                 "bind_addr",

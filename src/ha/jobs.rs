@@ -68,7 +68,9 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Job::Stop {
             mode: StopMode::Fast,
             ..
-        } if shut_down_at.is_none() && !turn.paused() => recovery::give_way(turn, cluster).or(rest),
+        } if shut_down_at.is_none() && !turn.paused() => {
+            recovery::stop_without_key(turn, cluster).or(rest)
+        }
         Job::CheckDivergence { with }
             if is_leaderless(turn, cluster) && !cancelled && is_in_the_way(turn, with) =>
         {

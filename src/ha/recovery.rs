@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize};
+use crate::cluster::{Cluster, Initialize, Member};
 use crate::types::{Moment, SystemId};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
@@ -23,6 +23,8 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match (system_id, &cluster.initialize) {
         (None, _) if down || control.is_none() => Some(if turn.leads && down {
             (Step::Release { publish: None }, Why::NoDataWithLock)
+        } else if !turn.leads && cluster.is_led_by(&turn.obs.me) && lease::may_write(turn) {
+            (turn.stop_for_lost_lease(), Why::KeyNotConfirmed)
         } else {
             stop_without_key(turn, cluster).unwrap_or((Step::Rest, Why::DirectoryBroken))
         }),
@@ -87,7 +89,7 @@ pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
 }
 
 /// Another member leads, and this server takes writes or may do so soon, although it does not say what it is: it is stopped.
-pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let leader = cluster.leader.as_ref()?.name.clone();
     if leader == turn.obs.me || !lease::may_write(turn) {
         return PASS;
@@ -100,12 +102,13 @@ pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Stops a server that may take writes, does not lead, and is in no state to run for a free key (S1). Where no other member could take
 /// that key, it keeps running: this may be a server from before the cluster, whose password the agent has got wrong.
-fn stop_without_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn stop_without_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if cluster.leader.is_some() {
         return give_way(turn, cluster);
     }
-    let has_rivals = matches!(cluster.initialize, Initialize::Done(_))
-        && cluster.members.keys().any(|name| *name != turn.obs.me);
+    let is_rival = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
+    let has_rivals =
+        matches!(cluster.initialize, Initialize::Done(_)) && cluster.members.values().any(is_rival);
     (has_rivals && lease::may_write(turn)).then(|| (turn.stop_for_lost_lease(), Why::KeyGone))
 }
 

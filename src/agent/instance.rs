@@ -338,7 +338,11 @@ impl Instance {
 
     /// Whether this standby had replayed all that it received at the last look, and runs with the planned settings.
     pub(super) fn is_caught_up(&self) -> bool {
-        let has_replayed = |it: &Sample| it.in_recovery && it.replayed >= it.received_effectively();
+        let has_replayed = |it: &Sample| {
+            // Where no receiver has run, the WAL comes from files or the archive, and its end is unknown.
+            let received = it.received_effectively();
+            it.in_recovery && !it.replaying && received > Lsn::ZERO && it.replayed >= received
+        };
         !self.is_unsettled() && self.sample.as_ref().is_some_and(has_replayed)
     }
 

@@ -862,6 +862,22 @@ mod tests {
         remove(&data, Removal::OwnUnfinished).unwrap();
         assert!(data.is_symlink());
         assert_eq!(fs::read_dir(&volume).unwrap().count(), 0);
+
+        // No clone could ever succeed there.
+        fs::create_dir(volume.join("lost+found")).unwrap();
+        remove(&data, Removal::OwnUnfinished).unwrap();
+        assert!(!data.is_symlink());
+    }
+
+    #[test]
+    fn a_link_that_was_set_aside_makes_way_for_the_next_copy() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("volume");
+        fs::create_dir(&volume).unwrap();
+        symlink(&volume, root.path().join("data.diverged")).unwrap();
+        let data = cluster(root.path());
+        let kept = set_aside_diverged(&data, 0, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
     }
 
     #[test]

@@ -65,7 +65,15 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
 /// the exception: its link stays, because the next attempt belongs on the same volume.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
     tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
-    let keeps_link = why == Removal::OwnUnfinished && data_dir.is_symlink() && data_dir.is_dir();
+    let mut keeps_link =
+        why == Removal::OwnUnfinished && data_dir.is_symlink() && data_dir.is_dir();
+    if keeps_link && data_dir.join("lost+found").exists() {
+        tracing::warn!(
+            "{} links to the root of a volume, which pg_basebackup refuses, so a directory replaces the link; to use that volume, link to a directory inside it",
+            data_dir.display()
+        );
+        keeps_link = false;
+    }
     if (data_dir.is_symlink() && !keeps_link) || data_dir.is_file() {
         return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
     }
@@ -122,6 +130,9 @@ fn empty_directory(directory: &Path) -> Result<(), FileError> {
 /// Removes a directory; one that cannot go because it is a mount point or its parent is not ours stays empty.
 fn remove_tree(directory: &Path) -> Result<(), FileError> {
     empty_directory(directory)?;
+    if directory.is_symlink() {
+        return fs::remove_file(directory).map_err(FileError::wrap("remove", directory));
+    }
     match fs::remove_dir(directory) {
         Err(error) => match error.kind() {
             io::ErrorKind::NotFound

@@ -9,7 +9,8 @@
 //! 3. Add a row below. The compiler then asks for the function that reads its section (`config/stores.rs`) and for the call that opens it
 //!    (`dcs/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
-//! 5. Register it in `tests/dcs/main.rs`, which runs the same suite against every store.
+//! 5. Write a `Backend` for it and register that in `tests/dcs/main.rs`. Besides the shared suite, it needs its own cases for server
+//!    failures, or a reason in `excuse` of `tests/dcs/table.rs`.
 
 use AddressKeys::{Host, Hosts, HostsAndPort};
 

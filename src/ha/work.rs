@@ -189,7 +189,7 @@ pub enum ReplaceReason {
     /// The operator asked for a base backup of the leader, whatever methods are configured (spec/postgres-management.md §9.4).
     RequestedFromLeader,
     Diverged,
-    /// A rewind failed or the WAL that it needs is gone, and `remove_data_directory_on_rewind_failure` is on.
+    /// A rewind failed or the WAL that the standby needs is gone, and either `remove_data_directory_on_*` setting is on.
     RewindFailed,
     /// No rewind can mend it. It must be kept aside, or stay where it is.
     Unrewindable,

@@ -876,7 +876,7 @@ mod tests {
         fs::create_dir(&volume).unwrap();
         symlink(&volume, root.path().join("data.diverged")).unwrap();
         let data = cluster(root.path());
-        let kept = set_aside_diverged(&data, 0, true);
+        let kept = set_aside_diverged(&data, u64::MAX, true);
         assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
     }
 

@@ -503,6 +503,11 @@ impl<'a> Lenient<'a> {
                 least.as_millis()
             ));
         }
+        if !self.boolean_or("fast_failover", true) {
+            self.warnings.push(
+                "silence_failover_timeout has no effect while fast_failover is off".to_owned(),
+            );
+        }
         Some(wanted.max(least))
     }
 
@@ -695,6 +700,18 @@ mod tests {
 
     fn read(document: Value) -> (Dynamic, Vec<String>) {
         Dynamic::read(document.as_object().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_silence_timeout_that_is_raised_or_without_effect_is_reported() {
+        let (dynamic, warnings) = read(json!({"silence_failover_timeout": 7000}));
+        let timeout = |dynamic: Dynamic| dynamic.silence_failover_timeout.unwrap().as_secs();
+        assert_eq!((timeout(dynamic), warnings.len()), (7, 0));
+        let (dynamic, warnings) = read(json!({"silence_failover_timeout": 10}));
+        assert_eq!(timeout(dynamic), 5);
+        assert!(warnings[0].contains("can't be smaller than 5000"));
+        let (_, warnings) = read(json!({"silence_failover_timeout": 7000, "fast_failover": false}));
+        assert!(warnings[0].contains("no effect while fast_failover is off"));
     }
 
     #[test]

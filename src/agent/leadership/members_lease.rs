@@ -29,7 +29,7 @@ use crate::types::MemberName;
 pub(in crate::agent) struct MembersLease {
     shared: Arc<Shared>,
     requests: watch::Sender<Option<Requests>>,
-    /// The log has said that the setting needs init.
+    /// The log has said why the setting has no effect.
     has_warned: bool,
 }
 
@@ -117,11 +117,18 @@ impl MembersLease {
 
     /// Brings the records and the observation up to date with each other, before each decision.
     pub(in crate::agent) fn observe(&mut self, obs: &mut Observation) {
-        let is_ignored = self.shared.is_unguarded.load(Ordering::Relaxed)
-            && obs.settings.members_timeout.take().is_some();
-        if is_ignored && !std::mem::replace(&mut self.has_warned, true) {
+        let is_set = obs.settings.members_timeout.is_some();
+        let obstacle = if self.shared.is_unguarded.load(Ordering::Relaxed) {
+            obs.settings.members_timeout = None;
+            Some("no init process guards it; set PATRONI_GUARD=on")
+        } else {
+            (obs.settings.watchdog_required).then_some("watchdog.mode is required")
+        };
+        if let Some(obstacle) = obstacle.filter(|_| is_set)
+            && !std::mem::replace(&mut self.has_warned, true)
+        {
             tracing::warn!(
-                "silence_failover_timeout has no effect while this member leads, because no init process guards it; set PATRONI_GUARD=on"
+                "silence_failover_timeout has no effect while this member leads, because {obstacle}"
             );
         }
         self.shared.update(|holder| ha::track_tenure(holder, obs));

@@ -338,12 +338,7 @@ impl Instance {
 
     /// Whether this standby had replayed all that it received at the last look, and runs with the planned settings.
     pub(super) fn is_caught_up(&self) -> bool {
-        let has_replayed = |it: &Sample| {
-            // Where no receiver has run, the WAL comes from files or the archive, and its end is unknown.
-            let received = it.received_effectively();
-            it.in_recovery && !it.replaying && received > Lsn::ZERO && it.replayed >= received
-        };
-        !self.is_unsettled() && self.sample.as_ref().is_some_and(has_replayed)
+        !self.is_unsettled() && self.sample.as_ref().is_some_and(Sample::has_replayed_all)
     }
 
     /// Takes a decision about `synchronous_standby_names` into the plan, and into the files of a running server. Returns the value

@@ -146,6 +146,13 @@ impl Sample {
         self.received.max(written)
     }
 
+    /// Whether a standby has replayed all its WAL. If no receiver has run, the WAL comes from files or the archive and its end is unknown.
+    #[must_use]
+    pub fn has_replayed_all(&self) -> bool {
+        let received = self.received_effectively();
+        self.in_recovery && !self.replaying && received > Lsn::ZERO && self.replayed >= received
+    }
+
     /// The timeline as published: a primary's own; a standby's received one, else the last it is known to have received or
     /// replayed. The one of its last checkpoint does not count: it may be older than what was received since.
     #[must_use]
@@ -612,6 +619,15 @@ mod tests {
         );
         assert_eq!(sample.slots, None);
         assert!(!sample.status().is_writable());
+
+        assert!(!sample.has_replayed_all());
+        let mut sample = Sample {
+            replayed: Lsn(0x300_0200),
+            ..sample
+        };
+        assert!(sample.has_replayed_all());
+        (sample.received, sample.receiver) = (Lsn::ZERO, None);
+        assert!(!sample.has_replayed_all(), "no receiver has run");
     }
 
     #[test]

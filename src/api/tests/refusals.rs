@@ -33,6 +33,7 @@ async fn guards_come_first_and_in_order() {
         ("POST", "/reinitialize"),
         ("POST", "/citus"),
         ("POST", "/mpp"),
+        ("POST", "/lease"),
         ("POST", "/ui"),
         ("POST", "/router"),
         ("DELETE", "/router"),
@@ -279,4 +280,19 @@ async fn workers_are_members_to_their_coordinator() {
         let answer = server.ask("POST", "/citus", Some(r#"{"type": "x"}"#)).await;
         assert_eq!(answer.0, status, "{group:?}: {}", answer.1);
     }
+}
+
+#[tokio::test]
+async fn a_lease_is_extended_only_by_the_process_that_was_asked() {
+    let server = server(Settings::default()).await;
+    server.publish(|view| view.instance = "mine".to_owned());
+    let ask = async |body: &str| server.ask("POST", "/lease", Some(body)).await;
+    let request = r#"{"instance": "mine", "edition": 3}"#;
+    assert_eq!(ask(r#"{"instance": "mine"}"#).await.0, 400);
+    assert_eq!(ask(request).await.0, 503, "it has not read the store");
+    server.publish(|view| view.ledger.grantor().close(Some(2)));
+    assert_eq!(ask(&request.replace("mine", "other")).await.0, 409);
+    let (status, grant) = ask(request).await;
+    let grant: Value = serde_json::from_str(&grant).unwrap();
+    assert_eq!((status, grant["closed"].as_u64()), (200, Some(2)));
 }

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. No copy is kept if the replica method has `keep_data`. If no `remove_data_directory_on_*` setting applies, data that pg_rewind can never repair is renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. No copy is kept of a mount point, or if the replica method has `keep_data`. If no `remove_data_directory_on_*` setting applies, data that pg_rewind can never repair is renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",

@@ -4,7 +4,8 @@
 //! asks again, until the step is [`Step::Rest`]; that is one *turn*. Every decision names its reason ([`Why`]); `why` renders it once
 //! for log, API and history. The same code runs in production and in the simulator.
 //!
-//! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each is a function that either names the step or passes.
+//! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence.
+//! Each is a function that either names the step or passes.
 
 mod bootstrap;
 mod deadline;

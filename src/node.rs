@@ -19,7 +19,7 @@ use crate::backup::report::Backups;
 use crate::cluster::{Cluster, PendingChange, Tags, Tie};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
-use crate::ha::ledger::{Grantor, Holder, Limit};
+use crate::ha::ledger::{Grantor, Holder};
 use crate::ha::observation::Received;
 use crate::histogram::Histogram;
 use crate::init::Lifelines;
@@ -83,9 +83,8 @@ impl MembersLedger {
         lock(&self.0.1)
     }
 
-    /// Whether the lease has run out, so that init freezes PostgreSQL.
     pub(crate) fn is_frozen(&self, now: Moment) -> bool {
-        matches!(self.holder().limit(), Limit::Until(until) if now >= until)
+        self.holder().is_frozen(now)
     }
 }
 

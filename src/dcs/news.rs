@@ -46,7 +46,7 @@ pub fn is_news(
 #[must_use]
 pub fn is_news_between(
     me: Option<&MemberName>,
-    i_lead: bool,
+    ignores_status: bool,
     before: &Cluster,
     after: &Cluster,
 ) -> bool {
@@ -67,7 +67,7 @@ pub fn is_news_between(
         || before.history != after.history
         || before.failsafe != after.failsafe
         || before.tenure != after.tenure
-        || !i_lead && before.status != after.status
+        || !ignores_status && before.status != after.status
         || names
             .into_iter()
             .filter(|name| Some(*name) != me)

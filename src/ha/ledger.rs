@@ -99,6 +99,12 @@ impl Holder {
         self.limit
     }
 
+    /// Whether the lease has run out, so that init freezes PostgreSQL.
+    #[must_use]
+    pub fn is_frozen(&self, now: Moment) -> bool {
+        matches!(self.limit, Limit::Until(until) if now >= until)
+    }
+
     /// The `tenure` to ask the members about.
     #[must_use]
     pub fn confirmed(&self) -> Option<&Tenure> {
@@ -175,7 +181,7 @@ impl Holder {
         HolderView {
             confirmed: self.confirmed.clone(),
             in_doubt: self.in_doubt,
-            frozen: matches!(self.limit, Limit::Until(until) if now >= until),
+            frozen: self.is_frozen(now),
             steady: steady.map(|(name, _)| name.clone()).collect(),
             closed: self.closed,
         }

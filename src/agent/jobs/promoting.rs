@@ -25,7 +25,7 @@ use super::Work;
 
 /// For the archive to hand out a few small files after a promotion.
 const HISTORIES_LIMIT: Duration = Duration::from_secs(10);
-/// A promotion with nothing to replay is over within this time. Looking for sessions in its way any earlier would only slow it down.
+/// How long a promotion with nothing to replay runs before the agent looks for sessions in its way. Looking costs processor time.
 const UNBLOCKED_PROMOTION: Duration = Duration::from_millis(300);
 
 impl Work {

@@ -16,7 +16,7 @@ use crate::types::{MemberName, Moment, Revision};
 fn lease(object: &Object) -> Lease {
     Lease {
         token: LeaseToken {
-            // It ends with the tenure, which tells this lease from an earlier one of the same name.
+            // The session contains `acquireTime`, which tells this lease from an earlier one of the same name.
             session: Record::of(object).session(),
             revision: Some(Revision(object.version)),
         },

@@ -19,6 +19,7 @@ mod isolation;
 mod jobs;
 mod leader;
 pub mod ledger;
+mod lost_key;
 mod members_lease;
 mod memory;
 pub mod observation;
@@ -125,12 +126,8 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
 /// Nothing special is going on: the state of PostgreSQL decides.
 fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
     if !turn.leads && cluster.is_led_by(&turn.obs.me) {
-        let step = if lease::may_write(turn) {
-            turn.stop_for_lost_lease()
-        } else {
-            Step::Rest
-        };
-        return (step, Why::KeyNotConfirmed);
+        return lost_key::stop_if_unconfirmed(turn, cluster)
+            .unwrap_or((Step::Rest, Why::KeyNotConfirmed));
     }
     match (&turn.obs.postgres.directory, turn.obs.postgres.process) {
         (Directory::Empty, _) => bootstrap::empty(turn, cluster),
@@ -168,20 +165,14 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::no_primary_here(turn, cluster).unwrap_or_else(|| match &cluster.leader {
-        _ if turn.leads => leader::primary(turn, cluster, timeline),
-        Some(other) => (
-            turn.stop_for_lost_lease(),
-            Why::SomebodyElseLeads {
-                leader: other.name.clone(),
-            },
-        ),
-        None => race::as_primary(turn, cluster, timeline),
+    standby::no_primary_here(turn, cluster).unwrap_or_else(|| match turn.leads {
+        true => leader::primary(turn, cluster, timeline),
+        false => lost_key::retake_or_stop(turn, cluster, timeline),
     })
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) = jobs::promoted_without_key(turn) {
+    if let Some(choice) = lost_key::stop_if_promoted(turn) {
         return choice;
     }
     replica::make_room(turn).unwrap_or_else(|| match &cluster.leader {

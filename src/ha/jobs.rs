@@ -3,11 +3,10 @@
 use crate::cluster::Cluster;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
-use super::facts::lease;
 use super::memory::Bootstrap;
 use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
-use super::{leader, recovery, shutdown, switchover};
+use super::{leader, lost_key, recovery, shutdown, switchover};
 
 /// A job runs: usually the turn is over.
 pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -23,9 +22,8 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     };
     // PostgreSQL does not take a promotion back: without the key it is stopped, whatever else is to be done here.
     if *job == Job::Promote
-        && turn.promotion_has_begun()
         && !turn.paused()
-        && let Some(choice) = lost_during(turn, job)
+        && let Some(choice) = lost_key::stop_if_promoted(turn)
     {
         return Some(choice);
     }
@@ -57,9 +55,9 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             .or(rest),
         Job::Promote | Job::StartPrimary { .. } if turn.paused() => rest,
         Job::Promote => lost_before_promote(*cancelled).or(rest),
-        Job::StartPrimary { .. } => lost_during(turn, job).or(rest),
+        Job::StartPrimary { .. } => lost_key::stop_during(turn, job).or(rest),
         Job::Restart { .. } if turn.paused() || obs.postgres.standby_configured => rest,
-        Job::Restart { .. } => lost_during(turn, job).or(rest),
+        Job::Restart { .. } => lost_key::stop_during(turn, job).or(rest),
         Job::Stop {
             purpose: StopPurpose::Switchover,
             ..
@@ -69,7 +67,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             mode: StopMode::Fast,
             ..
         } if shut_down_at.is_none() && !turn.paused() => {
-            recovery::stop_without_key(turn, cluster).or(rest)
+            lost_key::stop_if_unfit(turn, cluster).or(rest)
         }
         Job::CheckDivergence { with }
             if is_leaderless(turn, cluster) && !cancelled && is_in_the_way(turn, with) =>
@@ -115,23 +113,6 @@ fn is_in_the_way(turn: &Turn<'_>, with: &Upstream) -> bool {
 
 fn lost_before_promote(cancelled: bool) -> Choice {
     (!cancelled).then_some((Step::CancelJob, Why::LostBeforePromote))
-}
-
-fn lost_during(turn: &mut Turn<'_>, job: &Job) -> Choice {
-    (!turn.leads).then(|| {
-        (
-            turn.stop_for_lost_lease(),
-            Why::LostDuring { job: job.name() },
-        )
-    })
-}
-
-/// An earlier agent has told PostgreSQL to leave recovery, and the key was lost since.
-pub(super) fn promoted_without_key(turn: &mut Turn<'_>) -> Choice {
-    if !turn.promotion_has_begun() {
-        return PASS;
-    }
-    lost_during(turn, &Job::Promote)
 }
 
 /// What must not be missed because the store is silent in the one turn that shows the end of a job.
@@ -221,7 +202,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 return if obs.stopping {
                     Some((Step::Exit { failure: true }, Why::CannotStop { detail }))
                 } else {
-                    stop_again(turn, detail)
+                    lost_key::stop_again(turn, detail)
                 };
             }
             // Whoever waits for this end before another site is promoted needs the checkpoint itself: else it would be a fork there.
@@ -265,10 +246,4 @@ fn history_is_the_sources(turn: &mut Turn<'_>) {
     turn.memory.downtime.returns |= turn.memory.switchover.stopped_leader;
     turn.memory.switchover.stopped_leader = false;
     turn.memory.downtime.stopped_at = None;
-}
-
-/// A primary that must not serve is stopped by all means; anything else may go on.
-fn stop_again(turn: &mut Turn<'_>, detail: String) -> Choice {
-    let unleased = !turn.leads && !turn.paused() && lease::may_write(turn);
-    unleased.then(|| (turn.stop_for_lost_lease(), Why::CannotStop { detail }))
 }

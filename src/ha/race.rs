@@ -1,11 +1,12 @@
-//! Nobody leads: who may take the key (spec/ha.md §5.8, §6).
+//! Decides whether this member may take a free leader key (spec/ha.md §5.8, §6).
 //!
-//! Several members may find themselves fit at the same time; the store decides. Whoever is stricter here is safe; laxer is not.
+//! Several members may find themselves fit at the same time, and the store lets one of them win. A rule that is too strict only delays the
+//! election. One that is too lax can lose commits.
 
 use std::time::Duration;
 
 use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, Tie};
-use crate::types::{Lsn, MemberName, Moment, Timeline};
+use crate::types::{Lsn, MemberName, Moment};
 
 use super::decision::{Asked, Step, Why};
 use super::facts::peers::{Limitation, limitation};
@@ -21,35 +22,15 @@ const SOON_MILLIS: u64 = 30;
 /// A member that holds back looks again this soon, should no event come.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
 
-/// A primary without the key, and the key is free: after a resume, an import of an existing server, or a key deleted by hand.
-pub(super) fn as_primary(
-    turn: &mut Turn<'_>,
-    cluster: &Cluster,
-    timeline: Timeline,
-) -> (Step, Why) {
-    if let Some(newer) = cluster.timeline()
-        && newer > timeline
-    {
-        return (
-            turn.stop_for_lost_lease(),
-            Why::StalePrimary {
-                mine: timeline,
-                cluster: newer,
-            },
-        );
-    }
+/// A running primary tries once for a free key, as after a resume, an import of an existing server, or a key deleted by hand. It does not
+/// try if it has just given the key up, or the store has refused its renewal.
+pub(super) fn as_primary(turn: &Turn<'_>) -> Choice {
     let tried = &turn.obs.tried;
-    match tried.acquire {
-        None if tried.renew != Some(Outcome::Refused)
-            && tried.release.is_none()
-            && !turn.memory.abdicating =>
-        {
-            (Step::Acquire, Why::PrimaryTakesFreeKey)
-        }
-        None | Some(Outcome::Done | Outcome::Refused | Outcome::Unknown) => {
-            (turn.stop_for_lost_lease(), Why::PrimaryLostRace)
-        }
-    }
+    let may_try = tried.acquire.is_none()
+        && tried.renew != Some(Outcome::Refused)
+        && tried.release.is_none()
+        && !turn.memory.abdicating;
+    may_try.then_some((Step::Acquire, Why::PrimaryTakesFreeKey))
 }
 
 /// A standby, and the key is free.
@@ -61,7 +42,9 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) 
             Some((Step::Rest, Why::KeyGone))
         }
         None => back_off(turn, cluster)
-            .or_else(|| leave(turn, cluster))
+            .or_else(|| cut_off_last_leader(turn, cluster))
+            .or_else(|| barred(turn, cluster))
+            .or_else(|| take_if_named(turn, cluster))
             .or_else(|| unfit(turn, cluster)),
     };
     let previous = turn.my_lsn();
@@ -115,9 +98,9 @@ fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     PASS
 }
 
-/// Nobody leads, and the last leader's PostgreSQL goes on sending: whoever was to stop it stands still, too. What a synchronous standby
-/// confirms to it from now on, the next leader may not have.
-fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+/// Disconnects a synchronous standby that still streams from the last leader although the key is free. That leader's agent and init must
+/// both be stuck, and the next leader might lack the commits that this standby would go on confirming.
+fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let confirms = electorate.votes(&turn.obs.me)
@@ -136,8 +119,8 @@ fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::CutOff { from: revision }, Why::LeavingLast { leader }))
 }
 
-/// What forbids this member to lead without asking anybody.
-fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+/// Keeps this member out of the race for reasons that not even a request naming it overrides.
+fn barred(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     if let Some(until) = turn.memory.retry.race {
         if obs.now < until {
@@ -152,20 +135,24 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(why) = disk::keeps_from_leading(turn) {
         return Some((Step::Rest, why));
     }
-    if let Some(why) = histories::must_not_lead(turn, cluster) {
-        return Some((Step::Rest, why));
-    }
+    histories::must_not_lead(turn, cluster).map(|why| (Step::Rest, why))
+}
+
+/// Lets the candidate that a request names go for the key without the checks of [`unfit`]. The candidate of a switchover in a synchronous
+/// cluster gets no such shortcut, because its leader may have died before it made sure of the candidate.
+fn take_if_named(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let request = switchover::in_force(turn, cluster)?;
+    let is_named = request.candidate.as_ref() == Some(&turn.obs.me);
+    let needs_checks = request.leader.is_some() && election::electorate(turn, cluster).is_some();
+    (is_named && !needs_checks).then(|| as_candidate(turn, cluster))
+}
+
+/// Keeps this member out of the race because of its own state: its place in the synchronous set, its watchdog, its lag or its timeline.
+fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let obs = turn.obs;
     let request = switchover::in_force(turn, cluster);
     let electorate = election::electorate(turn, cluster);
-    let planned = request.is_some_and(|request| request.leader.is_some());
-    // A planned candidate too: its leader may have died before it made sure of the candidate.
-    let barred = electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me));
-    if request.is_some_and(|request| request.candidate.as_ref() == Some(&obs.me))
-        && !(planned && electorate.is_some())
-    {
-        return Some(as_candidate(turn, cluster));
-    }
-    if barred {
+    if electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me)) {
         return Some((Step::Rest, Why::NotSynchronous));
     }
     // Somebody brings existing servers under our care, and this is not the one to begin with (spec/ha.md §5.6). The primary of a
@@ -417,7 +404,8 @@ fn returning(turn: &Turn<'_>, cluster: &Cluster, until: Moment) -> Option<Why> {
     Some(Why::PeerReturning { peer, until })
 }
 
-/// Everybody of the last time when there was a leader, and everybody who is there now.
+/// The members to ask in an election: those in the store, and those that were there under the last leader. Most members that never lead
+/// are left out.
 pub(super) fn voters(
     turn: &Turn<'_>,
     cluster: &Cluster,

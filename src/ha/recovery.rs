@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize, Member};
+use crate::cluster::{Cluster, Initialize};
 use crate::types::{Moment, SystemId};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{rejoin, serving, switchover, sync, upgrade};
+use super::{lost_key, rejoin, serving, switchover, sync, upgrade};
 
 /// After a start failed it is tried again so much later, if nothing else happens.
 const TRY_AGAIN_MILLIS: u64 = 1000;
@@ -23,10 +23,10 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match (system_id, &cluster.initialize) {
         (None, _) if down || control.is_none() => Some(if turn.leads && down {
             (Step::Release { publish: None }, Why::NoDataWithLock)
-        } else if !turn.leads && cluster.is_led_by(&turn.obs.me) && lease::may_write(turn) {
-            (turn.stop_for_lost_lease(), Why::KeyNotConfirmed)
         } else {
-            stop_without_key(turn, cluster).unwrap_or((Step::Rest, Why::DirectoryBroken))
+            lost_key::stop_if_unconfirmed(turn, cluster)
+                .or_else(|| lost_key::stop_if_unfit(turn, cluster))
+                .unwrap_or((Step::Rest, Why::DirectoryBroken))
         }),
         (Some(mine), Initialize::Done(theirs)) if mine != theirs => {
             let choice = upgrade::succession(turn, cluster, mine, theirs);
@@ -60,7 +60,7 @@ pub(super) fn foreign(turn: &mut Turn<'_>, mine: SystemId, theirs: SystemId) -> 
 pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str) -> (Step, Why) {
     // A disk that has not answered since the agent started looks the same, and then no server is known to run.
     if turn.memory.history.was_primary_on.is_some()
-        && let Some(choice) = stop_without_key(turn, cluster)
+        && let Some(choice) = lost_key::stop_if_unfit(turn, cluster)
     {
         return choice;
     }
@@ -88,34 +88,10 @@ pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
     }
 }
 
-/// Another member leads, and this server takes writes or may do so soon, although it does not say what it is: it is stopped.
-fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let leader = cluster.leader.as_ref()?.name.clone();
-    if leader == turn.obs.me || !lease::may_write(turn) {
-        return PASS;
-    }
-    Some((
-        turn.stop_for_lost_lease(),
-        Why::SomebodyElseLeads { leader },
-    ))
-}
-
-/// Stops a server that may take writes, does not lead, and is in no state to run for a free key (S1). Where no other member could take
-/// that key, it keeps running: this may be a server from before the cluster, whose password the agent has got wrong.
-pub(super) fn stop_without_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    if cluster.leader.is_some() {
-        return give_way(turn, cluster);
-    }
-    let is_rival = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
-    let has_rivals =
-        matches!(cluster.initialize, Initialize::Done(_)) && cluster.members.values().any(is_rival);
-    (has_rivals && lease::may_write(turn)).then(|| (turn.stop_for_lost_lease(), Why::KeyGone))
-}
-
 /// The postmaster runs and does not answer queries. A primary that does so for long has failed like one that is down: the lease must
 /// not be renewed for it for ever.
 pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) = stop_without_key(turn, cluster) {
+    if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
         return choice;
     }
     if turn.obs.postgres.refusal.is_some() {
@@ -147,7 +123,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 
 /// The postmaster does not accept connections yet and no job of ours starts it.
 pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) -> (Step, Why) {
-    if let Some(choice) = stop_without_key(turn, cluster) {
+    if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
         return choice;
     }
     let obs = turn.obs;

@@ -309,11 +309,6 @@ impl<'a> Turn<'a> {
             JobView::Finished { .. } | JobView::Running { .. } | JobView::Idle => None,
         }
     }
-
-    /// The stop of a primary that must not be one: immediate, because nobody may get a commit acknowledged any more.
-    pub(super) fn stop_for_lost_lease(&mut self) -> Step {
-        stop(StopMode::Immediate, StopPurpose::LostLease)
-    }
 }
 
 /// A stop without bound and checkpoint.

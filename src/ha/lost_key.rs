@@ -1,0 +1,88 @@
+//! Stops a server that may take writes when this member finds that it does not hold the leader key (S1).
+//!
+//! Every stop for that reason is decided in this file. What happens depends on the key and on the state of the server:
+//!
+//! | the server                                   | another member has the key | the key is free                   |
+//! |----------------------------------------------|----------------------------|-----------------------------------|
+//! | is a running primary                         | stops                      | tries to take it, or stops        |
+//! | is being started, restarted or promoted      | stops                      | stops                             |
+//! | cannot be queried, or is in a clean shutdown | stops                      | stops, if another member may lead |
+//!
+//! A paused cluster leaves the server running. A renewal that fails is not a lost key: `deadline` stops that server when its lease ends.
+
+use crate::cluster::{Cluster, Initialize, Member};
+use crate::types::Timeline;
+
+use super::decision::{Job, Step, StopMode, StopPurpose, Why};
+use super::facts::lease;
+use super::race;
+use super::turn::{Choice, PASS, Turn, stop};
+
+/// The stop is immediate, because the server must not acknowledge another commit.
+fn stop_at_once(why: Why) -> (Step, Why) {
+    (stop(StopMode::Immediate, StopPurpose::LostLease), why)
+}
+
+/// Stops a server that may take writes if the key has this member's name, but the store has not confirmed that this agent holds it.
+pub(super) fn stop_if_unconfirmed(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    let is_unconfirmed = !turn.leads && cluster.is_led_by(&turn.obs.me);
+    (is_unconfirmed && lease::may_write(turn)).then(|| stop_at_once(Why::KeyNotConfirmed))
+}
+
+/// Decides for a running primary whose member does not lead. It may take a free key, unless the cluster has a newer timeline.
+pub(super) fn retake_or_stop(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    timeline: Timeline,
+) -> (Step, Why) {
+    if let Some(other) = &cluster.leader {
+        let leader = other.name.clone();
+        return stop_at_once(Why::SomebodyElseLeads { leader });
+    }
+    if let Some(newer) = cluster.timeline()
+        && newer > timeline
+    {
+        return stop_at_once(Why::StalePrimary {
+            mine: timeline,
+            cluster: newer,
+        });
+    }
+    race::as_primary(turn).unwrap_or_else(|| stop_at_once(Why::PrimaryLostRace))
+}
+
+/// Stops a server that may take writes and is in no state to run for the key, because it cannot be queried or is shutting down.
+///
+/// Beside a free key that no other member could take, it keeps running: this may be a server from before the cluster, whose password the
+/// agent has got wrong.
+pub(super) fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    if !lease::may_write(turn) {
+        return PASS;
+    }
+    if let Some(holder) = &cluster.leader {
+        let leader = holder.name.clone();
+        return (leader != turn.obs.me).then(|| stop_at_once(Why::SomebodyElseLeads { leader }));
+    }
+    let is_rival = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
+    let has_rivals =
+        matches!(cluster.initialize, Initialize::Done(_)) && cluster.members.values().any(is_rival);
+    has_rivals.then(|| stop_at_once(Why::KeyGone))
+}
+
+/// Stops the server if this member does not lead while `job` starts, restarts or promotes it.
+pub(super) fn stop_during(turn: &Turn<'_>, job: &Job) -> Choice {
+    (!turn.leads).then(|| stop_at_once(Why::LostDuring { job: job.name() }))
+}
+
+/// Stops a standby that has been told to leave recovery, if this member does not lead. PostgreSQL cannot take a promotion back.
+pub(super) fn stop_if_promoted(turn: &Turn<'_>) -> Choice {
+    if !turn.promotion_has_begun() {
+        return PASS;
+    }
+    stop_during(turn, &Job::Promote)
+}
+
+/// Repeats a stop that failed with `detail`, if the server may still take writes without the key.
+pub(super) fn stop_again(turn: &Turn<'_>, detail: String) -> Choice {
+    let is_unsafe = !turn.leads && !turn.paused() && lease::may_write(turn);
+    is_unsafe.then(|| stop_at_once(Why::CannotStop { detail }))
+}

@@ -3,14 +3,15 @@
 //! A lease counts from the moment its last successful request was sent, because the store cannot have started counting earlier. With the
 //! default settings and no watchdog device, a lease that cannot be renewed runs out like this:
 //!
-//! | after  | what happens                                     | defined by           |
-//! |--------|--------------------------------------------------|----------------------|
-//! | 10 s   | the agent tries to renew                         | [`renewal_interval`] |
-//! | 25 s   | the agent begins to stop PostgreSQL              | [`Margins::stop`]    |
-//! | 27.5 s | init sends SIGQUIT to the postmaster             | [`QUIT_LEAD`]        |
-//! | 27.8 s | init sends SIGKILL to whatever is left           | [`KILL_LEAD`]        |
-//! | 28 s   | init's deadline: PostgreSQL is gone              | [`Margins::fence`]   |
-//! | 30 s   | the store may give the key to another member     | [`term`]             |
+//! | after  | what happens                                     | defined by                  |
+//! |--------|--------------------------------------------------|-----------------------------|
+//! | 10 s   | the agent tries to renew                         | [`renewal_interval`]        |
+//! | 25 s   | the agent begins to stop PostgreSQL              | [`Margins::stop`]           |
+//! | 27.5 s | init sends SIGQUIT to the postmaster             | [`QUIT_LEAD`]               |
+//! | 27.8 s | init sends SIGKILL to whatever is left           | [`KILL_LEAD`]               |
+//! | 28 s   | init's deadline: PostgreSQL is gone              | [`Margins::fence`]          |
+//! | 28.5 s | without init, the agent sends SIGQUIT itself     | [`TIME_FOR_IMMEDIATE_STOP`] |
+//! | 30 s   | the store may give the key to another member     | [`term`]                    |
 //!
 //! An armed watchdog device resets the host after [`watchdog_timeout`]. The agent and init then finish before that moment instead.
 //!
@@ -110,7 +111,7 @@ pub struct Margins {
 pub fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
     let lead = timeout.map_or(Duration::ZERO, |timeout| ttl.saturating_sub(timeout));
     let stop = stop_margin(ttl - lead);
-    // Init acts in the second half of the margin: the agent itself has the first.
+    // A fast shutdown has the first half of the margin to itself. Init ends it in the second half, even if the agent is healthy.
     let reserve = (stop / 2).saturating_sub(QUIT_LEAD);
     Margins {
         stop: lead + stop,

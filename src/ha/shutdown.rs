@@ -47,11 +47,10 @@ pub(super) fn while_running(
     }
 }
 
-/// What a new cluster still lacks when it takes writes is there in a moment, but for an operator's script.
+/// How long a shutdown waits for a bootstrap that already takes writes. That is enough to create the users, but not for a slow script.
 const FINISH: Duration = Duration::from_secs(3);
 
-/// The new cluster takes writes already, and its users are all that is missing. Without them it would be created anew at the next start, and
-/// what was written is gone: that is waited for, and a script that takes long is not.
+/// Whether to wait for the running bootstrap. Its server already takes writes, and cancelling it would discard them at the next start.
 fn is_finishing(turn: &mut Turn<'_>) -> bool {
     let postgres = &turn.obs.postgres;
     if !matches!(postgres.process, Process::Up)

@@ -1,7 +1,8 @@
 //! The store, in our own terms: one snapshot, one lease, a handful of documents. A backend is a file beside this one.
 //!
 //! Every write has three outcomes: done, refused (the store answered no), unknown (it may have happened).
-//! Losing a race is a value, never an error. A backend never retries a write whose outcome is unknown; it reads back.
+//! Losing a race is a value, never an error. A backend repeats a write of unknown outcome only if repeating it is harmless. Otherwise it
+//! reads back what the store holds.
 //!
 //! Sessions: everything ephemeral of one node hangs on one session where the store has sessions. The session is renewed
 //! only by [`Dcs::renew`] and [`Dcs::put_member`], never by a background task: a hung loop must lose its lock (spec/dcs.md §4.4).
@@ -124,6 +125,14 @@ pub enum Write<T = ()> {
 }
 
 impl<T> Write<T> {
+    /// Whether the store rejected the request or did not answer. Losing a compare-and-set is not a failure.
+    pub(crate) fn is_failure(&self) -> bool {
+        match self {
+            Write::Done(_) | Write::Refused(Refusal::Precondition) => false,
+            Write::Refused(Refusal::Rejected(_)) | Write::Unknown(_) => true,
+        }
+    }
+
     /// Converts the payload and keeps the outcome.
     pub(crate) fn map<U>(self, payload: impl FnOnce(T) -> U) -> Write<U> {
         match self {
@@ -209,8 +218,8 @@ pub enum Freshness {
     Latest,
 }
 
-/// The right to lead, as the store granted it. Only a backend makes one; it cannot be copied: renewing borrows it, releasing
-/// consumes it, promotion requires it.
+/// The right to lead, as the store granted it. Only a backend makes one; it cannot be copied: renewing borrows it, and releasing
+/// consumes it.
 #[derive(Debug)]
 pub struct Lease {
     /// The backend's proof of ownership (session, revision); opaque to everyone else.
@@ -257,7 +266,8 @@ pub trait Dcs: Send + Sync {
     /// has changed or is gone; a renewal counts as a change where the store shows it in the revision.
     async fn take_over(&self, from: &Leader) -> Write<Lease>;
 
-    /// Makes me leader right after bootstrap, over any stale key; create-only where the specification says so.
+    /// Makes me leader right after bootstrap, overwriting any stale key. As in Patroni, ZooKeeper, Consul and Kubernetes only create a
+    /// missing key, and a new store may do either.
     async fn take(&self) -> Write<Lease>;
 
     /// Proves ownership and extends it for another `ttl`. A refusal for a failed precondition means that the key is lost. A rejected
@@ -282,8 +292,8 @@ pub trait Dcs: Send + Sync {
     /// Refused where the store cannot or the candidate's session is gone; then the lease is still ours, as returned.
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>);
 
-    /// Writes my member document on my session, creating or re-binding it; skips the write when nothing changed and the
-    /// session is alive. Renews the session.
+    /// Writes my member document and keeps it alive for another `ttl`. A store with sessions binds it to mine and renews that session, and
+    /// may skip the write if nothing has changed.
     async fn put_member(&self, value: &str) -> Write;
 
     /// Deletes my member document. The agent does not call this: it leaves the document to expire.

@@ -329,7 +329,7 @@ pub struct Counters {
     pub turns: u64,
     /// Turns that took longer than `loop_wait`.
     pub overruns: u64,
-    /// Reads and writes of the store that failed or stayed unanswered.
+    /// Reads and writes that the store rejected or did not answer. A lost compare-and-set does not count.
     pub dcs_failures: u64,
     /// Status queries that failed.
     pub postgres_failures: u64,
@@ -337,7 +337,7 @@ pub struct Counters {
     pub failovers: Histogram,
     /// Turns of the loop.
     pub turn_times: Histogram,
-    /// Calls to the store that were answered.
+    /// Latency of successful renewals, member writes and fresh reads.
     pub dcs_times: Histogram,
     /// What was left of the lease, up to the moment in which PostgreSQL is stopped, when it was renewed.
     pub lease_margins: Histogram,

@@ -130,6 +130,7 @@ impl Agent {
     }
 
     fn note<T>(&mut self, what: &str, write: &dcs::Write<T>) {
+        self.counters.dcs_failures += u64::from(write.is_failure());
         match write {
             dcs::Write::Done(_) => self.logged.problems.write.forget(),
             dcs::Write::Refused(dcs::Refusal::Precondition) => {
@@ -142,7 +143,6 @@ impl Agent {
                 }
             }
             dcs::Write::Unknown(error) => {
-                self.counters.dcs_failures += 1;
                 let line = format!("{what}: outcome unknown: {error}");
                 if self.logged.problems.write.is_news(&line) {
                     tracing::warn!("{line}");
@@ -153,6 +153,7 @@ impl Agent {
 
     /// Logs and counts a failed renewal of the leader key, on which everything here depends.
     fn note_renewal(&mut self, renewal: &dcs::Write) {
+        self.counters.dcs_failures += u64::from(renewal.is_failure());
         let why = match renewal {
             dcs::Write::Done(()) => {
                 self.logged.problems.lock.forget();
@@ -163,7 +164,6 @@ impl Agent {
                 format!("rejected by the store: {text}")
             }
             dcs::Write::Unknown(error) => {
-                self.counters.dcs_failures += 1;
                 format!("outcome unknown: {error}")
             }
         };

@@ -179,7 +179,9 @@ impl Agent {
         let value = wire::member_text(&self.member(obs));
         let budget = self.budget(self.settings.retry_timeout.min(Duration::from_secs(2)));
         let sent = clock::now();
-        match self.patiently(budget, self.store.put_member(&value)).await {
+        let written = self.patiently(budget, self.store.put_member(&value)).await;
+        self.counters.dcs_failures += u64::from(written.as_ref().map_or(true, Write::is_failure));
+        match written {
             Ok(Write::Done(())) => {
                 self.logged.problems.member.forget();
                 self.counters.dcs_times.observe(clock::now().since(sent));
@@ -202,7 +204,6 @@ impl Agent {
     }
 
     fn member_is_unwritten(&mut self, line: &str) {
-        self.counters.dcs_failures += 1;
         if self.logged.problems.member.is_news(line) {
             tracing::warn!("{line}");
         }
@@ -245,7 +246,9 @@ impl Agent {
         let value = wire::status_text(&status);
         let budget = self.budget(Duration::from_secs(1));
         let writing = self.store.put(Document::Status, &value, Expect::Anything);
-        match self.patiently(budget, writing).await {
+        let written = self.patiently(budget, writing).await;
+        self.counters.dcs_failures += u64::from(written.as_ref().map_or(true, Write::is_failure));
+        match written {
             Ok(Write::Done(_)) => Outcome::Done,
             Ok(Write::Refused(refusal)) => {
                 tracing::warn!(?refusal, "the store refuses the status key");

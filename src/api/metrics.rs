@@ -389,7 +389,7 @@ fn own(page: &mut Page, view: &NodeView, now: Moment) {
     );
     page.histogram(
         "howdah_dcs_request_duration_seconds",
-        "Calls to the store that were answered.",
+        "Latency of successful renewals, member writes and fresh reads in the store.",
         &counters.dcs_times,
     );
     page.histogram(

@@ -33,7 +33,7 @@ fn members(node: &Node) -> Option<usize> {
     Some(members.as_object()?.len())
 }
 
-fn metric(node: &Node, name: &str) -> Option<u64> {
+pub(crate) fn metric(node: &Node, name: &str) -> Option<u64> {
     let (_, text) = node.ask("GET", "/metrics", "")?;
     let line = text
         .lines()

@@ -7,6 +7,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, TTL, give, wait_until};
 use crate::etcd::Etcd;
+use crate::failsafe::metric;
 use crate::read_only::await_reads;
 use crate::writer::{Writer, assert_one_writer, missing};
 
@@ -510,4 +511,19 @@ fn a_standby_whose_primary_conninfo_was_changed_by_hand_comes_back() {
             .query("SHOW primary_conninfo")
             .contains("application_name=n")
     );
+}
+
+#[test]
+fn writes_that_a_full_store_rejects_count_as_failures() {
+    let etcd = Etcd::start();
+    let (cluster, _wires) = Cluster::start_over(&etcd, 1, &[]);
+    let node = &cluster.nodes[0];
+    let failures = || metric(node, "howdah_dcs_failures_total").unwrap();
+    let before = failures();
+    let alarm = r#"{"action": "ACTIVATE", "alarm": "NOSPACE"}"#;
+    etcd.post("/v3/maintenance/alarm", alarm);
+    // The leader has a new WAL position to publish.
+    node.query("CREATE TABLE news ()");
+    node.await_log("the store refuses the status key");
+    wait_until("the rejection is counted", PATIENCE, || failures() > before);
 }

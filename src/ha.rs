@@ -1,11 +1,11 @@
 //! The decision core: `decide(&Observation, &Memory) -> Decision`. Pure: no I/O, no clock, no randomness, no async, no logs.
 //!
-//! It looks at the whole picture each time (level-triggered) and names ONE step. The agent carries the step out, observes again and
-//! asks again, until the step is [`Step::Rest`]; that is one *turn*. Every decision names its reason ([`Why`]); `why` renders it once
-//! for log, API and history. The same code runs in production and in the simulator.
+//! The core looks at the whole state each time (it is level-triggered) and returns ONE step. The agent carries the step out, observes again and
+//! calls again, until the step is [`Step::Rest`]. That sequence is one *turn*. Every decision has a reason ([`Why`]), which the module `why` puts
+//! into words for the log, the API and the history. The same code runs in production and in the simulator.
 //!
-//! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence.
-//! Each is a function that either names the step or passes.
+//! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each concern is a function that either
+//! returns the step or passes.
 
 mod bootstrap;
 mod deadline;
@@ -58,7 +58,7 @@ use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
 use turn::Turn;
 
-/// The one step to take now, and why.
+/// Returns the next step to take, with its reason.
 #[must_use]
 pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     let mut turn = Turn::new(observation, memory);
@@ -75,7 +75,7 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
 }
 
 fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
-    // The lease's end comes before everything, whatever the store says (S1).
+    // The end of the lease takes precedence over everything, whatever the store shows (S1).
     if let Some(choice) = deadline::stop_in_time(turn) {
         return choice;
     }
@@ -90,7 +90,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
                 .unwrap_or_else(|| leader::without_store(turn));
         }
     };
-    // Nobody holds the key, and this member has given its word: its leader is whom it gave it to.
+    // If the key is free and this member has made a failsafe promise, the member that received the promise counts as the leader.
     let promised = failsafe::led_by_promise(turn, cluster);
     let vacated = death::vacated(turn, cluster);
     let seen = promised.as_ref().or(vacated.as_ref()).unwrap_or(cluster);
@@ -123,7 +123,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
         .unwrap_or_else(|| by_state(turn, cluster))
 }
 
-/// Nothing special is going on: the state of PostgreSQL decides.
+/// Decides by the state of PostgreSQL, when no other concern applies.
 fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
     if !turn.leads && cluster.is_led_by(&turn.obs.me) {
         return lost_key::stop_if_unconfirmed(turn, cluster)
@@ -185,13 +185,13 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
     })
 }
 
-/// Whether PostgreSQL accepts writes here, or may soon without another decision. Doubt counts as yes.
+/// Whether the local PostgreSQL accepts writes, or may soon do so without another decision. Returns `true` if in doubt.
 #[must_use]
 pub fn may_write(observation: &Observation) -> bool {
     lease::is_or_may_become_primary(observation)
 }
 
-/// Whether positions that the leader publishes say anything about the WAL of the standby here.
+/// Whether the local standby shares the leader's history, so that the positions that the leader publishes apply to its WAL.
 #[must_use]
 pub fn shares_history(
     observation: &Observation,
@@ -201,22 +201,22 @@ pub fn shares_history(
     facts::histories::are_shared(observation, memory, cluster)
 }
 
-/// The leader to which a standby listens, because it could replace that one before its lease ends.
+/// The leader that this standby monitors, because it could replace that leader before its lease ends.
 #[must_use]
 pub fn watched(observation: &Observation) -> Option<&crate::cluster::Member> {
     takeover::watched(observation)
 }
 
-/// The leader whose container this standby watches, to replace that leader at once when it has ended.
+/// The leader whose container this standby watches, in order to replace that leader as soon as the container has ended.
 #[must_use]
 pub fn outlived(observation: &Observation) -> Option<&crate::cluster::Leader> {
-    // The synchronous modes need no proof, but it saves them the time of asking whether the leader is there.
+    // The synchronous modes need no proof that the container has ended, but it saves them the time to check whether the leader is alive.
     let key = || observation.last_known()?.leader.as_ref();
     death::watched(observation).or_else(|| takeover::watched(observation).and_then(|_| key()))
 }
 
-/// Whom a leader listens to (name and api_url), because without a word from any of them, and from the store, its commits are held.
-/// Empty: nobody.
+/// The name and `api_url` of the members that a leader monitors. The leader holds its commits if neither they nor the store answer. The list is
+/// empty if there is no need to monitor any.
 #[must_use]
 pub fn heartbeat_peers(observation: &Observation) -> Vec<(crate::types::MemberName, String)> {
     isolation::heartbeat_peers(observation)

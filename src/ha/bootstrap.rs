@@ -1,4 +1,4 @@
-//! An empty data directory: create the cluster, copy a member, or wait (spec/ha.md §22, §5.4).
+//! Decides for an empty data directory: create the cluster, clone a member, or wait (spec/ha.md §22, §5.4).
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use super::observation::{Directory, JobView, Outcome, Position, Process, Upstrea
 use super::recovery;
 use super::turn::{Choice, PASS, Turn, stop};
 
-/// The directory was removed or moved away from below a server that goes on: it takes writes that nobody will ever have. Until it is
-/// stopped, nothing else is right (spec/ha.md §5.6).
+/// Stops a running server whose data directory was removed or moved away. Any writes that it takes would be lost, so the stop comes before anything
+/// else (spec/ha.md §5.6).
 pub(super) fn stop_without_data(turn: &Turn<'_>) -> Choice {
     match turn.obs.postgres.process {
         Process::Down { .. } => PASS,
@@ -25,7 +25,7 @@ pub(super) fn stop_without_data(turn: &Turn<'_>) -> Choice {
     }
 }
 
-/// Nothing in the directory.
+/// Decides for a member whose data directory is empty.
 pub(super) fn empty(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) = stop_without_data(turn) {
         return choice;
@@ -62,15 +62,15 @@ pub(super) fn empty(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// A running replica that wants to be copied from, else the leader. A synchronous member copies nobody else than the leader: a replica may
-/// lack commits that it has confirmed, and it would still be elected for them, or vote (upstream lets it).
+/// The server to clone: a running replica with the tag `clonefrom`, or else the leader. A synchronous member clones only the leader, unlike in
+/// Patroni. A replica may lack commits that this member has confirmed, and this member would still vote or be elected as if it had them.
 pub(super) fn clone_source(
     turn: &Turn<'_>,
     cluster: &Cluster,
     leader: Option<&Member>,
 ) -> Option<Upstream> {
     let leader = leader?;
-    // A leader that has not been promoted yet is no source: the copy would have to change its timeline on the way.
+    // A leader that has not been promoted yet is not a source, because the timeline would change during the copy.
     if !histories::is_ready(leader) {
         return None;
     }
@@ -111,7 +111,7 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         (Initialize::Absent, _) if !obs.settings.may_bootstrap => {
             (Step::Rest, Why::MayNotBootstrap)
         }
-        // Whoever creates a cluster leads it.
+        // The member that creates a cluster also leads it.
         (Initialize::Absent, _)
             if may_create && obs.settings.watchdog_required && !obs.watchdog.usable =>
         {
@@ -146,8 +146,8 @@ fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// It could win an election by what it had, or vote in one, although the backup is older (upstream lets it). Whoever is alone has nothing
-/// better than the backup.
+/// Whether this member has confirmed commits that a backup may lack. After a restore it could still vote or be elected as if it had them, which
+/// Patroni allows. A member that is alone is exempt, because it has nothing better than the backup.
 fn has_confirmed_commits(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let me = &turn.obs.me;
     let is_alone =
@@ -159,8 +159,8 @@ fn is_synchronous(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     election::electorate(turn, cluster).is_some_and(|voters| voters.includes(&turn.obs.me))
 }
 
-/// The claim may be ours. If it is somebody else's, their member document says that they are at work; nobody at work for a whole
-/// lease means that it is ours. Both at work would be caught when the second one finds another identifier in `initialize`.
+/// Resolves a claim on `initialize` that may be this member's. Another owner would show in its member document that it is bootstrapping. If no
+/// member does for a whole lease, the claim is this member's. If two did bootstrap, the second would find another identifier in `initialize`.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, since: crate::types::Moment) -> (Step, Why) {
     let obs = turn.obs;
     let wait: Duration = obs.settings.ttl + obs.settings.loop_wait;
@@ -172,8 +172,8 @@ fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, since: crate::types::Moment)
     create(turn)
 }
 
-/// Somebody has claimed the creation of the cluster. Whoever is at it says so in its member document; if nobody does for longer than a
-/// member key outlives its node, the claim's owner has died, and the claim with it: every node waits for it otherwise.
+/// Withdraws another member's claim on `initialize` if its owner has died, because all members would otherwise wait forever. A bootstrapping member
+/// shows that in its member document. The owner counts as dead if no member has done so for longer than a member key outlives its node.
 fn abandoned(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let now = turn.obs.now;
     let revision = cluster.initialize_revision;
@@ -204,7 +204,7 @@ fn abandoned(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// Another member creates the cluster, or has begun to run.
+/// Whether another member is creating the cluster, or its server is starting or running.
 fn somebody_creates(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let creating = |member: &Member| match member.state {
         Some(
@@ -246,10 +246,10 @@ fn create(turn: &Turn<'_>) -> (Step, Why) {
     }
 }
 
-/// A cluster that this node creates: its documents and its key once the server runs, or the way back.
+/// Completes this member's bootstrap: writes the documents and takes the key once the server runs, or cleans up after a failure.
 pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    // The key of a new cluster is taken over whatever name an earlier one has left in it, so never from somebody who is there.
+    // A new cluster's key is taken even if an earlier cluster has left a name in it. So the bootstrap must end if that leader exists.
     let led = cluster
         .leader_member()
         .is_some_and(|leader| leader.name != obs.me);
@@ -260,7 +260,7 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Bootstrap::None | Bootstrap::Claiming | Bootstrap::InDoubt(_) => return PASS,
         Bootstrap::Failed => return Some(withdraw(turn, cluster)),
         Bootstrap::Claimed => {
-            // A standby cluster is created by cloning: the server is started like any clone.
+            // A standby cluster is created by cloning, and its server is started like any clone.
             let cloned = obs.settings.standby_cluster.is_some()
                 && matches!(obs.postgres.directory, Directory::Present { .. });
             if !cloned {
@@ -296,7 +296,7 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
-    // This node was away for so long that its claim was taken back, and another one creates the cluster now.
+    // This member was away for so long that its claim was withdrawn, and another member is creating the cluster.
     if cluster.initialize == Initialize::InProgress && !has_claim(turn, cluster) {
         return abandoned(turn, cluster);
     }
@@ -326,7 +326,7 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     (Step::Rest, Why::CannotTakeKey)
 }
 
-/// The claim in the store is the one under which this node creates the cluster.
+/// Whether the claim in the store is the one under which this member creates the cluster.
 fn has_claim(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cluster.initialize_revision.is_some()
         && cluster.initialize_revision == turn.memory.bootstrap.claim

@@ -7,7 +7,7 @@ use super::facts::lease;
 use super::observation::{JobView, Outcome, StoreView};
 use super::turn::{Choice, PASS, Turn};
 
-/// Stops PostgreSQL when the lease ends, even in the middle of a job. Not in pause.
+/// Stops PostgreSQL before the lease ends, even in the middle of a job. Does nothing in a paused cluster.
 pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let (lease, settings) = (obs.lease?, &obs.settings);
@@ -19,7 +19,7 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
     if !lease::may_write(turn) {
         return over.then_some((Step::ForgetLease, Why::LeaseOver));
     }
-    // A late turn with a store that answers: one quick renewal is better than an outage.
+    // If the turn is late but the store answers, one quick renewal is better than an outage.
     let renewable = match obs.tried.renew {
         None => {
             !silent

@@ -1,9 +1,9 @@
 //! Replacing a leader whose container has provably ended, in the asynchronous mode (docs/development/fast-failover.md has the argument).
 //!
-//! Each standby holds a connection to the leader's container that ends when the last process there has ended, and not before (`agent::leadership::lifeline`).
-//! The connection belongs to one grant of the leader key, known by its session in the store. A container that is started again has to take
-//! the key up under another session before its PostgreSQL accepts writes. So while the key still shows the old session, nobody writes under
-//! it any more: it counts as free, the usual election follows, and the winner takes it by compare and set on exactly that state.
+//! Each standby holds a connection to the leader's container, which closes when the last process there has ended and not before
+//! (`agent::leadership::lifeline`). The connection belongs to one grant of the leader key, identified by its session in the store. A restarted
+//! container must adopt the key under a new session before its PostgreSQL accepts writes. So while the key still shows the old session, no server
+//! writes under it. The key counts as free, the usual election follows, and the winner takes it by compare-and-set on exactly that state.
 //!
 //! A key whose `tenure` the members have revoked (`ha::members_lease`) counts as free in the same way.
 
@@ -21,16 +21,16 @@ use super::turn::Turn;
 /// WAL that the leader had sent before it ended is received within this time.
 const ARRIVES_WITHIN: Duration = Duration::from_millis(300);
 const LOOK_AGAIN_MILLIS: u64 = 10;
-/// Members that live answer within this time; whoever died together with the leader must not hold the others up.
+/// The timeout for a member's answer. It is short so that a member that died together with the leader does not delay the others.
 pub(super) const ANSWER: Duration = Duration::from_millis(500);
 
-/// A running standby that may replace its leader this way.
+/// Whether this member is a running standby that may replace a dead leader early.
 pub(super) fn applies(obs: &Observation, cluster: &Cluster) -> bool {
     let settings = &obs.settings;
     let is_standby = matches!(obs.postgres.position, Some(Position::Standby { .. }));
     settings.fast_failover
         && settings.synchronous == Synchronous::Off
-        // Commits of a synchronous mode that is being switched off are still looked after there.
+        // While a synchronous mode is being turned off, its rules still protect the commits.
         && cluster.sync.leader.is_none()
         && settings.standby_cluster.is_none()
         && !settings.pause
@@ -48,7 +48,8 @@ pub(super) fn watched(obs: &Observation) -> Option<&Leader> {
     (is_other && applies(obs, cluster) && !obs.tags.never_leads()).then_some(leader)
 }
 
-/// Whether only the store keeps this standby from watching its leader: it does not tell one grant of the key from the next.
+/// Whether only the store keeps this standby from watching its leader, because it has no sessions to distinguish one grant of the key from the
+/// next.
 #[must_use]
 pub fn lacks_sessions(obs: &Observation) -> bool {
     obs.last_known().is_some_and(|cluster| {
@@ -60,13 +61,13 @@ pub fn lacks_sessions(obs: &Observation) -> bool {
     })
 }
 
-/// The cluster without its leader, if nobody can write under that one's grant any more.
+/// Returns the cluster without its leader, if no server can write under that leader's grant of the key any more.
 pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster> {
     let leader = cluster.leader.as_ref()?;
     if !is_proven(turn.obs) && !is_revoked(cluster) {
         return None;
     }
-    // A planned change of the leader has its own rules, and so has a word that was given to it.
+    // A requested change of leader has its own rules, and so does a failsafe promise.
     let rests = cluster.failover.is_some() || failsafe::promise(turn).is_some();
     // After a major upgrade, only a standby that has the upgraded data may succeed the leader (`ha::upgrade`).
     let mine = turn.system_id().cloned().map(Initialize::Done);
@@ -81,7 +82,7 @@ pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster>
     })
 }
 
-/// Whether the members have ended their lease for the leader key as it is.
+/// Whether the members have revoked their lease for the current revision of the leader key.
 pub(super) fn is_revoked(cluster: &Cluster) -> bool {
     let both = cluster.tenure.as_ref().zip(cluster.leader.as_ref());
     both.is_some_and(|(it, key)| it.leader == key.name && it.revoked == Some(key.revision))
@@ -95,7 +96,7 @@ pub(super) fn is_proven(obs: &Observation) -> bool {
     })
 }
 
-/// The key is taken from the dead leader where the election would take a free one.
+/// Turns the election's attempt to take a free key into a take-over from the dead leader.
 pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, Why) {
     let Some(leader) = turn.dead.clone().filter(|_| step == Step::Acquire) else {
         return (step, why);
@@ -110,7 +111,7 @@ pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, W
     (Step::TakeOver, Why::LeaderDied { leader })
 }
 
-/// Some standby has not noticed yet that its connection has ended: it may still receive something, and would then have more than it said.
+/// Whether a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
 fn is_arriving(turn: &Turn<'_>, leader: &MemberName) -> bool {
     let noticed = turn.obs.death.as_ref().map(|death| death.at);
     let lately = noticed.is_some_and(|at| turn.obs.now.since(at) < ARRIVES_WITHIN);

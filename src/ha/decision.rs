@@ -16,112 +16,111 @@ pub use super::work::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 pub struct Decision {
     pub step: Step,
     pub why: Why,
-    /// Hand this back with the next observation.
+    /// The memory to pass in with the next observation.
     pub memory: Memory,
-    /// Observe again no later than this, if earlier than the regular turn.
+    /// The latest time for the next observation. It matters only if it is earlier than the next regular turn.
     pub wake_at: Option<Moment>,
 }
 
-/// One step. It carries everything it depends on: a stale step fails its precondition instead of doing harm.
+/// One step for the agent to carry out. It contains everything it depends on, so a stale step fails its precondition instead of doing harm.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// End of the turn: publish, touch the member key, wait.
+    /// End the turn: publish the state, refresh the member key, and wait.
     Rest,
     /// Ask these members for their status (all in parallel), then decide again with one [`Peer`] per asked member.
     ///
     /// [`Peer`]: super::observation::Peer
     AskPeers {
-        /// Whom, where, and how long.
+        /// The members to ask, with their addresses and timeouts.
         whom: Vec<Asked>,
     },
-    /// Failsafe mode: ask these members whether this leader may go on, all in parallel and together with the store if that is silent.
-    /// If every one of them agrees, the lease holds for another ttl from the moment of asking.
+    /// In failsafe mode, ask these members whether this leader may continue. They are asked in parallel, together with the store if that is not
+    /// answering. If all of them agree, the lease lasts another `ttl` from the moment of asking.
     AskFailsafe {
-        /// All others of the topology; nobody = agreed.
+        /// All other members of the topology. An empty list counts as agreement.
         whom: Vec<Asked>,
     },
-    /// Release every member that has been asked from its word: nothing here writes any more. This node's lease, if it still has one, ends
-    /// with it.
+    /// Release every member that was asked from its failsafe promise, because this member takes no more writes. This also ends this member's lease,
+    /// if it still has one.
     FreeMembers,
     /// Read the store again (linearizable), then decide again.
     Reload,
-    /// Extend the lease; with it publish `status` (position, slots).
+    /// Renew the lease, and publish `status` (position and slots) with it.
     Renew,
     /// Try once to create the leader key.
     Acquire,
-    /// The snapshot shows the key as mine but I have no lease record (restart of the agent, hand-over): adopt it.
+    /// Adopt a leader key that has this member's name although the agent has no record of a lease, as after its restart or a hand-over.
     Adopt,
-    /// Become leader right after bootstrap.
+    /// Take the leader key right after the bootstrap.
     Take,
-    /// Take the leader key from its holder, compare and set on what the snapshot of this observation shows of it.
+    /// Take the leader key from its holder, by compare-and-set on the key as this observation's snapshot shows it.
     TakeOver,
-    /// Make sure, durably, that the running standby receives no WAL until `sync` has another revision than this. Answers of peers of this
-    /// turn are void after it.
+    /// Durably stop the running standby from receiving WAL until the revision of `sync` changes. This invalidates the answers that peers have given
+    /// in this turn.
     CutOff {
-        /// The revision that `sync` has.
+        /// The current revision of `sync`.
         from: Revision,
     },
-    /// That is over: forget it. Whom to receive from is decided anew.
+    /// End the cut-off that [`Step::CutOff`] began. The upstream is then chosen again.
     EndCut,
-    /// Delete the leader key; first publish this position if given.
+    /// Delete the leader key, after publishing the position if one is given.
     Release {
         /// Position of the shutdown checkpoint, if no commit can follow it.
         publish: Option<Lsn>,
     },
-    /// Give the leader key to this member in one transaction after publishing the position; fall back to `Release`.
+    /// Publish the position, then give the leader key to this member in one transaction. The fallback is `Release`.
     HandOver {
         to: MemberName,
         /// Position of the shutdown checkpoint.
         publish: Lsn,
     },
-    /// The lease is gone (expired or taken): forget our record of it.
+    /// Drop the local record of the lease, which has expired or was taken.
     ForgetLease,
-    /// Write a document, compare-and-set on what the snapshot of this observation showed.
+    /// Write a document, by compare-and-set on what this observation's snapshot shows.
     Write(Write),
-    /// Begin the one long job. If one is running (only ever for a [`Job::Stop`] that cannot wait), it is aborted first.
+    /// Start a job. A running job is aborted first, which happens only for a [`Job::Stop`] that cannot wait.
     Start(Job),
-    /// Tell the running job to stop before its point of no return.
+    /// Cancel the running job, unless it has passed its point of no return.
     CancelJob,
-    /// End PostgreSQL without waiting for it: every process gets SIGKILL. `Done` once none of them runs anything of its own any more. The
-    /// running job is cancelled.
+    /// Send SIGKILL to every PostgreSQL process without waiting for it to exit, and cancel the running job. The outcome is `Done` once none of the
+    /// processes can run its own code any more.
     Kill,
-    /// Point replication here and reload (no restart).
+    /// Point replication at this upstream with a reload, not a restart.
     Follow(Upstream),
-    /// Write `synchronous_standby_names` into the server's files; a running server reloads them. Afterwards look at the server again.
+    /// Write `synchronous_standby_names` into the server's files, reload the server if it is running, and observe it again.
     SetSynchronousNames(StandbyNames),
     /// Arm the watchdog device.
     ArmWatchdog,
-    /// Answer the oldest request: accepted (a job will start) or refused.
+    /// Answer the oldest request. If it is accepted, a job will start.
     Answer {
-        /// `Err` = refusal.
+        /// `Ok` accepts the request, and `Err` refuses it.
         result: Result<(), Refused>,
     },
-    /// Leave the main loop; the reason says why. PostgreSQL has been dealt with already.
+    /// Leave the main loop. PostgreSQL has already been dealt with.
     Exit {
-        /// True: the agent ends with a failure status.
+        /// Whether the agent exits with a failure status.
         failure: bool,
     },
 }
 
-/// One member to ask. The address comes along because the member's key may be gone from the snapshot.
+/// A member to ask. The address is included because the member's key may be missing from the snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
     pub name: MemberName,
-    /// Its api_url as last published.
+    /// The `api_url` that the member last published.
     pub api_url: String,
-    /// Its answer counts if it comes within this time of asking; short for members whose key is gone, so that a dead one does not
-    /// hold up the election.
+    /// The timeout for the answer. It is short for a member whose key is gone, so that a dead member does not delay the election.
     pub patience: Duration,
 }
 
-/// Documents the core wants written; the agent renders them (`cluster::wire`) and uses the snapshot's revisions.
+/// A document to write to the store. The agent renders it (`cluster::wire`) and uses the snapshot's revisions.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Write {
-    /// Create `initialize` empty, only if absent: the bootstrap race.
+    /// Create an empty `initialize` if there is none. This decides which member bootstraps the cluster.
     ClaimInitialize,
-    /// Set `initialize` to my identifier.
+    /// Set `initialize` to this member's system identifier.
     Initialize(SystemId),
-    /// Delete the empty `initialize` of this revision: whoever claimed it has failed or is gone.
+    /// Delete the empty `initialize` with this revision, because the member that claimed it has failed or is gone.
     WithdrawClaim(Revision),
     /// Write the dynamic configuration in force.
     Config,
@@ -131,17 +130,17 @@ pub enum Write {
     FailoverWithoutLeader,
     /// Rebuild the history document from the local history file.
     History,
-    /// Begin the history anew: the data here are the successor of those with this identifier.
+    /// Record in the history that the local data is an upgrade of the data with this identifier.
     Succession(SystemId),
     /// Publish the synchronous state; compare-and-set on the revision in it.
     Sync(SyncState),
     /// Remove the `sync` document.
     DropSync,
-    /// Write `tenure`, as the leader or to revoke it.
+    /// Write `tenure`, either as the leader or in order to revoke it.
     Tenure(Tenure),
-    /// Write `failsafe`: name → api_url of all members, this one included; nobody: the mode is off.
+    /// Write `failsafe`, which maps the names of all members, including this one, to their `api_url`. An empty map means that the mode is off.
     Failsafe(BTreeMap<MemberName, String>),
-    /// Write `status` with this position, where a server that keeps the key was shut down.
+    /// Write this position to `status`. It is where a leader that keeps the key shut its server down.
     Status(Lsn),
 }
 

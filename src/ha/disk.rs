@@ -1,7 +1,7 @@
-//! A disk that takes nothing: what is written where the data or the WAL lies waits, and everything else looks well. Commits wait with it.
+//! Handles a hanging disk: writes to the data or the WAL block, and so do commits, while everything else looks healthy.
 //!
-//! A stop would wait, too. So PostgreSQL is killed: once each of its processes has SIGKILL pending none tells a client anything any more, even
-//! if the disk comes back ([`crate::killed`]), and the leader key can be given away at once.
+//! A stop would block too, so PostgreSQL is killed. Once each of its processes has SIGKILL pending, none can answer a client again, even if the
+//! disk recovers ([`crate::killed`]). The leader key can then be released at once.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use super::decision::{Step, Why};
 use super::observation::{Outcome, Process};
 use super::turn::{Choice, PASS, Turn};
 
-/// Nothing tells when the disk answers again.
+/// How often to check a hanging disk, because no event signals its recovery.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
 
-/// Takes into the memory whether it hangs, and for how long: others are told.
+/// Records whether the disk hangs and for how long, so that it is reported to the other members.
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.health.disk_hangs = lasts(turn);
 }
 
-/// For how long it has hung, once that is longer than `disk_timeout`. Not in pause.
+/// How long the disk has hung, once that exceeds `disk_timeout`. Returns `None` in a paused cluster.
 fn lasts(turn: &mut Turn<'_>) -> Option<Duration> {
     let limit = turn.obs.settings.disk_timeout?;
     let since = turn.obs.disk_hangs_since.filter(|_| !turn.paused())?;
@@ -32,10 +32,10 @@ fn lasts(turn: &mut Turn<'_>) -> Option<Duration> {
     Some(after)
 }
 
-/// This leader makes way for a member that can serve, if there is one.
+/// Kills PostgreSQL and releases the key on a leader whose disk hangs, if another member can lead.
 pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let after = turn.memory.health.disk_hangs?;
-    // The members' word keeps them from taking the key.
+    // Failsafe promises would keep the members from taking the key.
     if !turn.leads || turn.obs.failsafe.bound_until.is_some() {
         return PASS;
     }
@@ -43,7 +43,7 @@ pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Some(Outcome::Done) => {
             return Some((Step::Release { publish: None }, Why::DiskHangs { after }));
         }
-        // It has it by now, most likely, and that can be seen in the next turn.
+        // The signal has most likely reached every process by now, which the next turn will show.
         Some(Outcome::Refused | Outcome::Unknown) => {
             return Some((Step::Rest, Why::DiskHangs { after }));
         }
@@ -56,14 +56,14 @@ pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Nothing is begun on files that do not answer.
+/// Keeps a stopped server down, and starts no job, while the disk hangs.
 pub(super) fn await_it(turn: &Turn<'_>) -> Choice {
     let after = turn.memory.health.disk_hangs?;
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
     down.then_some((Step::Rest, Why::DiskHangs { after }))
 }
 
-/// It could not be promoted.
+/// Keeps a member whose disk hangs out of the election, because it could not be promoted.
 pub(super) fn keeps_from_leading(turn: &Turn<'_>) -> Option<Why> {
     let after = turn.memory.health.disk_hangs?;
     Some(Why::DiskHangs { after })

@@ -1,7 +1,7 @@
-//! Why a member is or is not the leader and what it waits for, in one sentence for people.
+//! Explains in one sentence why a member is or is not the leader, and what it waits for.
 //!
-//! [`own`] tells of this node what only it can know: the reason of its last decision. [`of_other`] tells of another member what the
-//! snapshot shows of it and what it answered. Pure, as everything here; the API and `ctl` only pass it on.
+//! [`own`] explains this member by the reason of its last decision, which only it knows. [`of_other`] explains another member by the snapshot and
+//! by its answer. Both are pure, like the rest of the core. The API and `ctl` only pass the result on.
 
 use crate::cluster::{Cluster, Member, lag};
 use crate::types::{MemberName, PgState, ReplicationState, Role};
@@ -9,19 +9,19 @@ use crate::types::{MemberName, PgState, ReplicationState, Role};
 use super::decision::Why;
 use super::observation::{Observation, PeerAnswer};
 
-/// One member, explained.
+/// The explanation of one member's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Explanation {
     pub member: MemberName,
-    /// It holds the leader key.
+    /// The member holds the leader key.
     pub leads: bool,
-    /// Why it is, or is not, the leader.
+    /// Why the member is, or is not, the leader.
     pub sentence: String,
-    /// What must happen for that to go on; `None`: it waits for nothing.
+    /// What the member waits for, or `None` if it waits for nothing.
     pub waits_for: Option<String>,
 }
 
-/// This node, by the reason of its last decision.
+/// Explains this member by the reason of its last decision.
 #[must_use]
 pub fn own(obs: &Observation, why: &Why) -> Explanation {
     let me = &obs.me;
@@ -51,7 +51,7 @@ pub fn own(obs: &Observation, why: &Why) -> Explanation {
     }
 }
 
-/// Another member, as this node sees it: by the snapshot, and by its answer if it was asked (`Some(None)`: it did not answer).
+/// Explains another member by the snapshot, and by its answer if it was asked. An `answer` of `Some(None)` means that it did not answer.
 #[must_use]
 pub fn of_other(
     cluster: &Cluster,

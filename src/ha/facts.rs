@@ -1,5 +1,5 @@
-//! What the concerns decide by: facts about the lease, the other members, elections, histories and where WAL comes from. They know the
-//! observation and the memory, and none of the concerns.
+//! Facts that the concerns share: about the lease, the other members, elections, histories and upstreams. These modules use the observation and the
+//! memory, and depend on none of the concerns.
 
 pub(super) mod election;
 pub(super) mod histories;

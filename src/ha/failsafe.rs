@@ -1,17 +1,17 @@
-//! Failsafe mode (spec/ha.md §14): a leader that the store does not answer goes on as long as every member of the published topology
-//! says yes. A member that says yes gives its word: it leaves the leader key alone for at least one ttl from the moment it was asked.
+//! Failsafe mode (spec/ha.md §14): a leader that gets no answer from the store continues as long as every member of the published topology agrees.
+//! A member that agrees promises not to try for the leader key for at least one `ttl` from the moment it was asked.
 //!
-//! That is as good as a renewal (S1): the agreement counts from when the question was SENT, nobody in the topology tries to get the key
-//! before `sent + ttl`, and whoever is outside of it tries only after all of it has said that nobody there is a primary.
+//! That is as safe as a renewal (S1). The agreement counts from when the request was SENT, and no member of the topology tries for the key before
+//! `sent + ttl`. A member outside the topology tries only after every member in it has reported that it is not a primary.
 //!
-//! A leader that the store refuses is told so by the store, and says it to the members: its token was withdrawn, its user or its pod
-//! removed. Who has a store that answers, and may lead, does not give its word then (`word`). One writer remains at each moment: a word
-//! that is not given leaves the leader with the lease that it has, before the end of which it stops, and nobody gets the key before that
-//! end. A word that is taken back would not be safe, and none ever is by who gave it.
+//! The store may refuse a leader because its token was withdrawn, or its user or its pod was removed. The leader reports that to the members. A
+//! member that can reach the store and may lead then refuses its promise (`word`). There is still only one writer at a time: without the promise
+//! the leader keeps its current lease and stops before it ends, and no member gets the key before then. Withdrawing a promise would be unsafe, so a
+//! member never does it.
 //!
-//! Only the leader gives words back ([`free`]), once its PostgreSQL is down and nothing can start it as a primary without the key. It names
-//! the leadership that is over, and asks under another name if it leads again: a release that was long on its way cannot end a later word.
-//! A question that arrives after the release binds that member for one ttl for nothing.
+//! Only the leader releases members from their promises ([`free`]), once its PostgreSQL is down and cannot be started as a primary without the key.
+//! The release names the leadership that has ended, and a later leadership uses another name, so a delayed release cannot end a later promise. A
+//! request that arrives after the release needlessly binds that member for one `ttl`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,23 +27,23 @@ use super::memory::FailsafeOff;
 use super::observation::{JobView, Outcome, Peer, Process, Promise, StoreView};
 use super::turn::{Choice, PASS, Turn};
 
-/// How often a member is asked for its word before it counts as silent (spec/rest-api.md §15); each time as long as its `patience` says.
+/// How often a member is asked for its promise before it counts as silent (spec/rest-api.md §15). Each attempt has the timeout `patience`.
 pub const ATTEMPTS: u32 = 2;
-/// The shortest patience: nobody else has been heard for so long that commits are about to be held, and holding them must not wait for
-/// answers that do not come. Once they are held there is time.
+/// The shortest timeout of a request. It applies when commits are about to be held for isolation, which must not be delayed by waiting for answers.
+/// Once commits are held, the full timeout applies again.
 const PATIENCE_ALONE: Duration = Duration::from_millis(100);
 
-/// Name → api_url.
+/// Maps each member's name to its `api_url`.
 type Topology = BTreeMap<MemberName, String>;
 
 // --- the leader ---------------------------------------------------------------------------------------------------------------
 
-/// Keeps the published topology in step with the members, while the store answers. A new leader writes it even if it says so already: from
-/// then on no write of an earlier leader, which may still be on its way, changes whom the others take to have been asked.
+/// Keeps the published topology in step with the members while the store answers. A new leader writes it even if it is unchanged, so that a delayed
+/// write by an earlier leader cannot change which members the others believe were asked.
 pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     note_doubt(turn);
-    // No request travels longer than a lease lasts, and this reading may be a moment old. While the store is silent every doubt stays: the
-    // write may have happened, whatever the last reading said.
+    // A request is in flight for at most one `ttl`, and this snapshot may be slightly old. While the store does not answer, no doubt expires,
+    // because the write may have happened whatever the last snapshot showed.
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     turn.memory
         .tenure
@@ -53,7 +53,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !turn.obs.settings.failsafe {
         return withdraw(turn, cluster);
     }
-    // My own address is in my member document, which every turn writes.
+    // This member's address comes from its member document, which every turn writes.
     cluster.members.get(&turn.obs.me)?.api_url.as_ref()?;
     let wanted: Topology = cluster
         .members
@@ -71,7 +71,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Write(Write::Failsafe(wanted)), Why::WritingFailsafe))
 }
 
-/// Once a leader knows that the mode is off, the topology binds nobody any more.
+/// Empties the topology when the mode is off. Once the leader knows that, the topology binds no member.
 fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if topology(cluster).is_none() || turn.obs.tried.write.is_some() {
         return PASS;
@@ -83,13 +83,13 @@ fn withdraw(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
-/// The published topology, if it names anybody.
+/// The published topology, unless it is empty.
 fn topology(cluster: &Cluster) -> Option<&Topology> {
     let topology = cluster.failsafe.as_ref();
     topology.filter(|topology| !topology.is_empty())
 }
 
-/// A topology whose write was not answered may be the one that counts: those it names are asked as well.
+/// Records the outcome of a write of the topology. An unanswered write may have taken effect, so the members that it names are asked as well.
 fn note_doubt(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
     if let Some(sent) = turn.memory.tenure.failsafe_sent.take() {
@@ -108,7 +108,7 @@ fn note_doubt(turn: &mut Turn<'_>) {
     }
 }
 
-/// Asks the members whether this leader may go on: when the store has not answered and the lease is old enough to be renewed.
+/// Asks the members whether this leader may continue, if the store has not answered and the lease is due for renewal.
 pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
     let lease = turn.obs.lease?;
     if turn.obs.tried.failsafe.is_some()
@@ -118,19 +118,19 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
     }
     note_doubt(turn);
     let whom = electors(turn)?;
-    // What is known from a watch may be old: whether this member is let in at all, a reading tells at once.
+    // A snapshot from a watch may be old. A fresh read shows at once whether the store accepts this member at all.
     if turn.obs.tried.rejected && !turn.obs.tried.reloaded {
         return Some((Step::Reload, Why::RenewalRejected));
     }
     Some((Step::AskFailsafe { whom }, Why::AskingFailsafe))
 }
 
-/// The members' word is not needed any more: nothing writes here, and nothing will without the key. Until they hear of it, none of them
-/// would try to get that.
+/// Releases the members from their promises once this member takes no writes and will take none without the key. Until they are released, none of
+/// them would try for the key.
 pub(super) fn free(turn: &Turn<'_>) -> Choice {
     let obs = turn.obs;
     let is_down = matches!(obs.postgres.process, Process::Down { .. });
-    // The key of one that ends expires by itself where the store does not take it back.
+    // An agent that exits while the store does not answer cannot release its key, and leaves it to expire.
     let ends = obs.stopping && is_down && obs.cluster().is_none();
     let is_over = obs.lease.is_none() || ends;
     let idle = !matches!(obs.job, JobView::Running { .. });
@@ -138,7 +138,7 @@ pub(super) fn free(turn: &Turn<'_>) -> Choice {
     free.then_some((Step::FreeMembers, Why::FreeingMembers))
 }
 
-/// All others of the topology; `None`: failsafe mode does not apply here and now.
+/// The other members of the topology, or `None` if failsafe mode does not apply at the moment.
 fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     let obs = turn.obs;
     let applies = obs.settings.failsafe
@@ -147,11 +147,11 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
         && obs.lease.is_some()
         && !turn.paused()
         && !obs.stopping
-        // Without the watchdog that is required nobody leads for longer than the lease that there is. Armed with a renewal, it is not yet
-        // where the store fell silent right after a primary was started again.
+        // A leader whose required watchdog is not armed must not outlast its current lease. The watchdog is armed after a renewal, so it is still
+        // unarmed if the store stopped answering right after the primary was restarted.
         && (obs.watchdog.armed || !obs.settings.watchdog_required)
         && lease::may_write(turn);
-    // Whoever asks this member while it is being promoted hears of a standby.
+    // While this member is being promoted, it reports itself as a standby to members that ask.
     let no_primary = matches!(
         obs.job,
         JobView::Running {
@@ -189,12 +189,12 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     Some(whom.into_iter().map(asked).collect())
 }
 
-/// What a leader in failsafe mode says of itself while the store does not answer.
+/// The reason that a leader in failsafe mode reports while the store does not answer.
 pub(super) fn standing(turn: &mut Turn<'_>) -> Option<Why> {
     let until = turn.deadline()?;
     match turn.obs.tried.failsafe {
         Some(Outcome::Refused) => {
-            // Somebody answers and somebody does not: there is no silence to notice, but perhaps a member that is slow.
+            // If some members answer and others do not, this leader is not isolated, but a member may be slow.
             turn.memory.failsafe.patient = isolation::hears_a_member(turn);
             turn.wake_in(500);
             if turn.obs.is_refused() {
@@ -207,7 +207,7 @@ pub(super) fn standing(turn: &mut Turn<'_>) -> Option<Why> {
     is_agreed(turn).then_some(Why::FailsafeLeading { until })
 }
 
-/// The present lease rests on the members' word, given since the store last confirmed it.
+/// Whether the current lease rests on promises that the members have made since the store last confirmed it.
 pub(super) fn is_agreed(turn: &Turn<'_>) -> bool {
     turn.obs
         .failsafe
@@ -218,8 +218,8 @@ pub(super) fn is_agreed(turn: &Turn<'_>) -> bool {
         && lease::may_write(turn)
 }
 
-/// The store answers again, and the key has expired meanwhile or does not hang on this node's session any more. Nobody else can have
-/// had it rightfully: take it back while the members' word holds.
+/// Takes the key back while the members' promises last, once the store answers again. The key may have expired meanwhile, or may not be attached to
+/// this member's session any more. No other member can have held it legitimately.
 pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !is_agreed(turn) {
         return PASS;
@@ -248,13 +248,13 @@ pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 // --- the members --------------------------------------------------------------------------------------------------------------
 
-/// The word in force.
+/// This member's promise to another leader, if it is still in force.
 pub(super) fn promise<'a>(turn: &Turn<'a>) -> Option<&'a Promise> {
     let promise = turn.obs.failsafe.promise.as_ref()?;
     (turn.obs.now < promise.until && promise.leader != turn.obs.me).then_some(promise)
 }
 
-/// The cluster as a member that has given its word sees it while nobody holds the key: led by whom it gave it to.
+/// The cluster as a member that has made a promise sees it while the key is free: led by the member that received the promise.
 pub(super) fn led_by_promise(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster> {
     let promise = promise(turn)?.clone();
     turn.wake_by(promise.until);
@@ -302,7 +302,7 @@ pub(super) fn as_member(promise: &Promise) -> Member {
     }
 }
 
-/// Says of a member at rest that its leader is one by its word only.
+/// Replaces the reason of an idle replica, to show that it follows its leader only because of its promise.
 pub(super) fn explain(turn: &Turn<'_>, step: &Step, why: Why) -> Why {
     match (step, promise(turn)) {
         (Step::Rest, Some(promise)) if matches!(why, Why::Following { .. }) => {
@@ -314,8 +314,8 @@ pub(super) fn explain(turn: &Turn<'_>, step: &Step, why: Why) -> Why {
     }
 }
 
-/// Takes into the memory whether a leader can have missed that the mode is off. One that has kept its key for two leases since, while the
-/// store answered, has renewed it and heard of that.
+/// Records whether a leader may still be unaware that the mode is off. A leader that has kept its key for two `ttl` since then, while the store
+/// answered, has renewed the key and seen the change.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     let off = &mut turn.memory.failsafe.off;
@@ -333,43 +333,43 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     };
 }
 
-/// The topology by which a leader without the store may go on now: also after the mode was switched off, until a leader has heard of it.
+/// The topology under which a leader may continue without the store. It still applies after the mode is turned off, until a leader has seen that.
 fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Topology> {
     let over = !turn.obs.settings.failsafe && turn.memory.failsafe.off == FailsafeOff::Heard;
     topology(cluster).filter(|_| !over)
 }
 
-/// This agent has been there for less than one ttl: it does not know what its predecessor promised.
+/// Whether this agent started less than one `ttl` ago, so that an unknown promise by its predecessor may still be in force.
 fn is_new(turn: &Turn<'_>) -> bool {
     turn.obs.now < turn.obs.agent_since + turn.obs.settings.ttl
 }
 
-/// Whoever is not in the published topology was not asked for its word.
+/// Whether `member` is outside the topology in force, and so was not asked for its promise.
 pub(super) fn leaves_out(turn: &Turn<'_>, cluster: &Cluster, member: &MemberName) -> bool {
     in_force(turn, cluster).is_some_and(|topology| !topology.contains_key(member))
 }
 
-/// Whether the topology is asked before this member takes the key, even if an operator has named it: a primary that answers counts,
-/// whoever vouches for what.
+/// Whether this member must ask the topology before it takes the key, even if an operator has named it. A primary that answers always blocks it,
+/// whatever the operator vouches for.
 pub(super) fn must_ask(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     leaves_out(turn, cluster, &turn.obs.me) || must_hear_all(turn, cluster)
 }
 
-/// Whether this member must hear all of the topology before it takes the key: because it was not asked for its word, or because its agent
-/// has just been started and does not know what its predecessor promised.
+/// Whether this member needs an answer from every member of the topology before it takes the key. It does if it was not asked for its promise, or
+/// if its agent has just started and does not know what its predecessor promised.
 pub(super) fn must_hear_all(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     was_not_asked(turn, cluster) || (is_new(turn) && topology(cluster).is_some())
 }
 
-/// With the mode switched off an operator who names this member vouches for those that do not answer: none of them leads without the
-/// store.
+/// Whether this member is outside the topology and no operator has overridden that. With the mode off, an operator who names this member in a
+/// failover vouches that none of the silent members leads without the store.
 fn was_not_asked(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let vouched = !turn.obs.settings.failsafe && histories::is_forced(turn, cluster);
     leaves_out(turn, cluster, &turn.obs.me) && !vouched
 }
 
-/// A leader in failsafe mode is in the topology, and would say that it is a primary. Whoever must hear everybody there does not race while
-/// somebody does not answer; one that only may have forgotten its word waits no longer than that would bind it.
+/// Keeps a member that needs answers from the whole topology out of the election while one is missing. A leader in failsafe mode is in the
+/// topology, and would report that it is a primary. A member that may only have forgotten its promise waits no longer than that promise could last.
 pub(super) fn unheard(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !must_hear_all(turn, cluster) {
         return PASS;
@@ -388,8 +388,9 @@ pub(super) fn unheard(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Rest, Why::FailsafeUncertain { silent }))
 }
 
-/// Whoever is not in the topology is new, and may lack what was written while the store was silent: a member of it that answers and could
-/// lead goes first, or one whose PostgreSQL is about to run. It may never take the key, so it is waited for one lease at most.
+/// Makes a member outside the topology wait, because it is new and may lack what was written while the store was unreachable. A member of the
+/// topology goes first if it answers and could lead, or if its PostgreSQL is about to start. That member may never take the key, so the wait lasts
+/// at most one `ttl`.
 pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let named = (cluster.failover.as_ref())
         .is_some_and(|request| request.candidate.as_ref() == Some(&turn.obs.me));
@@ -422,7 +423,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Rest, Why::KnownGoFirst { peer, until }))
 }
 
-/// Members of the topology that are neither in the snapshot nor in what was last known (spec/ha.md §6.1 row 12): whom to ask as well.
+/// The members of the topology that must be asked in addition to those in `known` (spec/ha.md §6.1 row 12).
 pub(super) fn more_voters(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -> Vec<Asked> {
     in_force(turn, cluster)
         .into_iter()

@@ -1,9 +1,8 @@
-//! A leader that hears nobody at all, neither the store nor any other member, lets its commits wait: what it acknowledged now is what a
-//! failover would lose.
+//! A leader that can reach neither the store nor any other member holds its commits, because a failover would lose whatever it acknowledged.
 //!
-//! Commits wait for a name that nobody has. The wait ends in one of two ways: the store (or, in failsafe mode, every member) confirms
-//! the lease, then the old value is restored; or PostgreSQL is stopped, which ends the waiting sessions without an answer. A node that
-//! may have been superseded never lets them through.
+//! Commits are held by making them wait for a standby name that no member has. The wait ends in one of two ways. Either the store (or, in failsafe
+//! mode, every member) confirms the lease, and the old value is restored. Or PostgreSQL is stopped, which ends the waiting sessions without an
+//! answer. A member that may have been replaced never releases the commits.
 
 use std::time::Duration;
 
@@ -16,24 +15,24 @@ use super::observation::{JobView, Observation, Outcome, Position, StandbyNames, 
 use super::sync;
 use super::turn::{Choice, PASS, Turn};
 
-/// Longer than this without a word from anybody is silence. Noticing it takes two seconds at most, acting another half.
+/// A leader counts as isolated after this long without any answer. Detecting that takes at most two seconds, and acting another half second.
 const SILENCE: Duration = Duration::from_millis(1500);
 /// How often the store is asked while the members are silent.
 const LISTEN_AGAIN_MILLIS: u64 = 1000;
 
-/// Whom a leader listens to, with their addresses; empty: its commits are never held, or wait already.
+/// The members that a leader monitors, with their addresses. The list is empty if its commits are never held, or already wait for a standby.
 pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     let settings = &obs.settings;
-    // An agent that has just been started has the key of the one before, and has yet to hear from the store that it may keep it.
+    // A newly started agent has its predecessor's key, but the store has yet to confirm that it may keep it.
     let mine = |cluster: &Cluster| cluster.is_led_by(&obs.me);
-    // Also before it is a primary: it may become one in the middle of a turn that waits for a store that does not answer.
+    // This includes a server that is not a primary yet, because it may become one while a turn waits for an unresponsive store.
     let leads = (obs.lease.is_some() || obs.last_known().is_some_and(mine))
         && lease::is_or_may_become_primary(obs)
         && settings.isolation_hold
         && !settings.pause
         && settings.standby_cluster.is_none();
     let running = obs.postgres.replication.as_ref();
-    // What is in force still when no member is listed any more is given up at any moment.
+    // Once the files list no member, the value that is still in force may be dropped at any moment.
     let released = match &obs.postgres.standby_names {
         Some(StandbyNames::Managed(None) | StandbyNames::Configured) => true,
         Some(StandbyNames::Managed(Some(names))) => is_held(obs) && names != sync::HELD,
@@ -44,7 +43,7 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     let Some(cluster) = obs.last_known().filter(|_| leads && !waits) else {
         return Vec::new();
     };
-    // Nobody takes over from this one but these.
+    // Only these members could take over from this leader.
     cluster
         .members
         .values()
@@ -53,10 +52,10 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
         .collect()
 }
 
-/// While the members are silent and the store is not, the store's silence must not be noticed late.
+/// Wakes the loop often while the members are silent and the store still answers, so that a loss of the store is noticed in time.
 pub(super) fn listen(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
-    // Nobody may have answered since this agent was started.
+    // There may have been no answer at all since this agent started.
     let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= SILENCE);
     let heard = &turn.obs.heard;
     if !silent(heard.members) || heartbeat_peers(turn.obs).is_empty() {
@@ -68,7 +67,7 @@ pub(super) fn listen(turn: &mut Turn<'_>) {
     }
 }
 
-/// The store does not answer: if nobody else does either, commits wait from now on.
+/// Holds commits if, in addition to the store, no member answers.
 pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let busy = matches!(obs.job, JobView::Running { .. });
@@ -82,21 +81,21 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     let held = StandbyNames::Managed(Some(sync::HELD.to_owned()));
-    // A server that does not use it will not do so for being told again.
+    // If the server has not applied the value, writing it again will not help.
     if sync::written_since(turn, &held).is_some() {
         return PASS;
     }
     Some((Step::SetSynchronousNames(held), Why::HoldingCommits))
 }
 
-/// How long until silence is to be called so, if nobody says a word; `None`: commits are not held for silence here and now.
+/// How long until this leader counts as isolated, if no answer arrives. Returns `None` if commits would not be held anyway.
 pub(super) fn silence_in(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
     let last = last_word(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
     Some(obs.now.until(last + SILENCE))
 }
 
-/// A member has answered a moment ago.
+/// Whether a member has answered recently.
 pub(super) fn hears_a_member(turn: &Turn<'_>) -> bool {
     let last = turn.obs.heard.members;
     last.is_some_and(|at| turn.obs.now.since(at) < SILENCE)
@@ -112,7 +111,7 @@ fn last_word(obs: &Observation) -> Option<Moment> {
         .max(confirmed)
 }
 
-/// Commits wait because of this.
+/// Whether this primary's commits are being held for isolation.
 pub(super) fn is_held(obs: &Observation) -> bool {
     let running = obs
         .postgres
@@ -126,7 +125,7 @@ fn is_primary(obs: &Observation) -> bool {
     matches!(obs.postgres.position, Some(Position::Primary { .. }))
 }
 
-/// The lease is confirmed, or can be: the old value comes back. In a synchronous mode the planner goes on from here.
+/// Confirms the lease and then restores the configured value, which releases held commits. In a synchronous mode the planner does that instead.
 pub(super) fn release(turn: &mut Turn<'_>) -> Choice {
     if !is_held(turn.obs) || turn.obs.settings.synchronous != Synchronous::Off {
         return PASS;
@@ -157,7 +156,7 @@ pub(super) fn release_by_agreement(turn: &Turn<'_>) -> Choice {
     ))
 }
 
-/// PostgreSQL is down, and with it every session whose commit was held: the name that nobody has goes.
+/// Removes the standby name that holds commits. Call it when PostgreSQL is down, which has ended every session whose commit was held.
 pub(super) fn forget(turn: &Turn<'_>) -> Choice {
     let held = StandbyNames::Managed(Some(sync::HELD.to_owned()));
     let written = turn.obs.postgres.standby_names.as_ref() == Some(&held);
@@ -167,11 +166,11 @@ pub(super) fn forget(turn: &Turn<'_>) -> Choice {
     })
 }
 
-/// Whom commits waited for before they were held.
+/// The `synchronous_standby_names` that applied before commits were held.
 fn unheld(turn: &Turn<'_>) -> StandbyNames {
     match turn.obs.settings.synchronous {
         Synchronous::Off => StandbyNames::Configured,
-        // They were held only because nobody was listed.
+        // In a synchronous mode, commits are held only if no standby was listed.
         Synchronous::Priority { .. } | Synchronous::Quorum { .. } => StandbyNames::Managed(None),
     }
 }

@@ -1,4 +1,4 @@
-//! While the one long job runs, and the turn in which it has ended (spec/ha.md §5.2, §5.5).
+//! Decides while a job is running, and in the turn in which it has ended (spec/ha.md §5.2, §5.5).
 
 use crate::cluster::Cluster;
 
@@ -8,7 +8,7 @@ use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
 use super::{leader, lost_key, recovery, shutdown, switchover};
 
-/// A job runs: usually the turn is over.
+/// Decides while a job is running. Usually that ends the turn.
 pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let JobView::Running {
@@ -20,7 +20,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     else {
         return PASS;
     };
-    // PostgreSQL does not take a promotion back: without the key it is stopped, whatever else is to be done here.
+    // PostgreSQL cannot undo a promotion, so a server without the key is stopped before anything else is considered.
     if *job == Job::Promote
         && !turn.paused()
         && let Some(choice) = lost_key::stop_if_promoted(turn)
@@ -35,7 +35,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !cancelled
         && let Some(Request::Reinitialize { force: true, .. }) = obs.requests.first()
         && !turn.leads
-        // A new copy on its way was asked for earlier: the request for this one is answered before its own begins.
+        // A clone that is already running belongs to an earlier request, because a request is answered before its own clone begins.
         && !matches!(job, Job::Stop { .. })
     {
         return Some((
@@ -62,7 +62,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             purpose: StopPurpose::Switchover,
             ..
         } if turn.leads => switchover::while_stopping(turn, cluster, *shut_down_at),
-        // A checkpoint and the operator's script come before the stop itself, and clients are served meanwhile.
+        // A checkpoint and the operator's script run before the stop itself, and the server still serves clients meanwhile.
         Job::Stop {
             mode: StopMode::Fast,
             ..
@@ -74,7 +74,7 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         {
             Some((Step::CancelJob, Why::LeaderGoneDuring { job: job.name() }))
         }
-        // Until the server is stopped for it, nothing keeps this node from the race.
+        // Until the job has stopped the server, it can be cancelled so that this member joins the election.
         Job::CopySlots { .. }
             if is_leaderless(turn, cluster)
                 && !cancelled
@@ -98,12 +98,13 @@ pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Nobody leads, or the leader is about to be replaced.
+/// Whether the cluster has no leader, or its leader is about to be replaced.
 fn is_leaderless(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cluster.is_unlocked() || turn.memory.takeover.suspects.is_some()
 }
 
-/// A comparison with a leader that is gone, or one that keeps a running server from the race.
+/// Whether a comparison should be cancelled in a leaderless cluster: it is with the leader that is gone, or it keeps a running server out of the
+/// election.
 fn is_in_the_way(turn: &Turn<'_>, with: &Upstream) -> bool {
     match with {
         Upstream::Member { .. } | Upstream::Nobody => true,
@@ -115,7 +116,7 @@ fn lost_before_promote(cancelled: bool) -> Choice {
     (!cancelled).then_some((Step::CancelJob, Why::LostBeforePromote))
 }
 
-/// What must not be missed because the store is silent in the one turn that shows the end of a job.
+/// Records the results of a finished job that must not be missed, even if the store does not answer in the only turn that shows them.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let JobView::Finished { job, end } = &turn.obs.job else {
         return;
@@ -130,12 +131,12 @@ pub(super) fn note(turn: &mut Turn<'_>) {
             let from = Upstream::Nobody;
             turn.memory.history.restored = *job == Job::Clone { from };
         }
-        // A start that succeeded ends what a switchover was about: if PostgreSQL is down after it, it has crashed since.
+        // A successful start completes a switchover. If PostgreSQL is down after it, it has crashed since.
         (Job::StartStandby { .. } | Job::StartPrimary { .. }, JobEnd::Done) => {
             turn.memory.switchover.stopped_leader = false;
             turn.memory.downtime.returns = false;
         }
-        // Else the creation of the cluster would go on at some later time, when others have long led it.
+        // Without this the bootstrap would resume at some later time, when other members have long been leading the cluster.
         (Job::Bootstrap, end) if turn.memory.bootstrap.phase == Bootstrap::Claimed => {
             turn.memory.bootstrap.phase = match end {
                 JobEnd::Done | JobEnd::StoppedAt(_) => Bootstrap::Ready,
@@ -151,7 +152,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     }
 }
 
-/// Draws the consequences of an ended job; level-triggered within its turn.
+/// Acts on the result of a finished job. It is level-triggered, so it runs for every decision of that turn.
 pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let JobView::Finished { job, end } = &obs.job else {
@@ -164,7 +165,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match job {
         Job::Rewind { .. } => {
             if !done {
-                // It may have refused what a recovery that has failed left behind.
+                // pg_rewind may have refused the state that a failed crash recovery left behind.
                 turn.memory.history.crash_recovery_done = false;
             }
             PASS
@@ -174,16 +175,16 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 turn.memory.history.compared_with = Some(compared);
             }
             if !done {
-                // A recovery that has failed leaves nothing to compare. What it lacked, room on the disk, may be there by now.
+                // A failed crash recovery leaves nothing to compare. It is tried again, because the disk space that it lacked may be free by now.
                 turn.memory.history.crash_recovery_done = false;
-                // Only comparisons that found nothing make the next one less urgent.
+                // Only a comparison that completed and found nothing increases the backoff.
                 let again = &mut turn.memory.following.compared_again;
                 *again = (*again).min(1);
             }
             PASS
         }
         Job::CrashRecovery => {
-            // One that was ended is due again: the data is as crashed as before.
+            // A cancelled recovery has to run again, because the data still needs it.
             turn.memory.history.crash_recovery_done = *end != JobEnd::Cancelled;
             PASS
         }
@@ -205,7 +206,8 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                     lost_key::stop_again(turn, detail)
                 };
             }
-            // Whoever waits for this end before another site is promoted needs the checkpoint itself: else it would be a fork there.
+            // An operator who waits for this position before promoting another site needs the checkpoint itself. Otherwise the histories fork
+            // there.
             if let (StopPurpose::DemoteCluster, JobEnd::StoppedAt(stopped)) = (purpose, end) {
                 let end = (stopped.checkpoint, obs.now);
                 turn.memory.downtime.ended_at.get_or_insert(end);
@@ -223,7 +225,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             Some((Step::Release { publish: None }, Why::FailedToStartLeading))
         }
         Job::CopySlots { .. } => {
-            // The leader may lack them, or refuse to show them, for good.
+            // The retry is delayed because the leader may permanently lack the slots, or refuse to show them.
             let failed = matches!(end, JobEnd::Failed(_));
             turn.memory.retry.copy_slots = failed.then(|| obs.now + obs.settings.loop_wait);
             PASS
@@ -242,7 +244,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 fn history_is_the_sources(turn: &mut Turn<'_>) {
     turn.memory.downtime.fresh = true;
     turn.forget_history();
-    // Where this server ended as a primary is not where it is now: no switchover goes on from there, but it is to come back.
+    // The position at which this primary stopped is obsolete, so the switchover ends here. The server must still be started again.
     turn.memory.downtime.returns |= turn.memory.switchover.stopped_leader;
     turn.memory.switchover.stopped_leader = false;
     turn.memory.downtime.stopped_at = None;

@@ -1,5 +1,5 @@
-//! The holder of the leader key: keeping the lease in step with the store, and what a leader does when all is well
-//! (spec/ha.md §5.9, §5.11).
+//! Decisions of the holder of the leader key: keeping the lease in step with the store, and normal operation as the leader (spec/ha.md §5.9,
+//! §5.11).
 
 use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
@@ -10,7 +10,7 @@ use super::observation::{Directory, JobView, Outcome, Position, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{failsafe, isolation, read_only, serving, switchover, sync, takeover, upgrade};
 
-/// After a promotion could not be seen through it is looked at again so much later.
+/// How soon to retry after the job that waits for a promotion has failed.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
 
 /// Keeps the record of the lease in step with the snapshot, and renews it.
@@ -53,14 +53,16 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         None if due => Some((Step::Renew, Why::RenewalDue)),
         None | Some(Outcome::Done) => PASS,
         Some(Outcome::Refused) => Some((Step::ForgetLease, Why::RenewalRefused)),
-        // Nothing that only a leader may do is begun on a lease of which the last word is doubt; a stop on its way goes on.
+        // No work that needs the lease begins while the last renewal is in doubt. A stop that is already running continues.
         Some(Outcome::Unknown) => unanswered(turn),
     }
 }
 
-/// A pod that was deleted by force may run on, as a primary with this key, while a new one has its name. The new one has no data and no
-/// member document yet. If it took the key up, it could only release it, and another member would lead beside the old one: the key stays
-/// until it expires, when the old one has stopped.
+/// Detects that the leader key belongs to another process with this member's name.
+///
+/// A pod that was deleted by force may keep running as the primary while a new pod has its name. The new pod has no data and no member document
+/// yet. If it adopted the key, it could only release it, and another member would lead beside the old primary. So the key is left to expire, by
+/// which time the old primary has stopped.
 fn note_namesake(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
     let obs = turn.obs;
     let is_new = obs.lease.is_none()
@@ -71,7 +73,7 @@ fn note_namesake(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
 }
 
 fn unanswered(turn: &mut Turn<'_>) -> Choice {
-    // A frozen leader serves nobody, so it must not keep the members from replacing it.
+    // A frozen leader serves no clients, so it must not keep the members from replacing it.
     if !turn.obs.holder.frozen
         && let Some(choice) = failsafe::ask(turn)
     {
@@ -95,7 +97,8 @@ fn unanswered(turn: &mut Turn<'_>) -> Choice {
     Some((Step::Rest, why))
 }
 
-/// The store is silent: the lease covers a primary until `deadline` stops it. Only failsafe mode and a read-only start can begin.
+/// Decides while the store does not answer. A primary runs under its lease until `deadline` stops it. The only things that can begin are failsafe
+/// mode, holding commits and a read-only start.
 pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
     if turn.paused() {
         return (Step::Rest, Why::StoreSilentPaused);
@@ -122,7 +125,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
             };
             (Step::Rest, why)
         }
-        // The agent was restarted: how much of the lease is left is unknown.
+        // The agent was restarted, so it does not know how much of the lease is left.
         None if writable && !is_stopping(turn) && !is_bootstrapping(turn) => {
             let job = Job::Stop {
                 mode: StopMode::Fast,
@@ -154,7 +157,7 @@ fn is_bootstrapping(turn: &Turn<'_>) -> bool {
     }
 }
 
-/// Documents that a leader repairs (spec/ha.md §5.1 rows 4 and 5).
+/// Writes `initialize` or the dynamic configuration if the store lacks them (spec/ha.md §5.1 rows 4 and 5).
 pub(super) fn repair(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.writes_fail() {
         return PASS;
@@ -175,7 +178,7 @@ pub(super) fn repair(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
         .then_some((Step::Write(Write::Config), Why::WritingConfig))
 }
 
-/// The leader runs as a primary.
+/// Decides for a leader whose server runs as a primary.
 pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step, Why) {
     turn.memory.abdicating = false;
     isolation::listen(turn);
@@ -190,7 +193,7 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
     })
 }
 
-/// What a running primary with the key does besides serving; also in pause.
+/// The routine duties of a running primary that holds the key. They also apply in a paused cluster.
 pub(super) fn steady(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
     repair(turn, cluster)
         .or_else(|| switchover::on_request(turn, cluster))
@@ -203,12 +206,12 @@ pub(super) fn steady(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline)
 }
 
 fn history(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
-    // Once per turn: a document that stays behind although it was written must not keep the turn from its rest.
+    // At most one write per turn: a document that is still outdated after the write must not keep the turn from ending.
     if turn.obs.tried.write.is_some() {
         return PASS;
     }
-    // Whoever leads on a timeline has opened it. An entry that names somebody else tells of another timeline of the same number;
-    // its opener learns from ours that its history is not this one's (`histories::verdict`).
+    // The leader on a timeline is the member that opened it. An entry that names another member describes another timeline with the same number.
+    // That member learns from the new entry that its history has diverged (`histories::verdict`).
     let current = match &cluster.history {
         None => timeline == Timeline(1),
         Some(history) => match history.entries.last() {
@@ -223,7 +226,7 @@ fn history(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
     (!current).then_some((Step::Write(Write::History), Why::WritingHistory))
 }
 
-/// Arms the device if it may be had. Arming is the first keepalive, so it follows a renewal.
+/// Arms the watchdog if it is usable. Arming counts as the first keepalive, so it follows a renewal.
 fn arm(turn: &mut Turn<'_>) -> Choice {
     let view = turn.obs.watchdog;
     if view.armed {
@@ -240,8 +243,8 @@ fn arm(turn: &mut Turn<'_>) -> Choice {
     Some((Step::ArmWatchdog, Why::ArmingWatchdog))
 }
 
-/// A promotion may wait long for its disk, and the device fail meanwhile: it guards again before the server takes writes. Without a required
-/// one the server is not told to leave recovery, if that has not been done yet.
+/// Arms the watchdog again if it fails while a promotion waits for a slow disk, so that it is armed before the server takes writes. If a required
+/// watchdog cannot be armed, the promotion is cancelled, unless PostgreSQL has already been told to leave recovery.
 pub(super) fn guard_promotion(turn: &mut Turn<'_>, cancelled: bool) -> Choice {
     if turn.paused() {
         return PASS;
@@ -254,7 +257,7 @@ pub(super) fn guard_promotion(turn: &mut Turn<'_>, cancelled: bool) -> Choice {
         .then_some((Step::CancelJob, Why::WatchdogFailed))
 }
 
-/// Arms the device; without a required one this node does not lead.
+/// Arms the watchdog. If a required watchdog cannot be armed, this member gives up the leadership.
 fn watchdog(turn: &mut Turn<'_>) -> Choice {
     if let Some(choice) = arm(turn) {
         return Some(choice);
@@ -277,7 +280,7 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
     }
 }
 
-/// The leader runs as a standby: promote it.
+/// Decides for a leader whose server runs as a standby, which normally means promoting it.
 pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if turn.promotion_has_begun() {
         return see_through(turn);
@@ -286,7 +289,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Release { publish: None }, why);
     }
     if let Some(detail) = turn.failed(|job| *job == Job::Promote) {
-        // Parity with upstream's pre_promote: somebody else's turn for one ttl.
+        // As after a failed `pre_promote` in Patroni, this member leaves the key to others for one `ttl`.
         turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
         return (
             Step::Release { publish: None },
@@ -299,7 +302,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     promote(turn, cluster)
 }
 
-/// An earlier agent has told PostgreSQL to leave recovery, which cannot be taken back: the key stays here until that is done.
+/// Completes a promotion that an earlier agent began. It cannot be undone, so this member keeps the key until it is done.
 pub(super) fn see_through(turn: &mut Turn<'_>) -> (Step, Why) {
     let failed = turn.failed(|job| *job == Job::Promote).is_some();
     let step = if failed {
@@ -311,7 +314,7 @@ pub(super) fn see_through(turn: &mut Turn<'_>) -> (Step, Why) {
     (step, Why::PromotionUnderWay)
 }
 
-/// Starts the promotion, once commits cannot be acknowledged to fewer than they should.
+/// Starts the promotion, once it is certain that no commit will be acknowledged with fewer standbys than required.
 pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) =
         upgrade::before_promotion(turn, cluster).or_else(|| sync::before_promotion(turn, cluster))
@@ -319,7 +322,7 @@ pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return choice;
     }
     debug_assert!(turn.leads && matches!(turn.obs.postgres.process, Process::Up));
-    // A comparison with an earlier leader says nothing of what is written here from now on.
+    // A comparison with an earlier leader does not cover what this server writes from here on.
     turn.memory.history.compared_with = None;
     let why = if turn.memory.acquired {
         Why::PromotedByAcquiring

@@ -12,7 +12,8 @@ use crate::types::{MemberName, Moment};
 /// A member's record of the leases that it has extended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grantor {
-    /// `None` until the store has been read: an earlier agent may have closed any edition up to the present one.
+    /// The highest edition that this member refuses to extend. It is `None` until the store has been read, because an earlier agent may have closed
+    /// any edition up to the present one.
     closed: Option<u64>,
     extended: Moment,
 }
@@ -27,7 +28,7 @@ impl Grantor {
         }
     }
 
-    /// Refuses this edition and all earlier ones for good.
+    /// Permanently refuses this edition and all earlier ones.
     pub fn close(&mut self, edition: Option<u64>) {
         self.closed = self.closed.max(edition);
     }
@@ -52,7 +53,7 @@ impl Grantor {
 /// How long the members' lease lets PostgreSQL run on this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Limit {
-    /// Whatever an earlier agent has told init still applies.
+    /// The limit that an earlier agent gave to init still applies.
     #[default]
     Inherited,
     Unlimited,

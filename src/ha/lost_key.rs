@@ -52,8 +52,8 @@ pub(super) fn retake_or_stop(
 
 /// Stops a server that may take writes and is in no state to run for the key, because it cannot be queried or is shutting down.
 ///
-/// Beside a free key that no other member could take, it keeps running: this may be a server from before the cluster, whose password the
-/// agent has got wrong.
+/// The server keeps running if the key is free and no other member could take it. It may be a server from before the cluster existed, for which the
+/// agent has the wrong password.
 pub(super) fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     if !lease::may_write(turn) {
         return PASS;

@@ -1,8 +1,8 @@
 //! Replacing a silent leader before the store's lease ends, in the asynchronous mode (docs/development/fast-failover.md has the argument).
 //!
-//! The leader lists members in `tenure`, and init freezes its PostgreSQL unless one of them keeps answering. Once all of them have refused
-//! that edition for good and their last answers are a whole timeout old, one marks `tenure` as revoked. The leader key then counts as free
-//! (`ha::death`). Only another `tenure` could thaw the leader, and both writes are compare-and-set on one revision.
+//! The leader lists members in `tenure`, and init freezes its PostgreSQL unless one of them keeps answering. Once all of them have permanently
+//! refused that edition and their last answers are a whole timeout old, one of them marks `tenure` as revoked. The leader key then counts as free
+//! (`ha::death`). Only a new `tenure` could unfreeze the leader, and both writes are compare-and-set on the same revision.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use super::observation::{JobView, Observation, Outcome, Synchronous};
 use super::turn::{Choice, PASS, Turn};
 use super::{death, failsafe};
 
-/// A member watches the silence itself for this long before it acts, because its own machine may have been the one that stood still.
+/// A member observes the silence itself for this long before it acts, because its own machine may have been the one that stalled.
 const WATCHED: Duration = Duration::from_millis(1500);
 /// Members close an edition this long before the timeout, so that nothing is left to do when it ends.
 const CLOSE_LEAD: Duration = Duration::from_millis(500);
-/// A leader whose predecessor was replaced for silence lists nobody for this long, so that stalls cannot cause one failover after another.
+/// A leader whose predecessor was replaced for silence lists no members for this long, so that stalls cannot cause one failover after another.
 const SPARED: Duration = Duration::from_secs(60);
 const SOON_MILLIS: u64 = 50;
 const LATER_MILLIS: u64 = 500;
@@ -33,7 +33,7 @@ fn offered_timeout(obs: &Observation, cluster: &Cluster) -> Option<Duration> {
         && cluster.sync.leader.is_none()
         && settings.standby_cluster.is_none()
         && !settings.pause
-        // The device guards the store's lease, not this shorter one.
+        // The watchdog guards the store's lease, not this shorter one.
         && !settings.watchdog_required;
     settings.members_timeout.filter(|_| applies)
 }
@@ -80,7 +80,8 @@ fn in_force(cluster: &Cluster) -> Option<&Tenure> {
     tenure.filter(|tenure| cluster.is_led_by(&tenure.leader))
 }
 
-/// Notes since when the present edition has been seen. The first one counts as closed, because an earlier agent may have closed it.
+/// Records when the current edition was first seen. The first one that this agent sees counts as closed, because an earlier agent may have closed
+/// it.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let Some(cluster) = turn.obs.cluster() else {
         return;
@@ -93,7 +94,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     }
 }
 
-/// A leader that cannot reach the store keeps its frozen server as it is, and asks nobody for failsafe mode.
+/// Leaves a frozen server as it is while the store does not answer. The leader does not ask for failsafe promises either.
 pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     if !turn.obs.holder.frozen || !lease::may_write(turn) {
         return PASS;
@@ -102,7 +103,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     Some((Step::Rest, Why::Frozen))
 }
 
-/// A frozen server that has lost the key is killed, because a stop would have to wake it.
+/// Kills a frozen server that has lost the key, because a stop would have to unfreeze it. A revoked key is then released.
 pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let is_revoked = turn.leads && death::is_revoked(cluster);
     let is_replaced = turn.obs.holder.frozen && !cluster.is_led_by(&turn.obs.me);
@@ -117,10 +118,11 @@ pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((step, Why::ReplacedForSilence))
 }
 
-/// The leader keeps `tenure` up to date. It opens nothing while the store has one in its name that it has not written under this key.
+/// Keeps `tenure` up to date on the leader. The leader does not open its server for writes while the store has a `tenure` in its name that it has
+/// not written under this key.
 pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
-    // Nobody revokes anything in a synchronous mode. On Kubernetes a write would change the revision of `sync` and so void the election.
+    // No member revokes a `tenure` in a synchronous mode. On Kubernetes a write would change the revision of `sync` and so void the election.
     let is_elected =
         obs.postgres.role == Role::Replica && election::electorate(turn, cluster).is_some();
     if !turn.leads || is_elected {
@@ -150,7 +152,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         }
         return PASS;
     }
-    // Somebody else's document may be newer than the leader key in the same snapshot.
+    // Another member's `tenure` may be newer than the leader key in the same snapshot.
     let may_overwrite = is_mine || lease::is_lease_confirmed(turn);
     if !may_overwrite && obs.tried.renew.is_none() {
         return Some((Step::Renew, Why::ConfirmingLease));
@@ -166,7 +168,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ((is_inherited || holder.frozen) && !obs.stopping).then_some((Step::Rest, why))
 }
 
-/// The next edition.
+/// Builds the next edition of `tenure`.
 fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
     let spared_until = &mut turn.memory.tenure.spared_until;
@@ -201,7 +203,7 @@ fn watched<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Tenure> {
     (is_its_own && applies && !rests).then_some(tenure)
 }
 
-/// A listed standby closes the edition when no listed member hears the leader, and revokes it when the timeout has passed for all.
+/// On a listed standby, closes the edition when no listed member hears from the leader, and revokes it once the timeout has passed for all of them.
 pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (obs, now) = (turn.obs, turn.obs.now);
     let suspected = turn.memory.members_lease.suspected_since.take();
@@ -246,7 +248,7 @@ pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Write(Write::Tenure(revoked)), why))
 }
 
-/// The other listed members; `None` if one of them cannot be asked.
+/// The other listed members, or `None` if one of them cannot be asked.
 fn others(turn: &Turn<'_>, cluster: &Cluster, tenure: &Tenure) -> Option<Vec<Asked>> {
     let names = tenure.heard_by.iter().filter(|name| **name != turn.obs.me);
     let asked = |name| {

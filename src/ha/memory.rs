@@ -1,4 +1,4 @@
-//! What the core remembers between decisions, grouped by the concern that keeps it. `Turn::remember` ends what no longer applies.
+//! What the core remembers between decisions, grouped by the concern that keeps it. `Turn::remember` clears entries that no longer apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,27 +9,27 @@ use crate::types::{Lsn, MemberName, Moment, Revision, Timeline};
 
 use super::observation::{Received, Request, Source, StandbyNames, Upstream};
 
-/// What the core remembers between decisions. The agent keeps it and hands it back; it never looks inside.
+/// What the core remembers between decisions. The agent stores it and passes it back, and reads it only through its methods.
 ///
-/// Losing it (agent restart) costs time, never safety: everything that safety needs can be read again from the store, from the
-/// control file and from the configuration on disk.
+/// Losing it in a restart of the agent costs time, never safety. Everything that safety needs can be read again from the store, the control file
+/// and the configuration on disk.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Memory {
-    /// Members of the last snapshot that had a leader, for races in which member keys have expired.
+    /// The members in the last snapshot that had a leader. An election needs them if member keys have expired.
     pub(super) last_led: BTreeMap<MemberName, crate::cluster::Member>,
     /// The leader in the last snapshot that had one.
     pub(super) last_leader: Option<MemberName>,
     pub(super) retry: RetryMemory,
     pub(super) election: ElectionMemory,
-    /// Position in the previous turn; tells whether WAL still arrives.
+    /// The position at the previous decision in an election. It shows whether WAL is still arriving.
     pub(super) previous_lsn: Option<(Moment, Lsn)>,
     pub(super) bootstrap: BootstrapMemory,
     pub(super) history: HistoryMemory,
     pub(super) downtime: DowntimeMemory,
     pub(super) comparison: ComparisonMemory,
-    /// PostgreSQL was stopped (or stays down) to give the leader key away.
+    /// PostgreSQL was stopped, or stays down, in order to give up the leader key.
     pub(super) abdicating: bool,
-    /// The store has shown a cluster, or this server was not found running: it may stand for election.
+    /// This member may stand for election, because the store has shown a cluster or the server has been seen not running.
     pub(super) belongs: bool,
     /// This standby has taken the leader key and has not been promoted since.
     pub(super) acquired: bool,
@@ -43,92 +43,93 @@ pub struct Memory {
     pub(super) health: HealthMemory,
     pub(super) takeover: TakeoverMemory,
     pub(super) members_lease: MembersLeaseMemory,
-    /// Whose WAL this standby has, since it was started or pointed elsewhere.
+    /// The origin of the WAL that this standby has received since it was started or given another upstream.
     pub(super) received: Option<Received>,
-    /// The leader key tells this member's name and is another process's: this one began without data, and without a document of its own.
+    /// The leader key has this member's name but belongs to another process: this agent started without data and without a member document.
     pub(super) key_of_a_namesake: bool,
 }
 
 /// The earliest times at which steps that have failed are tried again.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct RetryMemory {
-    /// A promotion failed or the watchdog could not be armed: no race until then.
+    /// This member stays out of elections until then, because a promotion failed or the watchdog could not be armed.
     pub(super) race: Option<Moment>,
-    /// When a rewind that failed is tried again.
+    /// When a failed rewind is retried.
     pub(super) rewind: Option<Moment>,
-    /// When logical slots that could not be copied are tried again.
+    /// When a failed copy of logical slots is retried.
     pub(super) copy_slots: Option<Moment>,
-    /// When a standby whose WAL is gone is copied anew again, should the last copy have failed.
+    /// When a standby whose WAL is gone may be cloned again, in case the last clone failed.
     pub(super) replace: Option<Moment>,
 }
 
 /// This member's attempt to create the cluster, or its wait for another member's.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct BootstrapMemory {
-    /// How far this node's creation of the cluster has come.
+    /// How far this member's bootstrap has come.
     pub(super) phase: Bootstrap,
     /// Why the creation of the cluster failed.
     pub(super) error: String,
-    /// The revision of the claim under which it creates the cluster: another one is somebody else's.
+    /// The revision of this member's claim on `initialize`. A claim with another revision belongs to another member.
     pub(super) claim: Option<Revision>,
-    /// An empty `initialize` of this revision with nobody at work, and since when.
+    /// The revision of an empty `initialize` for which no member is bootstrapping, and since when that has been so.
     pub(super) claim_idle: Option<(Option<Revision>, Moment)>,
-    /// This member stops, and finishes the cluster that it creates until then.
+    /// How long a shutdown waits for the running bootstrap to finish.
     pub(super) finish_until: Option<Moment>,
 }
 
 /// What has happened since PostgreSQL last ran. It is reset as a whole when the server answers again.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct DowntimeMemory {
-    /// The directory was just cloned or rewound and not started since: its history is the source's.
+    /// The directory was just cloned or rewound and has not been started since, so its history is that of its source.
     pub(super) fresh: bool,
-    /// This server comes back even when paused: it is what a request was about, a copy or a switchover.
+    /// The server is started even in a paused cluster, because a requested clone or a switchover stopped it.
     pub(super) returns: bool,
-    /// The end of this primary that is yet to be published, and when it was seen (demote-cluster).
+    /// The final position of this former primary, which is yet to be published, and when it was seen (demote-cluster).
     pub(super) ended_at: Option<(Lsn, Moment)>,
-    /// Shutdown checkpoint of the last stop and when its end was seen, while PostgreSQL is down.
+    /// The position up to which the last clean stop left commits, and when the end of that stop was seen. It is kept while PostgreSQL is down.
     pub(super) stopped_at: Option<(Lsn, Moment)>,
 }
 
 /// How this standby's history is being checked against its upstream's.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct ComparisonMemory {
-    /// The leader and its timeline with which a comparison was begun.
+    /// The leader, and its timeline, with which the current comparison was begun.
     pub(super) begun_with: Option<(Source, Option<Timeline>)>,
-    /// This standby has received from its leader since histories were last compared, so they agree, whatever was found.
+    /// This standby has streamed from its leader since the last comparison, so the histories agree, whatever that comparison found.
     pub(super) refuted: bool,
-    /// The timeline to which an archive has brought this member, and whether it is past the place where the cluster has left that.
+    /// The timeline that this member has reached by restoring from the archive, and whether it is past the point where the cluster left that
+    /// timeline.
     pub(super) restores_on: Option<(Timeline, bool)>,
 }
 
 /// An attempt to make this standby stream. It is reset as a whole once the standby streams.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FollowingMemory {
-    /// Replication was pointed there at that time; not repeated at once when the observation still differs.
+    /// The upstream that replication was last pointed at, and when. This prevents an immediate repeat while the observation still differs.
     pub(super) pointed_at: Option<(Upstream, Moment)>,
-    /// How often histories were compared again since then, because the server does not stream.
+    /// How often the histories have been compared again since the upstream was set, because the server does not stream.
     pub(super) compared_again: u32,
 }
 
 /// What a leader needs in order to hand over in a switchover.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct SwitchoverMemory {
-    /// A switchover stopped this leader: it comes back as a standby even when paused.
+    /// A switchover stopped this leader, so it is restarted as a standby even in a paused cluster.
     pub(super) stopped_leader: bool,
-    /// Since when the leader of a standby cluster receives nothing because of a switchover.
+    /// Since when the leader of a standby cluster has been disconnected from its upstream for a switchover.
     pub(super) handing_on: Option<Moment>,
-    /// The candidate of a switchover that is yet to connect, and since when it is waited for.
+    /// The candidate of a switchover that has yet to connect, and when the wait for it began.
     pub(super) connection_awaited: Option<(MemberName, Moment)>,
-    /// Members that received from this server when it was last seen to serve.
+    /// The members that streamed from this server when it was last seen running as a primary.
     pub(super) streamed_by: BTreeSet<MemberName>,
 }
 
-/// Who may succeed a leader that is stopping. It is reset as a whole while the primary runs undisturbed.
+/// The members that may succeed a leader that is stopping. It is reset as a whole while the primary runs and no job does.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct SuccessorMemory {
     /// Members that were on this leader's timeline when its switchover began.
     pub(super) names: BTreeSet<MemberName>,
-    /// Since when a successor of a higher priority is waited for after the stop.
+    /// When the stopped leader began to wait for a successor with a higher priority.
     pub(super) waiting_since: Option<Moment>,
 }
 
@@ -137,7 +138,7 @@ pub(super) struct SuccessorMemory {
 pub(super) struct RequestMemory {
     /// A request was accepted and its job has not begun yet.
     pub(super) accepted: Option<Request>,
-    /// How long the start of the restart that was asked for may take, by the request's own word, until the server runs.
+    /// The start timeout given in the restart request. It applies until the server runs.
     pub(super) start_limit: Option<Duration>,
 }
 
@@ -146,66 +147,66 @@ pub(super) struct RequestMemory {
 pub(super) struct SyncMemory {
     /// What `synchronous_standby_names` was last set to, and when.
     pub(super) names_written: Option<(StandbyNames, Moment)>,
-    /// `synchronous_standby_names` as this primary has it in force, and what was acknowledged before.
+    /// The `synchronous_standby_names` in force on this primary, and how far commits were acknowledged before it.
     pub(super) in_force: Option<InForce>,
-    /// Commits on this primary have been known to wait, for whomever, since `synchronous_standby_names` was last empty.
+    /// Commits on this primary have been known to wait for standbys since `synchronous_standby_names` was last empty.
     pub(super) commits_wait: bool,
-    /// The value that this running standby uses, and since when it has been seen.
+    /// The `synchronous_standby_names` that this running standby uses, and when it was first seen.
     pub(super) names_on_standby: Option<(String, Moment)>,
-    /// The synchronous state under which this member was elected, until it makes use of that.
+    /// The revision of `sync` under which this member was elected. It is kept until it is checked before the promotion.
     pub(super) elected_under: Option<Option<Revision>>,
-    /// A write of `sync` based on this revision was not answered then: it may still happen.
+    /// The base revision and the time of an unanswered write of `sync`, which may still take effect.
     pub(super) doubt: Option<(Option<Revision>, Moment)>,
-    /// Since when this standby asks to be released from synchronous duty before it stops.
+    /// When this standby began to ask for removal from the synchronous standbys, before it stops.
     pub(super) leaving: Option<Moment>,
 }
 
 /// What failsafe mode keeps across leases. The rest is in [`TenureMemory`].
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FailsafeMemory {
-    /// Whether a leader can have missed that failsafe mode is off.
+    /// Whether a leader may still be unaware that failsafe mode is off.
     pub(super) off: FailsafeOff,
-    /// While the store is silent some members answered and not all in time: they get all of it.
+    /// While the store was unreachable, some members answered but not all in time. The next requests therefore get the full timeout.
     pub(super) patient: bool,
 }
 
 /// Conditions that keep this member from serving, and how long they have lasted.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct HealthMemory {
-    /// What keeps this node from serving.
+    /// The problem that keeps this member from serving.
     pub(super) ailing: Option<Ailing>,
-    /// For how long its disk has taken nothing, where that is too long.
+    /// How long the disk has hung, once that exceeds `disk_timeout`.
     pub(super) disk_hangs: Option<Duration>,
-    /// This leader does not look for a better one before then.
+    /// This leader does not look for a healthier successor before then.
     pub(super) stays_until: Option<Moment>,
-    /// Since when the primary here runs and does not answer.
+    /// Since when the local primary has been running without answering queries.
     pub(super) silent_since: Option<Moment>,
 }
 
 /// The replacement of a leader before its lease ends, from the first suspicion until that lease is over.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TakeoverMemory {
-    /// This member's tie to its leader.
+    /// Whether this member takes part in early take-overs, and whether it has cut itself off from its leader.
     pub(super) tie: Tie,
-    /// The leader of which this member hears nothing.
+    /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
-    /// The leader has followed one that was replaced early: it is only replaced so, too, if its processes are gone.
+    /// The current leader succeeded one that was replaced early. Until then, it is itself replaced early only if its processes are gone.
     pub(super) spared_until: Option<Moment>,
-    /// Since when this member leaves an early take-over to one that goes first.
+    /// When this member began to leave an early take-over to a better candidate.
     pub(super) gives_way: Option<Moment>,
-    /// Where this standby stopped receiving, and which of the others had no less.
+    /// The position at which this standby stopped receiving, and the other members that had at least as much WAL.
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
-    /// From whom the key is being taken before the end of the lease.
+    /// The leader whose key this member is taking before its lease ends.
     pub(super) taking_from: Option<MemberName>,
     /// A request for the leader key got no answer, and may reach the store until then.
     pub(super) claim_in_doubt: Option<Moment>,
-    /// This agent has seen the data directory without the mark of a cut, so no mark is an earlier agent's.
+    /// This agent has seen the data directory without a cut-off marker, so a marker cannot come from an earlier agent.
     pub(super) seen_uncut: bool,
-    /// From whom it was taken, and when that one's lease has ended at the latest.
+    /// The leader whose key this member took early, and the latest time at which that leader's lease ends.
     pub(super) owed: Option<(MemberName, Moment)>,
 }
 
-/// A standby's watch over the members' lease.
+/// What a standby remembers while it monitors the members' lease.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct MembersLeaseMemory {
     /// The highest edition of `tenure` that this member refuses to extend.
@@ -217,31 +218,32 @@ pub(super) struct MembersLeaseMemory {
 }
 
 impl Memory {
-    /// The highest edition of `tenure` that this member refuses to extend; `None` before it has read the store.
+    /// The highest edition of `tenure` that this member refuses to extend, or `None` before it has read the store.
     #[must_use]
     pub fn closed_edition(&self) -> Option<u64> {
         self.members_lease.closed
     }
 
-    /// What this member says of its tie to the leader when it is asked.
+    /// The tie to the leader that this member reports when another member asks.
     #[must_use]
     pub fn tie(&self) -> Tie {
         self.takeover.tie
     }
 
-    /// The leader of which this member hears nothing.
+    /// The leader that this member suspects of being dead, because it does not respond.
     #[must_use]
     pub fn suspects(&self) -> Option<&MemberName> {
         self.takeover.suspects.as_ref()
     }
 
-    /// Whose WAL this standby has, for the others to compare with.
+    /// The origin of this standby's WAL, which other members compare with their own.
     #[must_use]
     pub fn received(&self) -> Option<&Received> {
         self.received.as_ref()
     }
 
-    /// The tie as the member document has it: one that is cut off asks to be taken back only by a leader that it hears.
+    /// The tie to publish in the member document. A published cut-off asks the leader to take this member back, so it is withheld while that leader
+    /// does not respond.
     #[must_use]
     pub fn published_tie(&self) -> Tie {
         match self.takeover.tie {
@@ -250,7 +252,7 @@ impl Memory {
         }
     }
 
-    /// A request was accepted and its work has not begun yet.
+    /// Whether a request was accepted and its job has not begun yet.
     #[must_use]
     pub fn has_accepted(&self) -> bool {
         self.request.accepted.is_some()
@@ -262,28 +264,28 @@ impl Memory {
         self.history.was_primary_on
     }
 
-    /// This standby is about to stop and asks not to be synchronous: its member document says `nosync` (spec/ha.md §12.8).
+    /// Whether this standby is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).
     #[must_use]
     pub fn leaves_synchronous_duty(&self) -> bool {
         self.sync.leaving.is_some()
     }
 
-    /// Whether commits wait at all by now depends on the checkpointer: the server is to be asked what that is doing.
+    /// Whether it depends on the checkpointer if commits wait for standbys yet. The agent must then query what the checkpointer is doing.
     #[must_use]
     pub fn waits_for_checkpointer(&self) -> bool {
         let unheeded = |it: &InForce| it.reference.is_none() && !it.names.is_empty();
         !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(unheeded)
     }
 
-    /// The first synchronous standbys of this new primary are about to be named. A checkpoint at full speed would keep their commits from
-    /// waiting, and them out of the store, for as long as it takes.
+    /// Whether the first synchronous standbys of this new primary are about to be named. A checkpoint at full speed would keep commits from waiting
+    /// for them, and so delay their publication in the store, until it is done.
     #[must_use]
     pub fn names_settle(&self, now: Moment) -> bool {
         let is_new = |it: &InForce| now.since(it.primary_since) < Duration::from_secs(2);
         !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(is_new)
     }
 
-    /// What keeps this node from serving as it should; its member document and its status say so.
+    /// Describes what keeps this member from serving properly. The text appears in its member document and its status.
     #[must_use]
     pub fn cannot_serve(&self) -> Option<String> {
         if self.health.disk_hangs.is_some() {
@@ -299,8 +301,8 @@ impl Memory {
         })
     }
 
-    /// Leading a standby cluster with such a history is better than nobody at all: nothing is written there, and an operator may make
-    /// this site the primary one.
+    /// Whether this history has diverged from a standby cluster's remote primary. Such a leader is better than none, because a standby cluster
+    /// takes no writes, and an operator may make this site the primary one.
     pub(super) fn has_left_the_remote(&self) -> bool {
         self.history
             .diverged
@@ -312,66 +314,66 @@ impl Memory {
 /// What an election is waiting for. It is reset as a whole as soon as the cluster has a leader.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct ElectionMemory {
-    /// Since when the race is backed off (`primary_race_backoff`).
+    /// When the wait for `primary_race_backoff` began.
     pub(super) race_backoff: Option<Moment>,
-    /// Others hold back for a named candidate until then.
+    /// Until when this member leaves the key to others, such as a named candidate.
     pub(super) yield_until: Option<Moment>,
-    /// Since when the election waits for a peer that cannot say yet how much it has.
+    /// When the election began to wait for a peer that cannot report its final position yet.
     pub(super) positions_awaited: Option<Moment>,
-    /// Since when this agent, which has seen no leader yet, waits for members to appear.
+    /// When this agent, which has seen no leader yet, began to wait for members to appear.
     pub(super) members_awaited: Option<Moment>,
-    /// Since when the election leaves the key to a member of a higher priority.
+    /// When the election began to wait for a preferred member, such as one with a higher priority.
     pub(super) preferred_awaited: Option<Moment>,
-    /// Since when this member leaves the key to those that failsafe mode knows.
+    /// When this member began to leave the key to the members of the failsafe topology.
     pub(super) known_awaited: Option<Moment>,
 }
 
 /// What this member has done under its present lease. It is reset as a whole while there is no lease.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TenureMemory {
-    /// A failsafe topology was sent in this turn.
+    /// The failsafe topology that was sent to the store in this turn.
     pub(super) failsafe_sent: Option<BTreeMap<MemberName, String>>,
     /// This leader has published the topology under its present lease.
     pub(super) failsafe_published: bool,
-    /// Members (with their addresses) of topologies whose writes were not answered then.
+    /// The members of topologies whose writes were not answered, each with its address and the time of the write.
     pub(super) failsafe_doubt: BTreeMap<MemberName, (String, Moment)>,
-    /// The watchdog was to be armed since it was last seen armed or not needed.
+    /// An attempt to arm the watchdog was made since it was last seen armed or not needed.
     pub(super) watchdog_tried: bool,
-    /// A write of `sync` based on this revision was sent in this turn.
+    /// The base revision of a write of `sync` that was sent in this turn.
     pub(super) sync_sent: Option<Option<Revision>>,
     /// The revision of `initialize` on which the last leader's unfinished upgrade could still take effect.
     pub(super) upgrade_open_at: Option<Revision>,
-    /// The last leader was replaced for silence, so this one lists nobody in `tenure` until then.
+    /// The last leader was replaced for silence, so this leader lists no members in `tenure` until then.
     pub(super) spared_until: Option<Moment>,
 }
 
-/// What is known about the history of the data directory. It is reset as a whole when other data take its place.
+/// What is known about the history of the data directory. It is reset as a whole when the data is replaced.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct HistoryMemory {
-    /// The directory was brought back by a method that needs no leader: it may lack what this member wrote later.
+    /// The directory was restored by a method that needs no leader, so it may lack what this member wrote after the backup.
     pub(super) restored: bool,
     /// The timeline on which this directory was a primary since it was last proven a prefix of a leader's history.
     pub(super) was_primary_on: Option<Timeline>,
-    /// Who opened the timeline this directory is on, as the history said while it was received or written here.
+    /// The directory's timeline and the member that opened it, as known while that timeline was being received or written here.
     pub(super) opened_by: Option<(Timeline, MemberName)>,
-    /// The leader from whose history this one is known to have diverged, until it was repaired or proven a prefix.
+    /// The leader from whose history this one has diverged. It is kept until the directory is repaired or proven to be a prefix.
     pub(super) diverged: Option<Source>,
     /// Single-user crash recovery was tried since the last successful start.
     pub(super) crash_recovery_done: bool,
-    /// The crash recovery was a standby's, whose control file has looked like a primary's since.
+    /// The crash recovery ran on a standby's directory, whose control file has looked like a primary's since.
     pub(super) recovered_standby: bool,
-    /// The leader and its timeline with which histories were last compared to a verdict.
+    /// The leader, and its timeline, in the last comparison of histories that reached a verdict.
     pub(super) compared_with: Option<(Source, Option<Timeline>)>,
 }
 
-/// A condition that keeps this node from serving, with the memory that keeps it from flapping.
+/// A problem that keeps this member from serving, with the times that keep it from flapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Ailing {
-    /// First seen.
+    /// When the problem was first seen.
     pub(super) since: Moment,
-    /// Last seen.
+    /// When the problem was last seen.
     pub(super) seen: Moment,
-    /// It has lasted long enough to count.
+    /// The problem has lasted long enough to count.
     pub(super) lasting: bool,
     pub(super) because: String,
 }
@@ -380,27 +382,28 @@ pub(super) struct Ailing {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct InForce {
     pub(super) names: String,
-    /// Since when it has been seen.
+    /// When the value was first seen.
     pub(super) since: Moment,
-    /// The primary's position once every backend must have taken it up: a standby that has this has everything acknowledged before.
+    /// The primary's position at a time when every backend must have loaded the value. A standby that has reached this position has every commit
+    /// that was acknowledged earlier.
     pub(super) reference: Option<Lsn>,
     /// Since when this server has been seen as a primary.
     pub(super) primary_since: Moment,
 }
 
-/// What is known of who has heard that failsafe mode is off.
+/// Whether a leader is known to have learnt that failsafe mode is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum FailsafeOff {
-    /// Perhaps nobody; or it is on.
+    /// The mode is on, or a leader may not know that it is off.
     #[default]
     Unheard,
-    /// The store has answered without a break since then, and it was off.
+    /// Since then the store has answered without interruption, and the mode has been off.
     Since(Moment),
-    /// A leader has heard that the mode is off.
+    /// A leader has learnt that the mode is off.
     Heard,
 }
 
-/// How far this node's creation of a new cluster has come.
+/// How far this member's bootstrap of a new cluster has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Bootstrap {
     /// This member is not creating a cluster.
@@ -408,12 +411,12 @@ pub(super) enum Bootstrap {
     None,
     /// The claim on `initialize` was sent in this turn.
     Claiming,
-    /// The claim's outcome is unknown since then.
+    /// The outcome of the claim has been unknown since then.
     InDoubt(Moment),
-    /// The claim is ours; the job runs or is about to.
+    /// This member holds the claim. The job is running or about to start.
     Claimed,
-    /// The server runs; documents and the leader key are still to be written.
+    /// The server is running. The documents and the leader key have yet to be written.
     Ready,
-    /// The job failed and has cleaned up; the claim is to be withdrawn.
+    /// The job failed and has cleaned up. The claim has yet to be withdrawn.
     Failed,
 }

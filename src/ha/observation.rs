@@ -23,41 +23,41 @@ pub struct Observation {
     pub wall: WallTime,
     /// Dynamic settings in force, and the local ones the core needs.
     pub settings: Settings,
-    /// My own effective tags.
+    /// This member's effective tags.
     pub tags: Tags,
-    /// The store as last heard in this turn.
+    /// The latest result of reading the store in this turn.
     pub store: StoreView,
-    /// The lease by our own record, whatever the snapshot says.
+    /// The agent's own record of the lease, whatever the snapshot shows.
     pub lease: Option<LeaseView>,
     /// What was already tried in this turn, so that a step is not repeated in it.
     pub tried: Tried,
     pub postgres: Local,
-    /// The one long job.
+    /// The state of the job. Only one job runs at a time.
     pub job: JobView,
-    /// Answers of peers, once asked in this turn; `None` = not asked.
+    /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
     pub watchdog: WatchdogView,
     /// Local requests (REST) that wait for a decision, oldest first.
     pub requests: Vec<Request>,
     /// The agent was told to stop (SIGTERM, SIGINT).
     pub stopping: bool,
-    /// What failsafe mode has agreed on.
+    /// The promises made and received in failsafe mode.
     pub failsafe: FailsafeView,
-    /// Who was last heard, for a leader that may be alone.
+    /// When the store and the other members last answered. A leader uses this to detect that it is isolated.
     pub heard: Heard,
-    /// When this agent was started: what it promised before is not known.
+    /// When this agent started. Promises made before then are unknown.
     pub agent_since: Moment,
-    /// What keeps this node from serving as it should, in words: no space, an unusable directory, an API that does not answer.
+    /// A description of what keeps this member from serving properly, such as a full disk, an unusable directory or an unresponsive API.
     pub ailment: Option<String>,
-    /// Since when something that was written where the data or the WAL lies has not been flushed; `None`: it has, or nothing was written.
+    /// Since when a write to the disk of the data or the WAL has been waiting to be flushed, or `None` if no write is waiting.
     pub disk_hangs_since: Option<Moment>,
-    /// The leader to which this standby listens says nothing.
+    /// Set if the leader that this standby monitors does not respond.
     pub silence: Option<Silence>,
     /// A leader whose container has provably ended.
     pub death: Option<Death>,
-    /// The members' lease of this member as the leader.
+    /// This member's record of the members' lease, as the leader.
     pub holder: HolderView,
-    /// This member's part in another leader's lease.
+    /// This member's record of how it has extended another leader's members' lease.
     pub grant: Option<Grant>,
 }
 
@@ -72,48 +72,49 @@ pub struct Death {
     pub at: Moment,
 }
 
-/// A leader of which nothing is heard: neither its agent nor its PostgreSQL answers.
+/// A leader that does not respond: neither its agent nor its PostgreSQL answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Silence {
     pub of: MemberName,
-    /// When it was last heard.
+    /// When the leader last responded.
     pub since: Moment,
-    /// Its processes are gone: a connection to them was closed, or a new one refused. Else it may only stand still.
+    /// The leader's processes are gone: a connection to them was closed, or a new one was refused. Otherwise it may only be stalled.
     pub gone: bool,
 }
 
-/// What keeps this standby from receiving from its leader (`ha::takeover`).
+/// A cut-off, which keeps this standby from receiving WAL from its leader (`ha::takeover`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cut {
-    /// It holds until `sync` has another revision than this.
+    /// The cut-off lasts as long as `sync` has this revision.
     pub from: Revision,
-    /// The running server has been seen to receive nothing.
+    /// The running server has been confirmed not to receive WAL.
     pub done: bool,
 }
 
 /// Failsafe mode as this node knows it (spec/ha.md §14).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FailsafeView {
-    /// As a member: the word given to a leader.
+    /// The promise that this member has made to a leader.
     pub promise: Option<Promise>,
-    /// As the leader: all members agreed since the store last confirmed the lease; their word holds until then.
+    /// On the leader: the end of the agreement that all members have given since the store last confirmed the lease.
     pub agreed_until: Option<Moment>,
-    /// As the leader: some member may still be bound by its word until then (in the future).
+    /// On the leader: the future time until which some member may still be bound by its promise.
     pub bound_until: Option<Moment>,
 }
 
-/// The word of a member: it does not try to get the leader key before `until`.
+/// A member's promise, in failsafe mode, not to try for the leader key before `until`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
     /// The leader that received the promise.
     pub leader: MemberName,
     pub conn_url: String,
     pub api_url: String,
-    /// One ttl after it was given.
+    /// One `ttl` after the promise was made.
     pub until: Moment,
 }
 
-/// When somebody was last heard: the time at which what was answered had been asked, never later than the answer. `None`: not yet.
+/// When others last answered this member, or `None` if they have not yet. Each time is when the request was sent, so it is never later than the
+/// answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Heard {
     /// The store itself, not its cached snapshot.
@@ -134,12 +135,12 @@ impl Observation {
         }
     }
 
-    /// The store answers, and lets this member read nothing.
+    /// Whether the store answers but refuses all reads by this member.
     pub(super) fn is_refused(&self) -> bool {
         matches!(self.store, StoreView::Silent { refuses: true, .. })
     }
 
-    /// The cluster as last heard, however long ago.
+    /// The last snapshot of the cluster, however old.
     pub(super) fn last_known(&self) -> Option<&Cluster> {
         match &self.store {
             StoreView::Fresh(cluster) => Some(cluster),
@@ -155,33 +156,33 @@ pub struct Settings {
     pub ttl: Duration,
     /// Time between turns when nothing happens.
     pub loop_wait: Duration,
-    /// Budget of a store operation.
+    /// The timeout of a store operation.
     pub retry_timeout: Duration,
     /// Bytes a candidate may lag behind the last published position.
     pub maximum_lag_on_failover: u64,
-    /// Bytes a synchronous standby may lag; `None` = any.
+    /// Bytes a synchronous standby may lag, or `None` for no limit.
     pub maximum_lag_on_syncnode: Option<u64>,
-    /// How long a crashed primary may try to come back before the lock is given away; zero = at once.
+    /// How long a crashed primary may take to start before it gives up the leader key. With zero it gives the key up at once.
     pub primary_start_timeout: Duration,
-    /// Bound of a primary's stop in the synchronous modes; zero = none.
+    /// The timeout of a primary's stop in the synchronous modes. Zero means no limit.
     pub primary_stop_timeout: Duration,
-    /// A running primary that answers no query for so long has failed; zero = never.
+    /// How long a running primary may leave queries unanswered before it counts as failed. Zero means no limit.
     pub primary_answer_timeout: Duration,
-    /// A disk that has taken nothing for so long has failed; `None` = never.
+    /// How long the disk may hang before it counts as failed, or `None` for no limit.
     pub disk_timeout: Option<Duration>,
-    /// Delay of the race while WAL still advances; zero = none.
+    /// How long the election is delayed while WAL is still arriving. Zero means no delay.
     pub primary_race_backoff: Duration,
     /// Refuse candidates behind the cluster's timeline.
     pub check_timeline: bool,
-    /// Maintenance: touch nothing.
+    /// The cluster is paused (maintenance mode).
     pub pause: bool,
     pub synchronous: Synchronous,
     pub failsafe: bool,
-    /// A leader that hears nobody lets its commits wait.
+    /// A leader that can reach neither the store nor a member makes its commits wait.
     pub isolation_hold: bool,
-    /// Entries kept in the history document; zero = all.
+    /// How many entries the history document keeps. Zero means all.
     pub max_timelines_history: usize,
-    /// `standby_cluster` is set: never promote, follow this instead.
+    /// The upstream from `standby_cluster`. If it is set, the leader follows it and never promotes.
     pub standby_cluster: Option<Upstream>,
     /// A `bootstrap` section (or its default) allows this node to create the cluster.
     pub may_bootstrap: bool,
@@ -191,7 +192,7 @@ pub struct Settings {
     pub may_replace_diverged: bool,
     /// The directory may be replaced by a clone after a failed rewind (`remove_data_directory_on_rewind_failure`).
     pub may_replace_unrewindable: bool,
-    /// One that no rewind can mend may be replaced if it is kept aside (`keep_diverged`).
+    /// A directory that pg_rewind cannot repair may be replaced if it is kept aside (`keep_diverged`).
     pub may_set_aside: bool,
     /// A replica method works without a leader (`no_leader`).
     pub may_clone_without_leader: bool,
@@ -201,21 +202,21 @@ pub struct Settings {
     pub use_slots: bool,
     /// Hand the leader key straight to the candidate in a switchover (spec/ha.md §23.4).
     pub hand_over: bool,
-    /// Time kept before the lease's end in which PostgreSQL must be stopped (S1's margin).
+    /// How long before the lease ends the stop of PostgreSQL begins (the margin of S1).
     pub stop_margin: Duration,
     /// How long before the lease's end an armed watchdog device resets the host; zero without one.
     pub reset_margin: Duration,
     /// A leader whose container has provably ended is replaced before its lease ends, in the asynchronous mode.
     pub fast_failover: bool,
-    /// How long a silent leader is tolerated in the synchronous modes; `None`: to the end of its lease.
+    /// How long a leader may be silent in the synchronous modes. With `None` it is not replaced before its lease ends.
     pub silence_limit: Option<Duration>,
-    /// How long this member may be silent as the leader in the asynchronous mode; `None`: to the end of its lease.
+    /// How long this member may be silent as the leader in the asynchronous mode. With `None` it is not replaced before its lease ends.
     pub members_timeout: Option<Duration>,
 }
 
 impl Settings {
-    /// How long the server of a leader may take when it was decided to start or to prepare it. `primary_start_timeout` of zero means that
-    /// others go first; with nobody to go first it has one lease.
+    /// The timeout for starting or preparing a leader's server. A `primary_start_timeout` of zero means that other members take over first. If none
+    /// can, the timeout is one `ttl`.
     #[must_use]
     pub fn start_patience(&self) -> Duration {
         if self.primary_start_timeout.is_zero() {
@@ -247,7 +248,7 @@ pub enum Synchronous {
     },
 }
 
-/// What the store said in this turn.
+/// The result of reading the store in this turn.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(
     clippy::large_enum_variant,
@@ -256,23 +257,23 @@ pub enum Synchronous {
 pub enum StoreView {
     /// A snapshot of this turn (at least as new as this node's own last write).
     Fresh(Arc<Cluster>),
-    /// No answer within the budget.
+    /// The store gave no snapshot within the timeout.
     Silent {
-        /// When it last answered; `None` = never.
+        /// When the store last answered, or `None` if it never has.
         since: Option<Moment>,
         /// The last snapshot, for topology only.
         last: Option<Arc<Cluster>>,
-        /// It does answer, and lets this member read nothing.
+        /// The store does answer, but refuses all reads by this member.
         refuses: bool,
     },
 }
 
-/// Our own record of the lease.
+/// The agent's own record of the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseView {
     /// When the last successful acquire or renewal was SENT.
     pub sent: Moment,
-    /// `sent` and its term ([`super::lease_term`]): after this the store may give the key to somebody else.
+    /// `sent` plus the term ([`super::lease_term`]). After this the store may give the key to another member.
     pub expires: Moment,
 }
 
@@ -281,7 +282,7 @@ pub struct LeaseView {
 pub struct Tried {
     /// Outcome of a renewal in this turn.
     pub renew: Option<Outcome>,
-    /// The store answered the renewal, and rejects the request itself: the outcome is `Unknown`.
+    /// The store answered the renewal but rejected the request itself. The outcome in `renew` is then `Unknown`.
     pub rejected: bool,
     /// Outcome of an acquisition (acquire, adopt, take) in this turn.
     pub acquire: Option<Outcome>,
@@ -293,10 +294,11 @@ pub struct Tried {
     pub hand_over: Option<Outcome>,
     /// Outcome of a release in this turn.
     pub release: Option<Outcome>,
-    /// Outcome of a change of `synchronous_standby_names` in this turn: `Done` = seen in force, `Unknown` = written, not seen yet.
+    /// Outcome of a change of `synchronous_standby_names` in this turn. `Done` means that the value was seen in force, and `Unknown` that it was
+    /// written but not seen yet.
     pub names: Option<Outcome>,
-    /// Outcome of asking the members in failsafe mode: `Done` = all agreed, and the lease was extended; `Unknown` = the store answered
-    /// first.
+    /// Outcome of asking the members in failsafe mode. `Done` means that all agreed and the lease was extended, and `Unknown` that the store
+    /// answered first.
     pub failsafe: Option<Outcome>,
     /// Outcome of [`super::Step::CutOff`] in this turn.
     pub cut_off: Option<Outcome>,
@@ -313,9 +315,9 @@ pub struct Tried {
 pub enum Outcome {
     /// The store applied the write.
     Done,
-    /// The store said no.
+    /// The store refused the write.
     Refused,
-    /// It may have happened.
+    /// The write may or may not have been applied.
     Unknown,
 }
 
@@ -323,76 +325,77 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Local {
     pub directory: Directory,
-    /// The data there were made by an upgrade, of those with this identifier.
+    /// The system identifier of the data from which an upgrade produced the local data.
     pub succeeds: Option<SystemId>,
-    /// No server has been started on them since: they may not be the cluster's.
+    /// No server has been started on the upgraded data yet, so it may not be the cluster's data.
     pub untried: bool,
     pub process: Process,
-    /// My role as published.
+    /// This member's role as published.
     pub role: Role,
-    /// My state as published.
+    /// This member's state as published.
     pub state: PgState,
     /// Server version, once known.
     pub version: Option<PgVersion>,
     /// Recovery is configured (standby.signal, recovery.signal, recovery.conf).
     pub standby_configured: bool,
-    /// It was a primary on this timeline before it was started as the standby of nobody, by a mark that outlives the agent.
+    /// The timeline on which the server was a primary before it was started as a standby without an upstream. It comes from a marker that survives
+    /// a restart of the agent.
     pub was_primary_on: Option<Timeline>,
-    /// Which timeline was opened last in the history of the data, and by whom, as far as that was written down there.
+    /// The latest timeline in the history of the data and the member that opened it, if that was recorded with the data.
     pub opener: Option<(Timeline, MemberName)>,
-    /// pg_rewind has begun to change the directory and did not finish: no server may start there. The path of the mark that says so.
+    /// The path of the marker that shows that pg_rewind began to change the directory and did not finish. No server may start there.
     pub half_rewound: Option<String>,
-    /// Where it stands, when it runs and answered in this turn.
+    /// The server's position, if it is running and has answered in this turn.
     pub position: Option<Position>,
-    /// It runs, answers, and does not say where it stands: why, and what to do about it.
+    /// Set if the server is running but refuses to report its position. The text gives the cause and the remedy.
     pub refusal: Option<String>,
-    /// What the replication settings on disk point to; `None` = nothing configured.
+    /// The upstream in the replication settings on disk, or `None` if none is configured.
     pub follows: Option<Upstream>,
     /// Whether this history is a prefix of the leader's, as last checked.
     pub divergence: Divergence,
     /// Replay is paused because `max_*` settings are below the primary's.
     pub replay_paused: bool,
-    /// Who decides `synchronous_standby_names` in the files here; `None` = nobody has since the agent started.
+    /// The source of `synchronous_standby_names` in the local files, or `None` if it has not been set since the agent started.
     pub standby_names: Option<StandbyNames>,
-    /// What the running server says of synchronous replication.
+    /// The state of synchronous replication as the running server reports it.
     pub replication: Option<Replication>,
-    /// Logical slots of the leader that this standby should have and has not.
+    /// The leader's logical slots that this standby should have but lacks.
     pub missing_slots: Vec<String>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
-    /// It is cut off from its leader.
+    /// The cut-off from the leader, if there is one.
     pub cut: Option<Cut>,
-    /// When this standby was last seen to have received WAL: when it had been looked at before.
+    /// When this standby last received WAL. This is the time of the last sample before its position advanced.
     pub received_at: Option<Moment>,
 }
 
-/// Who decides `synchronous_standby_names`.
+/// The source of `synchronous_standby_names`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandbyNames {
     /// The user's configuration.
     Configured,
-    /// The core: this value; `None` = unset.
+    /// The core sets this value. With `None` the setting is unset.
     Managed(Option<String>),
 }
 
-/// Synchronous replication as the running server has it (spec/ha.md §12.1).
+/// The state of synchronous replication as the running server reports it (spec/ha.md §12.1).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replication {
-    /// When it was asked.
+    /// When the server was queried.
     pub at: Moment,
     /// `synchronous_standby_names` in force.
     pub names: String,
     /// What a commit waits for, by `synchronous_commit`.
     pub acknowledged: Acknowledged,
-    /// Who is connected.
+    /// The connected standbys.
     pub standbys: Vec<Connection>,
-    /// The checkpointer is at work and may not have read its settings since they were changed. Asked for while
-    /// [`super::Memory::waits_for_checkpointer`]; `false` otherwise, and where it cannot be known.
+    /// The checkpointer is busy and may not have reloaded its settings since they changed. This is queried only while
+    /// [`super::Memory::waits_for_checkpointer`] is true. It is `false` otherwise, and where it cannot be known.
     pub checkpointing: bool,
 }
 
 impl Replication {
-    /// This member receives from here, and has caught up.
+    /// Whether `member` streams from this server and has finished catching up.
     pub(super) fn is_streamed_by(&self, member: &MemberName) -> bool {
         let folded = member.folded();
         self.standbys
@@ -415,11 +418,11 @@ pub enum Acknowledged {
 /// A standby's connection (a row of `pg_stat_replication`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connection {
-    /// Its application_name.
+    /// The connection's `application_name`.
     pub name: String,
-    /// It streams (is not catching up or taking a backup).
+    /// The standby is streaming, rather than catching up or taking a backup.
     pub streaming: bool,
-    /// What it is to commits.
+    /// The connection's `sync_state`.
     pub standing: SenderSyncState,
     pub written: Option<Lsn>,
     pub flushed: Option<Lsn>,
@@ -439,10 +442,10 @@ pub enum SenderSyncState {
 pub enum Directory {
     /// Missing or empty by the rule of spec/postgres-management.md §1.3.
     Empty,
-    /// Cannot be read; the text says why.
+    /// The directory cannot be read. The text gives the reason.
     Inaccessible(String),
     Present {
-        /// Its identifier; `None` = the control file is unreadable: broken.
+        /// The system identifier, or `None` if the control file is unreadable and the directory is therefore broken.
         system_id: Option<SystemId>,
         /// The control file's facts, if readable.
         control: Option<Control>,
@@ -480,16 +483,16 @@ pub enum ControlState {
 pub enum Process {
     /// No postmaster.
     Down {
-        /// It died without having been asked to stop.
+        /// The postmaster exited without having been asked to stop.
         crashed: bool,
     },
-    /// Alive, does not accept connections yet.
+    /// The postmaster is running but does not accept connections yet.
     Starting { since: Moment },
     /// Accepts connections.
     Up,
 }
 
-/// Where the running server stands.
+/// The role and WAL position of the running server.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Position {
     /// Out of recovery: it accepts writes.
@@ -502,7 +505,7 @@ pub enum Position {
     Standby {
         /// Its timeline, if known.
         timeline: Option<Timeline>,
-        /// Received position (zero: none).
+        /// The received position, or zero if there is none.
         received: Lsn,
         replayed: Lsn,
         /// How it receives WAL.
@@ -539,16 +542,16 @@ pub enum Divergence {
     Unchecked,
     /// A prefix of this leader's history.
     Prefix { of: Source },
-    /// Diverged; the text says where, for people.
+    /// The histories have diverged.
     Diverged {
         from: Source,
-        /// In words, with timelines and positions.
+        /// A description of where they diverged, with timelines and positions.
         detail: String,
     },
     /// A rewind was tried and failed.
     RewindFailed {
         from: Source,
-        /// So will every other: the directory lacks WAL of its own, and no archive has it.
+        /// Every further rewind will fail too, because the directory lacks some of its own WAL and no archive has it.
         for_good: bool,
     },
 }
@@ -557,14 +560,14 @@ pub enum Divergence {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Peer {
     pub name: MemberName,
-    /// What it said; `None` = unreachable, or its PostgreSQL does not answer.
+    /// The member's answer, or `None` if it is unreachable or its PostgreSQL does not answer.
     pub answer: Option<PeerAnswer>,
-    /// What it said that its PostgreSQL is doing; `None` = nothing.
+    /// The state of its PostgreSQL as the member reported it, or `None` if it reported none.
     pub state: Option<PgState>,
 }
 
 impl Peer {
-    /// One that was not heard.
+    /// A peer that did not answer.
     #[must_use]
     pub fn silent(name: MemberName) -> Peer {
         Peer {
@@ -574,7 +577,7 @@ impl Peer {
         }
     }
 
-    /// It was heard, and is no primary nor about to become one.
+    /// Whether the peer has answered and is neither a primary nor about to become one.
     pub(super) fn is_no_primary(&self) -> bool {
         let standby = self.answer.as_ref().is_some_and(|it| it.in_recovery);
         let stopped = matches!(
@@ -589,8 +592,8 @@ impl Peer {
         stopped || standby
     }
 
-    /// It was heard and cannot say how much it has, because its PostgreSQL is between a stop and the start that follows. One that has failed
-    /// is tried again.
+    /// Whether the peer has answered but cannot report its position, because its PostgreSQL is between a stop and the next start. That includes a
+    /// failed start, which is retried.
     pub(super) fn is_returning(&self) -> bool {
         let between = matches!(
             self.state,
@@ -612,48 +615,48 @@ impl Peer {
 /// A usable answer.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PeerAnswer {
-    /// It is in recovery.
+    /// The peer's server is in recovery.
     pub in_recovery: bool,
     /// Position of a standby: max(received, replayed); of a primary: its flush position.
     pub lsn: Lsn,
-    /// Its timeline, if it knows.
+    /// The peer's timeline, if it knows it.
     pub timeline: Option<Timeline>,
-    /// The identifier of its data, if it says so.
+    /// The system identifier of the peer's data, if it reports one.
     pub system_id: Option<SystemId>,
     pub tags: Tags,
-    /// Its required watchdog is unusable.
+    /// The peer requires a watchdog, and the device is unusable.
     pub watchdog_failed: bool,
-    /// It says that it could not serve.
+    /// The peer reports that it could not serve as leader.
     pub cannot_serve: bool,
-    /// It has not replayed yet what it had received before it was started: it has more than `lsn` says.
+    /// The peer is still replaying WAL that it received before its start, so it has more WAL than `lsn` shows.
     pub replaying: bool,
-    /// It receives WAL from a server that runs.
+    /// The peer streams WAL from a running server.
     pub streaming: bool,
-    /// Its tie to the leader at a moment before `lsn` was read.
+    /// The peer's tie to the leader, at a moment before `lsn` was read.
     pub tie: Tie,
-    /// The leader of which it hears nothing.
+    /// The leader that the peer suspects of being dead.
     pub suspects: Option<MemberName>,
-    /// Whose WAL it has, as far as it knows.
+    /// The origin of the peer's WAL, as far as it knows.
     pub received: Option<Received>,
-    /// Its part in the members' lease.
+    /// The peer's record of how it has extended the members' lease.
     pub grant: Option<Grant>,
 }
 
-/// Where the WAL of a standby comes from. Of two standbys that have received the same leader's WAL on the same timeline, the one that has
-/// more continues the history of the other: that needs no comparison.
+/// The origin of a standby's WAL. If two standbys have received the same leader's WAL on the same timeline, the one with more WAL continues the
+/// history of the other, and no comparison is needed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Received {
-    /// The leader from which it has streamed.
+    /// The leader from which the standby has streamed.
     pub from: MemberName,
-    /// The timeline of both then.
+    /// The timeline of both the leader and the standby at that time.
     pub timeline: Timeline,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchdogView {
-    /// It is armed, or need not be: the mode is off, or `automatic` and the device does not work.
+    /// The device is armed, or need not be because the mode is off, or is `automatic` and the device does not work.
     pub armed: bool,
-    /// It is or could be armed, or the mode is not `required`.
+    /// The device is armed or could be, or the mode is not `required`.
     pub usable: bool,
 }
 
@@ -661,13 +664,13 @@ pub struct WatchdogView {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Request {
     Restart {
-        /// Bound of the start; `None` = primary_start_timeout.
+        /// The timeout of the start. With `None`, `primary_start_timeout` applies.
         timeout: Option<Duration>,
         data: Data,
     },
     /// Wipe and clone again.
     Reinitialize {
-        /// Cancel a running job for it.
+        /// Cancel a running job to make way for the request.
         force: bool,
         /// Clone from the leader even if a replica is preferred.
         from_leader: bool,

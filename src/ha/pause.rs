@@ -1,4 +1,5 @@
-//! Maintenance: touch nothing (spec/ha.md §11). The key follows what PostgreSQL is, never the other way round.
+//! Decisions in a paused cluster, where the agent leaves PostgreSQL alone (spec/ha.md §11). The key follows the role of PostgreSQL, never the other
+//! way round.
 
 use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
@@ -8,12 +9,12 @@ use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{bootstrap, leader, race, recovery, replica, standby, switchover};
 
-/// Everything that happens while paused.
+/// Decides while the cluster is paused.
 pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !turn.paused() {
         return PASS;
     }
-    // A leader that a switchover has stopped comes back as if there were no pause, and so does a member that was to be copied anew.
+    // A leader that a switchover has stopped is restarted despite the pause, and so is a member that was to be cloned again.
     let returning = (turn.memory.switchover.stopped_leader || turn.memory.downtime.returns)
         && matches!(turn.obs.postgres.process, Process::Down { .. });
     let has_source = turn.memory.downtime.returns && cluster.leader.is_some() && !turn.leads;
@@ -73,7 +74,7 @@ fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step,
     }
 }
 
-/// A primary, or what cannot be kept from becoming one, is the leader if nobody else is.
+/// Tries for the free key on a primary, or on a server whose promotion cannot be stopped.
 fn take_free_key(turn: &Turn<'_>) -> (Step, Why) {
     let tried = &turn.obs.tried;
     if tried.acquire.is_none() && tried.release.is_none() {
@@ -94,7 +95,7 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             if turn.promotion_has_begun() {
                 leader::see_through(turn)
             } else if named {
-                // What was asked for includes what it needs.
+                // The requested promotion includes any restart that it needs.
                 replica::make_room(turn).unwrap_or_else(|| leader::promote(turn, cluster))
             } else {
                 (Step::Release { publish: None }, Why::NotPrimaryPaused)

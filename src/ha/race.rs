@@ -15,11 +15,11 @@ use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
 use super::{death, disk, failsafe, serving, standby, switchover};
 
-/// How long the election waits for the last leader.
+/// How long the election waits for the last leader's answer.
 const PATIENCE_LAST_LEADER: Duration = Duration::from_millis(300);
-/// Others are about to turn away from the last leader.
+/// How soon to check again while other standbys are about to disconnect from the last leader.
 const SOON_MILLIS: u64 = 30;
-/// A member that holds back looks again this soon, should no event come.
+/// How soon a member that holds back checks again, if no event wakes it earlier.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
 
 /// A running primary tries once for a free key, as after a resume, an import of an existing server, or a key deleted by hand. It does not
@@ -33,7 +33,7 @@ pub(super) fn as_primary(turn: &Turn<'_>) -> Choice {
     may_try.then_some((Step::Acquire, Why::PrimaryTakesFreeKey))
 }
 
-/// A standby, and the key is free.
+/// Decides for a running standby while the key is free.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     turn.wake_in(LOOK_AGAIN_MILLIS);
     let outcome = match turn.obs.tried.acquire {
@@ -68,7 +68,7 @@ fn lost(turn: &mut Turn<'_>, outcome: Outcome) -> (Step, Why) {
     }
 }
 
-/// `primary_race_backoff`: while WAL still arrives, the primary may only have lost the store (spec/ha.md §5.8).
+/// Applies `primary_race_backoff`. While WAL is still arriving, the primary may only have lost its connection to the store (spec/ha.md §5.8).
 fn back_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let backoff = turn.obs.settings.primary_race_backoff;
     let named = cluster
@@ -155,8 +155,8 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me)) {
         return Some((Step::Rest, Why::NotSynchronous));
     }
-    // Somebody brings existing servers under our care, and this is not the one to begin with (spec/ha.md §5.6). The primary of a
-    // standby cluster is elsewhere: there any of them will do.
+    // Existing servers are being adopted, and their primary must come first (spec/ha.md §5.6). A standby cluster has its primary elsewhere, so any
+    // of its servers may come first.
     if !turn.memory.belongs && obs.settings.standby_cluster.is_none() {
         return Some((Step::Rest, Why::StandbyBeforeItsPrimary));
     }
@@ -178,8 +178,8 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     behind_timeline(turn, cluster)
 }
 
-/// An agent that has seen no leader yet knows only those members that are in the store right now. After an outage that is nobody at first,
-/// and whoever has what this member lacks may be about to appear.
+/// Delays a lagging member whose agent has seen no leader yet, and so knows only the members that are in the store right now. After an outage there
+/// are none at first, and a member with the missing WAL may be about to appear.
 fn await_members(turn: &mut Turn<'_>, lag: u64) -> Choice {
     if turn.memory.last_leader.is_some() {
         return PASS;
@@ -194,8 +194,8 @@ fn await_members(turn: &mut Turn<'_>, lag: u64) -> Choice {
     Some((Step::Rest, Why::AwaitingMembers { bytes: lag }))
 }
 
-/// What makes a standby leader is that it receives from the remote primary. A member of a paused standby cluster that does so is its leader,
-/// as a running primary is that of another paused cluster: a store that has lost the cluster's keys gets them from the leader alone.
+/// Lets a member of a paused standby cluster take the free key if it is configured to follow the remote primary. That makes it the leader, like the
+/// running primary of any other paused cluster. It matters because only a leader restores the cluster's keys in a store that has lost them.
 pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let remote = obs.settings.standby_cluster.as_ref()?;
@@ -218,8 +218,8 @@ pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     Some((Step::Acquire, Why::StandbyLeaderTakesFreeKey))
 }
 
-/// The key has gone from one member to another without a race here: what would have kept this member from winning one. Tools and runbooks for
-/// Patroni, whose members race in every change of the leader, look for these lines. `before`: the cluster as it was seen last.
+/// Returns what would have kept this member from winning an election, after the key has moved between two other members without one. Patroni's
+/// members hold an election at every change of leader, so its tools and runbooks look for these log lines. `before` is the previous snapshot.
 #[must_use]
 pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
     let cluster = obs.cluster()?;
@@ -248,7 +248,7 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
     if sync.leader.is_some() && !is_synchronous {
         return Some(Why::NotSynchronous);
     }
-    // What the last leader had written when it gave the key away.
+    // The position of the last leader when it gave up the key.
     let lsn = cluster.status.optime;
     let (peer, mine) = (new.clone(), obs.tags.leader_priority());
     if position.lsn() < lsn {
@@ -258,7 +258,8 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
     (mine < theirs).then_some(Why::PeerPreferred { peer, theirs, mine })
 }
 
-/// The named candidate of a paused cluster. A planned change takes a synchronous standby that is up to date, as everywhere.
+/// Decides for the named candidate in a paused cluster. As in any cluster, a switchover in a synchronous mode needs an up-to-date synchronous
+/// standby.
 pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let planned =
         switchover::in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
@@ -271,7 +272,7 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// The named candidate takes the key without asking, unless somebody may go on as the leader in failsafe mode without its word.
+/// Lets the named candidate take the key. It asks the others first only if a leader may be continuing in failsafe mode without its promise.
 pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if failsafe::must_ask(turn, cluster) {
         let whom = voters(turn, cluster, switchover::in_force(turn, cluster));
@@ -304,7 +305,7 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
-/// Asks the others and compares.
+/// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
 fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let request = switchover::in_force(turn, cluster);
     let whom = voters(turn, cluster, request);
@@ -344,11 +345,11 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     (Step::Acquire, Why::Racing)
 }
 
-/// What speaks against this member.
+/// A reason for this member not to take the key.
 struct Objection {
     why: Why,
-    /// For as long as the answers are these. Else the election waits for the other one, for one lease at most: it may never take the
-    /// key (it does not reach the store, failsafe mode leaves it out, or what it ails from prevents it).
+    /// The objection stands for as long as the answers stay the same. Otherwise the election waits at most one `ttl` for the other member, which
+    /// may never take the key: it may not reach the store, be outside the failsafe topology, or be unable to serve.
     lasts: bool,
 }
 
@@ -361,8 +362,8 @@ fn awaits_others(turn: &mut Turn<'_>) -> bool {
     now < until
 }
 
-/// Members that answer and cannot say yet how much they have: the election waits for them, for one lease at most. In the synchronous
-/// modes they do not vote meanwhile (`facts::election`), which needs no bound.
+/// Waits at most one `ttl` for members that answer but cannot report their final position yet. The synchronous modes need no such wait, because
+/// those members do not vote meanwhile (`facts::election`).
 fn await_positions(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -382,7 +383,7 @@ fn await_positions(
     Some((Step::Rest, why))
 }
 
-/// A peer that still replays what it had received before its start has more than it says.
+/// Finds a peer that is still replaying WAL from before its start, and so has more WAL than it reports.
 fn replaying(answers: &[(MemberName, PeerAnswer)], until: Moment) -> Option<Why> {
     let (peer, _) = answers
         .iter()
@@ -391,9 +392,9 @@ fn replaying(answers: &[(MemberName, PeerAnswer)], until: Moment) -> Option<Why>
     Some(Why::PeerReplaying { peer, until })
 }
 
-/// This member has never seen the newest timeline, and a peer whose PostgreSQL is about to run may hold what was acknowledged on it: the
-/// last leader, say, that stepped down when the store fell silent for all. Were the key taken now, both would open a timeline of the
-/// same number besides, which pg_rewind cannot tell apart.
+/// Finds a peer whose PostgreSQL is about to start, if this member has never seen the newest timeline. That peer may have commits that were
+/// acknowledged on it. For example, it may be the last leader, which demoted itself when all members lost the store. Taking the key now would also
+/// create two timelines with the same number, which pg_rewind cannot distinguish.
 fn returning(turn: &Turn<'_>, cluster: &Cluster, until: Moment) -> Option<Why> {
     let behind = turn.my_timeline() < cluster.timeline();
     if !behind || turn.obs.settings.standby_cluster.is_some() {
@@ -429,13 +430,13 @@ pub(super) fn voters(
         let led = turn.memory.last_leader.as_ref() == Some(&member.name);
         let candidate =
             request.is_some_and(|request| request.candidate.as_ref() == Some(&member.name));
-        // One that never leads does not vote either, unless it holds what was acknowledged; but the last leader is asked whether it is
-        // still a primary.
+        // A member that never leads does not vote either, unless it holds acknowledged commits. The last leader is always asked, because it may
+        // still be a primary.
         let votes = electorate.is_some_and(|electorate| electorate.includes(&member.name));
         if !member.tags.never_leads() || led || candidate || votes {
             let asked = turn.asked(member, alive);
             voters.extend(asked.map(|asked| Asked {
-                // Its leader key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
+                // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
                 patience: if led {
                     asked.patience.min(PATIENCE_LAST_LEADER)
                 } else {
@@ -456,7 +457,7 @@ pub(super) fn voters(
     voters
 }
 
-/// A switchover or failover that has lost its leader (spec/ha.md §6.5).
+/// Holds this member back for a requested switchover or failover while the key is free (spec/ha.md §6.5).
 fn manual(
     turn: &mut Turn<'_>,
     request: &FailoverRequest,
@@ -464,7 +465,7 @@ fn manual(
 ) -> Choice {
     let now = turn.obs.now;
     let able = |answer: &PeerAnswer| answer.in_recovery && limitation(answer).is_none();
-    // What is wrong with the member that a failover names, its operator knows.
+    // An operator who names a member in a failover is assumed to know about its problem.
     let accepted = |answer: &PeerAnswer| {
         let ails = limitation(answer) == Some(Limitation::CannotServe);
         able(answer) || (answer.in_recovery && ails && request.leader.is_none())
@@ -512,8 +513,8 @@ pub(super) fn primary_alive(answers: &[(MemberName, PeerAnswer)]) -> Option<Why>
     Some(Why::PrimaryAlive { peer: peer.clone() })
 }
 
-/// The first answer that speaks against this member, a mere preference last (spec/ha.md §6.3). Members that could not serve do not speak
-/// against those that could, only against each other.
+/// Returns the first objection to this member in the answers. A mere preference comes last (spec/ha.md §6.3). A member that cannot serve normally
+/// counts only against others that cannot serve either.
 fn objection(
     turn: &Turn<'_>,
     cluster: &Cluster,
@@ -536,7 +537,7 @@ fn objection(
     let ailing = turn.memory.cannot_serve().is_some();
     let mut preference = None;
     for (peer, answer) in answers {
-        // What was acknowledged on a timeline that this member has never seen is worth waiting for.
+        // Commits that were acknowledged on a timeline that this member has never seen are worth waiting for.
         let newer = answer.timeline > turn.my_timeline()
             && turn.my_timeline().is_some()
             && turn.obs.settings.standby_cluster.is_none();
@@ -547,7 +548,7 @@ fn objection(
                 continue;
             }
         };
-        // A timeline that the store does not know was opened by a leader who lost the store before it could tell.
+        // A timeline that the store does not know was opened by a leader that lost the store before it could publish it.
         let untold = answer.timeline > turn.my_timeline();
         if (untold || !wrote_the_newest(turn, cluster))
             && election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine))
@@ -577,9 +578,12 @@ fn objection(
     preference.map(|why| Objection { why, lasts: false })
 }
 
-/// This member opened the newest timeline of the cluster and is on it: what others have beyond its end is not of the cluster's
-/// history (a standby never receives what its primary has not flushed). Without this a diverged member could block everybody. Not in a
-/// standby cluster: there the newest is the remote primary's. Nor with data from a backup, which lacks what was written here since.
+/// Whether this member opened the cluster's newest timeline and is still on it. WAL that others have beyond its end is then not part of the
+/// cluster's history, because a standby never receives what its primary has not flushed. Without this rule a diverged member could block all
+/// others.
+///
+/// The rule does not apply in a standby cluster, where the newest timeline is the remote primary's. It also does not apply to data from a backup,
+/// which lacks what this member wrote since.
 fn wrote_the_newest(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let has_all = !turn.memory.history.restored && turn.my_lsn() >= cluster.status.optime;
     if turn.obs.settings.standby_cluster.is_some() || !has_all {

@@ -1,9 +1,9 @@
-//! Reads while the store is silent: nobody can say who leads, so nobody may write here, and what is there can still be read (Patroni
-//! documentation, "DCS Failsafe Mode": without its store the primary goes on "read-only").
+//! Serves reads while the store does not answer. The leader is unknown then, so this member must not take writes, but its data can still be read.
+//! Patroni's primary also continues "read-only" without its store (Patroni documentation, "DCS Failsafe Mode").
 //!
-//! A server that was stopped because its lease ended, or that nobody covers with one, is started as the standby of nobody. What makes it
-//! one is on disk before it starts, so that it never takes a write, whoever starts it again. Once the store answers it counts as a former
-//! primary (`rejoin`).
+//! A server that was stopped because its lease ended, or that has no lease, is started as a standby without an upstream. The standby configuration
+//! is on disk before the start, so the server takes no writes, no matter who starts it again. Once the store answers, it counts as a former primary
+//! (`rejoin`).
 
 use crate::cluster::Initialize;
 
@@ -14,13 +14,13 @@ use super::observation::{Directory, Divergence, Process, Upstream};
 use super::turn::{Choice, PASS, Turn};
 use super::{failsafe, isolation, recovery};
 
-/// Starts the server that is down. Not in pause, and not while stopping: both are decided before.
+/// Starts a stopped server. The callers have already handled a paused cluster and a shutdown.
 pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
     if !down || turn.is_at_work() || !may_start(turn) {
         return PASS;
     }
-    // Until nothing is left of its lease it may go on where it stands, once the store answers; a standby would have to open a timeline.
+    // While the lease lasts, the server may resume as a primary once the store answers. As a standby it would need a new timeline.
     if let Some(lease) = turn.obs.lease {
         turn.wake_by(lease.expires);
         return PASS;
@@ -30,7 +30,7 @@ pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
     if let Some(choice) = recovery::pause_after_failure(turn) {
         return Some(choice);
     }
-    // Where this server is a primary again nobody may be left for its commits to wait for.
+    // Remove the setting that holds commits. Otherwise, if this server became a primary again, they would wait for a standby that does not exist.
     if let Some(choice) = isolation::forget(turn) {
         return Some(choice);
     }
@@ -43,7 +43,7 @@ pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
     Some((Step::Start(Job::StartStandby { of }), why))
 }
 
-/// The directory is whole, and this cluster's.
+/// Whether the data directory is intact and belongs to this cluster.
 fn may_start(turn: &Turn<'_>) -> bool {
     let readable = match &turn.obs.postgres.directory {
         Directory::Present { system_id, control } => system_id.is_some() && control.is_some(),
@@ -64,16 +64,16 @@ fn may_start(turn: &Turn<'_>) -> bool {
             Initialize::Done(theirs) => turn.system_id() == Some(theirs),
             Initialize::Absent | Initialize::InProgress | Initialize::Invalid(_) => false,
         });
-    // Whether an upgrade is the cluster's, only the store can say.
+    // Only the store can show whether an upgrade has taken effect for the cluster.
     let is_ours = in_a_cluster && !turn.obs.postgres.untried;
     readable && created && is_ours && turn.obs.postgres.half_rewound.is_none()
 }
 
-/// A standby starts as it was, or below the leader that has its word; whatever may have written, or has left its leader's history, receives
-/// from nobody.
+/// The upstream to start with, or `None` if the server must stay down. A standby keeps its upstream, or else follows the leader that has its
+/// failsafe promise. A server that may have taken writes, has diverged or is cut off gets no upstream.
 fn below_whom(turn: &Turn<'_>) -> Option<Upstream> {
     let postgres = &turn.obs.postgres;
-    // A copy answers nobody before it has received what was written while it was made.
+    // A new copy accepts no connections until it has received the WAL that was written while it was made.
     if turn.memory.downtime.fresh || turn.control().is_some_and(|it| it.backup_label) {
         return None;
     }

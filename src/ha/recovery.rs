@@ -1,4 +1,4 @@
-//! PostgreSQL is down, starting, does not answer, or is not ours; and how a leader brings its own back (spec/ha.md §5.3, §5.6, §5.7).
+//! Handles a PostgreSQL that is down, starting, unresponsive or from another cluster, and restarts a leader's server (spec/ha.md §5.3, §5.6, §5.7).
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{lost_key, rejoin, serving, switchover, sync, upgrade};
 
-/// After a start failed it is tried again so much later, if nothing else happens.
+/// How soon a failed start is retried, if no event wakes the loop earlier.
 const TRY_AGAIN_MILLIS: u64 = 1000;
 
-/// Whose data is this? (spec/ha.md §5.6)
+/// Checks that the data directory has a readable control file and belongs to this cluster (spec/ha.md §5.6).
 pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let Directory::Present { system_id, control } = &turn.obs.postgres.directory else {
         return PASS;
@@ -42,7 +42,7 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Another cluster's data: the agent ends; PostgreSQL is stopped, the key released.
+/// Handles data from another cluster: stops PostgreSQL, releases the key, and exits the agent.
 pub(super) fn foreign(turn: &mut Turn<'_>, mine: SystemId, theirs: SystemId) -> (Step, Why) {
     let me = turn.obs.me.clone();
     let why = Why::SystemIdMismatch { me, mine, theirs };
@@ -56,9 +56,9 @@ pub(super) fn foreign(turn: &mut Turn<'_>, mine: SystemId, theirs: SystemId) -> 
     (step, why)
 }
 
-/// The directory cannot be read.
+/// Decides for a member whose data directory cannot be read.
 pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str) -> (Step, Why) {
-    // A disk that has not answered since the agent started looks the same, and then no server is known to run.
+    // A disk that has hung since the agent started looks the same, and in that case no server is known to be running.
     if turn.memory.history.was_primary_on.is_some()
         && let Some(choice) = lost_key::stop_if_unfit(turn, cluster)
     {
@@ -80,7 +80,7 @@ pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str)
     )
 }
 
-/// The postmaster runs and has not said where it stands, or refuses to: it serves others all the same.
+/// The reason to report when the postmaster runs but has not given its position, or refuses to. It may still be serving other clients.
 pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
     match turn.obs.postgres.refusal.clone() {
         Some(detail) => Why::LockedOut { detail },
@@ -88,8 +88,8 @@ pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
     }
 }
 
-/// The postmaster runs and does not answer queries. A primary that does so for long has failed like one that is down: the lease must
-/// not be renewed for it for ever.
+/// Decides when the postmaster runs but does not answer queries. A primary that stays unresponsive has failed like one that is down, so its lease
+/// must not be renewed forever.
 pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
         return choice;
@@ -121,7 +121,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// The postmaster does not accept connections yet and no job of ours starts it.
+/// Decides when the postmaster does not accept connections yet and no job is starting it.
 pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) -> (Step, Why) {
     if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
         return choice;
@@ -155,8 +155,8 @@ fn too_slow(turn: &mut Turn<'_>, cluster: &Cluster, took: Duration) -> (Step, Wh
     }
 }
 
-/// The leader of a standby cluster lets its crashed server recover before it compares histories. It leads on without serving no longer
-/// than one whose server starts, if another can lead (spec/ha.md §5.2).
+/// Limits the crash recovery that the leader of a standby cluster runs before it compares histories. If another member can lead, the limit is the
+/// same as for a start (spec/ha.md §5.2).
 pub(super) fn recovering(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) -> Choice {
     let timeout = turn.obs.settings.primary_start_timeout;
     let after = turn.obs.now.since(since);
@@ -174,7 +174,7 @@ pub(super) fn recovering(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) 
     }
 }
 
-/// The job that was to start the leader's server in place has failed or timed out.
+/// Decides after the job that starts the leader's server as a primary has failed or timed out.
 pub(super) fn start_failed(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match turn.obs.postgres.process {
         Process::Up => PASS,
@@ -192,7 +192,7 @@ pub(super) fn start_failed(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// A start that has just failed is not repeated at once.
+/// Delays the retry of a standby's start that has just failed.
 pub(super) fn pause_after_failure(turn: &mut Turn<'_>) -> Choice {
     let detail =
         turn.failed(|job| matches!(job, Job::StartStandby { .. } | Job::RestartToFollow { .. }))?;
@@ -201,7 +201,7 @@ pub(super) fn pause_after_failure(turn: &mut Turn<'_>) -> Choice {
     Some((Step::Rest, Why::JobFailed { job, detail }))
 }
 
-/// No postmaster, and this member leads.
+/// Decides for a leader whose postmaster is not running.
 pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (Step, Why) {
     if turn.memory.abdicating {
         return (Step::Release { publish: None }, Why::GivingUpLock);
@@ -235,14 +235,14 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
 }
 
 impl Turn<'_> {
-    /// How long the leader's server may take to start: as the restart that was asked for says, or as configured (spec/ha.md §5.3).
+    /// How long the leader's server may take to start: the timeout of the restart request, or else the configured one (spec/ha.md §5.3).
     fn start_limit(&self) -> Duration {
         let configured = self.obs.settings.primary_start_timeout;
         self.memory.request.start_limit.unwrap_or(configured)
     }
 
-    /// The directory is a primary's that has not been turned into a standby's: under a lease that was never lost it may go on where
-    /// it stands, because nobody can have led in between.
+    /// Whether the directory is a primary's and has not been turned into a standby's. Under a lease that was never lost it may restart on its
+    /// timeline, because no other member can have led in between.
     pub(super) fn is_primary_in_place(&self) -> bool {
         self.was_primary_by_control()
             && !self.memory.history.recovered_standby

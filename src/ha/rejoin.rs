@@ -1,4 +1,4 @@
-//! A directory that comes back beside a leader: proof that its history is the leader's, and what mends it if it is not (S3;
+//! Brings a returning member back as a standby: proves that its history is a prefix of the leader's, and repairs it if it is not (S3;
 //! spec/ha.md §5.7, §15).
 
 use std::time::Duration;
@@ -12,13 +12,14 @@ use super::facts::upstream::named;
 use super::observation::{ControlState, Divergence, JobView, Process, Source, Upstream};
 use super::turn::{Choice, PASS, Turn};
 
-/// After a comparison failed it is tried again so much later, if nothing else happens.
+/// How soon a failed comparison is retried, if no event wakes the loop earlier.
 const TRY_AGAIN_MILLIS: u64 = 1000;
-/// After a failed rewind: what it stumbled over, a full disk or a source that went away, may have passed by then.
+/// How soon a failed rewind is retried. The cause, such as a full disk or a lost source, may be gone by then.
 const REWIND_AGAIN_MILLIS: u64 = 10_000;
 
-/// pg_rewind did not finish here (S3). Its files are of two histories and its control file is the old one, so a server would start, and
-/// another pg_rewind, above all from another source, could take it for less diverged than it is: it is replaced, or left to people.
+/// Handles a directory in which pg_rewind did not finish (S3). It mixes files of two histories under the old control file, so a server would start
+/// on it. Another pg_rewind, especially from another source, could underestimate the divergence. So the directory is replaced, or left to an
+/// operator.
 pub(super) fn half_rewound(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let mark = turn.obs.postgres.half_rewound.clone()?;
     let detail = format!("pg_rewind did not finish here, as {mark} says");
@@ -40,7 +41,7 @@ pub(super) fn half_rewound(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some(repair(turn, &reference, diverged))
 }
 
-/// Starts the server read-only, as nobody's standby.
+/// Starts the server read-only, as a standby without an upstream.
 pub(super) fn start_alone(turn: &Turn<'_>) -> (Step, Why) {
     let of = Upstream::Nobody;
     let why = if turn.leads {
@@ -51,7 +52,7 @@ pub(super) fn start_alone(turn: &Turn<'_>) -> (Step, Why) {
     (Step::Start(Job::StartStandby { of }), why)
 }
 
-/// Somebody else leads and our server is down: start it as their standby, after proof that it can be one.
+/// Starts the stopped server as a standby of the leader `name`, after comparing histories if that is necessary.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
     turn.memory.abdicating = false;
     let Some(leader) = cluster.members.get(name) else {
@@ -75,24 +76,24 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
         return repair(turn, leader, diverged);
     }
     let proven = histories::proven(turn, leader);
-    // A standby that cannot be started as it was may have received more than the leader's history has.
-    // Where no comparison is possible the reason may be another one, and over.
+    // A standby that fails to start may have received WAL that is not in the leader's history. If no comparison is possible, the start is retried,
+    // because the failure may have had another cause that has passed.
     let undecided = turn.failed(|job| matches!(job, Job::CheckDivergence { .. }));
     let could_not_start = turn.obs.postgres.state == PgState::StartFailed && undecided.is_none();
-    // It has left somebody's history, and was not repaired since.
+    // This history has diverged from some leader's, and has not been repaired since.
     let left = match &turn.obs.postgres.divergence {
         Divergence::Diverged { .. } | Divergence::RewindFailed { .. } => {
             !turn.memory.downtime.fresh
         }
         Divergence::Unchecked | Divergence::Prefix { .. } => false,
     };
-    // While this was a standby cluster a former primary may have been started below the remote one without a verdict.
+    // While this was a standby cluster, a former primary may have been started as a standby of the remote primary without a verdict.
     let below_a_remote = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let doubtful = could_not_start || left || (below_a_remote && !turn.memory.downtime.fresh);
     if (turn.is_former_primary() || doubtful) && !proven {
         return prove(turn, leader);
     }
-    // A standby that followed somebody else starts as it was; it is pointed at the new leader once it runs, after the comparison.
+    // A standby that followed another member starts with its old upstream. It is pointed at the new leader once it runs and has been compared.
     let upstream = match &turn.obs.postgres.follows {
         Some(before @ Upstream::Member { name, .. })
             if !proven && !turn.memory.downtime.fresh && *name != turn.obs.me =>
@@ -109,8 +110,8 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
     (Step::Start(Job::StartStandby { of: upstream }), why)
 }
 
-/// How long a server that does not stream from its leader goes on before histories are compared once more. One that replays what it has
-/// received with a delay may not stream for hours, and each comparison that shows nothing new makes the next one less urgent.
+/// How long a server may fail to stream from its leader before the histories are compared again. A standby with delayed replay may not stream for
+/// hours, so the interval doubles, up to a limit, after each comparison that finds nothing new.
 pub(super) fn until_next_comparison(turn: &Turn<'_>) -> Duration {
     const DOUBLED: u32 = 6;
     turn.obs.settings.loop_wait * 2u32.pow(turn.memory.following.compared_again.min(DOUBLED))
@@ -171,7 +172,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
 }
 
 impl Turn<'_> {
-    /// A job that ended in this turn, however.
+    /// Whether a job that matches `which` has ended in this turn, with any result.
     fn ended(&self, which: impl Fn(&Job) -> bool) -> bool {
         match &self.obs.job {
             JobView::Finished { job, .. } => which(job),
@@ -180,15 +181,15 @@ impl Turn<'_> {
     }
 }
 
-/// The leader's document shows the timeline on which this directory was a primary. Either the document is older than the leader's
-/// promotion, or both opened a timeline of the same number and the history does not tell yet: no verdict in either case.
+/// Whether the leader's document shows the timeline on which this directory was a primary. Either the document predates the leader's promotion, or
+/// both opened a timeline with the same number and the history does not show that yet. No verdict is possible in either case.
 fn still_on_mine(turn: &Turn<'_>, leader: &Reference) -> bool {
     !turn.memory.downtime.fresh
         && turn.memory.history.was_primary_on.is_some()
         && turn.memory.history.was_primary_on == leader.timeline
 }
 
-/// The primary was not shut down: where its history ends is not in the control file.
+/// Whether the server was a primary and was not shut down cleanly. The control file then does not show where its history ends.
 fn is_unclean(turn: &Turn<'_>) -> bool {
     turn.control().is_some_and(|control| {
         !control.backup_label
@@ -205,15 +206,15 @@ fn is_unclean(turn: &Turn<'_>) -> bool {
     })
 }
 
-/// The standby was not shut down. pg_rewind refuses such a directory, and the recovery that it would begin itself (13+) refuses one that
-/// is configured as a standby.
+/// Whether the server was a standby and was not shut down cleanly. pg_rewind refuses such a directory, and the recovery that it runs itself (13+)
+/// refuses a directory that is configured as a standby.
 fn died_in_recovery(turn: &Turn<'_>) -> bool {
     turn.control().is_some_and(|control| {
         !control.backup_label && control.state == ControlState::InArchiveRecovery
     })
 }
 
-/// Histories diverged and the server is down: rewind or copy again, as allowed.
+/// Repairs a stopped server whose history has diverged, by a rewind or a new clone as the settings allow.
 pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged) -> (Step, Why) {
     let Diverged {
         detail,
@@ -255,7 +256,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
     if let Some(detail) = turn.failed(|job| matches!(job, Job::Rewind { .. }))
         && !failed
     {
-        // Cancelled, or the source was not healthy: that says nothing about the directory.
+        // The rewind was cancelled or the source was unhealthy, which does not mean that the directory cannot be rewound.
         turn.wake_in(TRY_AGAIN_MILLIS);
         return (
             Step::Rest,
@@ -265,7 +266,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
             },
         );
     }
-    // Timelines of the same number are one and the same to pg_rewind.
+    // pg_rewind cannot distinguish two timelines with the same number.
     let for_good = half_rewound.is_some()
         || same_number
         || matches!(
@@ -305,7 +306,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
             },
         );
     }
-    // A leader that a switchover has stopped comes back in pause, but not at the price of its data.
+    // A leader that a switchover has stopped is restarted in a paused cluster, but its data is not replaced there.
     if may_replace && turn.paused() {
         let leader = leader.name.clone();
         return (Step::Rest, Why::RecloneAwaitsResume { leader, detail });
@@ -329,7 +330,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
     )
 }
 
-/// Nothing but a rewind is allowed, and one has failed. Trying again is safe: it has changed nothing ([`half_rewound`]).
+/// Delays the next rewind after one has failed and no other repair is allowed. A retry is safe, because the failed rewind changed nothing
+/// (otherwise [`half_rewound`] applies).
 fn await_another_rewind(turn: &mut Turn<'_>) -> Choice {
     let now = turn.obs.now;
     let again = turn

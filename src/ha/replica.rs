@@ -1,4 +1,4 @@
-//! A running standby whose leader is somebody else: receive from the right server, with proof that its history is ours
+//! Decides for a running standby while another member leads. It must receive from the right server, and its history must be proven to match
 //! (spec/ha.md §5.10).
 
 use std::time::Duration;
@@ -14,10 +14,10 @@ use super::observation::{Position, Source, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{rejoin, standby, succession, takeover};
 
-/// Between two copies for the same reason: each one that fails has stopped a server that could be read from.
+/// The minimum time between two clones for missing WAL. Each failed attempt stops a server that could still serve reads.
 const REPLACE_AGAIN: Duration = Duration::from_secs(600);
 
-/// Follows `name`.
+/// Makes this standby follow the leader `name`.
 pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
     turn.memory.abdicating = false;
     turn.memory.election.race_backoff = None;
@@ -55,7 +55,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
         let opener = turn
             .my_timeline()
             .and_then(|mine| Some((mine, histories::opener_of(cluster, mine)?.clone())));
-        // A standby above this one may have a timeline of its own of that number.
+        // An intermediate standby may be on a different timeline with the same number.
         if from_leader && turn.my_timeline() == leader.timeline && opener.is_some() {
             turn.memory.history.opened_by = opener;
         }
@@ -85,7 +85,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
     if !pointed && let Some(choice) = succession::compare(turn, leader, &upstream) {
         return choice;
     }
-    // One that has just sent what is here will do so again, or is about to be succeeded.
+    // No comparison is needed if the leader has just sent the local WAL: it will either resume sending or be replaced shortly.
     let is_known =
         (pointed && succession::is_source(turn, leader)) || takeover::is_continued_by(turn, name);
     if !is_known && !histories::proven(turn, &reference) {
@@ -104,8 +104,8 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
     upstream::point(turn, upstream, name, steady)
 }
 
-/// A standby with room for fewer connections than its primary had replays nothing more, and ends when it is promoted (PostgreSQL
-/// documentation, "Hot Standby: Administrator's Overview"). A start gives it what its control file asks for.
+/// Restarts a standby whose replay is paused because it allows fewer connections than its primary did. Such a standby would exit when promoted
+/// (PostgreSQL documentation, "Hot Standby: Administrator's Overview"). The start uses the values that the control file requires.
 pub(super) fn make_room(turn: &Turn<'_>) -> Choice {
     let timeout = turn.obs.settings.start_patience();
     let data = Data::Present;
@@ -115,7 +115,7 @@ pub(super) fn make_room(turn: &Turn<'_>) -> Choice {
         .then_some((restart, Why::RestartingForRoom))
 }
 
-/// A standby in good order that lacks logical slots of its leader: it gets them now, while no failover is due.
+/// Copies the leader's logical slots that a healthy standby lacks, so that they are there before a failover is needed.
 fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
     let slots = &turn.obs.postgres.missing_slots;
     let waits = turn
@@ -134,13 +134,13 @@ fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
     Some((Step::Start(job), Why::CopyingSlots { leader }))
 }
 
-/// What this standby needs next has been removed where it receives from: no waiting brings it there. Nothing of it is lost with a copy, as
-/// its history is the leader's; what settings ask of one that cannot be rewound is asked here, too.
+/// Handles a standby whose next WAL segment has been removed on its upstream, so that waiting cannot help. A new clone loses nothing, because the
+/// history is the leader's. The same settings must allow it as for a directory that cannot be rewound.
 fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
     let (segment, name) = (turn.obs.postgres.missing_wal.clone()?, leader.name.clone());
     let (settings, now) = (&turn.obs.settings, turn.obs.now);
     let allowed = settings.may_replace_diverged || settings.may_replace_unrewindable;
-    // An archive may only be out of reach, and have it.
+    // An archive may have the segment and only be unreachable for the moment.
     let has_archive = matches!(
         turn.obs.postgres.position,
         Some(Position::Standby {
@@ -169,8 +169,8 @@ fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
     ))
 }
 
-/// Pointed at the right server, proven, and still not streaming: the old upstream may have sent more after the comparison, also on another
-/// timeline of the leader's number.
+/// Compares histories again after a while if a proven standby has the right upstream but still does not stream. The old upstream may have sent more
+/// WAL after the comparison, possibly on another timeline with the same number as the leader's.
 fn wait_or_compare_again(
     turn: &mut Turn<'_>,
     leader: &Reference,

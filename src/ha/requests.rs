@@ -37,7 +37,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, request: &Request) -> Result<(), Re
         return Err(Refused::JobRunning);
     }
     match request {
-        // Everybody follows the leader back, and nobody else.
+        // Only the leader restarts with restored or upgraded data, because the other members follow only the leader.
         Request::Restart { data, .. } if *data != Data::Present && !turn.leads => {
             Err(Refused::NotLeader)
         }

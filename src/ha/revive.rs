@@ -1,5 +1,5 @@
-//! A server that is down in a pause stays down until somebody asks for it (spec/ha.md §11). Then it starts as it would without the pause,
-//! but nothing is mended for that, and whoever leads goes on leading.
+//! Starts a stopped server in a paused cluster on request. Without a request it stays down (spec/ha.md §11). It starts as it would without the
+//! pause, but no repair is made, and the current leader keeps the key.
 
 use crate::cluster::{Cluster, Initialize};
 
@@ -9,12 +9,12 @@ use super::observation::{Directory, Outcome, Process, Request};
 use super::turn::Turn;
 use super::{race, recovery, rejoin, standby};
 
-/// Only a request starts PostgreSQL here.
+/// Whether the server is down in a paused cluster, so that only a request starts it.
 pub(super) fn is_due(turn: &Turn<'_>) -> bool {
     turn.paused() && matches!(turn.obs.postgres.process, Process::Down { .. })
 }
 
-/// What the request needs before the server may start; it is answered once that is certain.
+/// Takes the next step towards the requested start. The request is answered once it is certain whether the server may start.
 pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> (Step, Why) {
     turn.memory.abdicating = false;
     let (step, why) = way(turn, cluster);
@@ -47,7 +47,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -
     }
 }
 
-/// One that was accepted has been answered already: whoever waits for its start learns that there is none.
+/// Refuses the request. An accepted request has already been answered, and a caller that waits for the start learns that none happens.
 fn refuse(accepted: bool, why: Why) -> (Step, Why) {
     if accepted {
         return (Step::Rest, why);
@@ -56,7 +56,7 @@ fn refuse(accepted: bool, why: Why) -> (Step, Why) {
     (Step::Answer { result }, why)
 }
 
-/// It is over in a moment, and the request waits for that.
+/// Whether this obstacle will be gone in a moment, so that the request waits for it.
 fn is_passing(why: &Why) -> bool {
     matches!(
         why,
@@ -127,7 +127,7 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
 }
 
-/// Nobody leads, and this was a primary: it takes the key first. One that somebody has followed on a newer timeline since is none.
+/// Takes the free key before a former primary starts. If the cluster has moved to a newer timeline since, the server starts read-only instead.
 fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let mine = turn.control().map(|control| control.timeline);
     if mine < cluster.timeline() {

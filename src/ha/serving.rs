@@ -1,9 +1,9 @@
-//! A member that could not serve is no candidate while another can: no space, an unusable directory, an API that nobody reaches, a
-//! history that has left the cluster's or, in a standby cluster, the remote primary's.
+//! Keeps a member that could not serve from being a candidate while another member can serve. The causes are a full disk, an unusable directory, an
+//! unreachable API, or a history that has diverged from the cluster's (in a standby cluster, from the remote primary's).
 //!
-//! What is wrong comes from outside as [`Observation::ailment`]. It counts once it has lasted for a turn, is over once it has not been
-//! seen for a lease, and costs a running leader its place only after a whole lease and only once in a while: nothing flaps. It never
-//! leaves the cluster without a leader: a member that ails leads if nobody else can.
+//! The agent reports the problem in [`Observation::ailment`]. To avoid flapping, a problem counts once it has lasted one `loop_wait`, and is over
+//! once it has not been seen for one `ttl`. A running leader gives up its place only after a whole `ttl`, and only rarely. The cluster is never
+//! left without a leader: a member with a problem leads if no other member can.
 //!
 //! [`Observation::ailment`]: super::observation::Observation::ailment
 
@@ -15,10 +15,10 @@ use super::memory::Ailing;
 use super::switchover;
 use super::turn::{Choice, PASS, Turn};
 
-/// A leader that stepped down for its ailment, or tried to, does not do so again for so many leases.
+/// A leader that has begun a switchover because it cannot serve does not begin another for this many `ttl`.
 const LEASES_BETWEEN_STEPS_DOWN: u32 = 10;
 
-/// Takes the observation into the memory.
+/// Updates the memory with the problem in the observation.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     match (&turn.obs.ailment, turn.memory.health.ailing.take()) {
@@ -39,10 +39,10 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     }
 }
 
-/// Nobody leads and this member ails: it leaves the race to those who do not, for one lease at most.
+/// Makes a member that cannot serve leave a free key to those that can, for at most one `ttl`.
 pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let because = turn.memory.cannot_serve()?;
-    // What a diverged history has beyond another's does not count.
+    // The WAL that a diverged member has beyond another member's does not count.
     let diverged = turn.memory.history.diverged.is_some();
     let at = diverged.then_some(Lsn::ZERO);
     let mut able = turn
@@ -66,7 +66,7 @@ pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Rest, Why::CannotServe { because }))
 }
 
-/// This leader ails for a whole lease: it hands over to one who does not, if there is one that has everything it may lack.
+/// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
 pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     let ailing = turn.memory.health.ailing.as_ref()?;
@@ -74,7 +74,7 @@ pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let busy = turn.paused()
         || cluster.failover.is_some()
         || settings.standby_cluster.is_some()
-        // The members' word keeps them from taking the key.
+        // Failsafe promises would keep the members from taking the key.
         || turn.obs.failsafe.bound_until.is_some();
     let stays = turn
         .memory

@@ -1,4 +1,4 @@
-//! The agent was told to stop: PostgreSQL first, then the key, then the end (spec/ha.md §2.5).
+//! Shuts the agent down: stop PostgreSQL, give up the key, then exit (spec/ha.md §2.5).
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::observation::{JobView, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{switchover, sync};
 
-/// A job runs: end it, or wait for the stop and give the key away early.
+/// Decides during a shutdown while a job runs. Most jobs are cancelled. A stop continues, and the key is given away at its safe point.
 pub(super) fn while_running(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -30,7 +30,7 @@ pub(super) fn while_running(
             Some(_) | None => PASS,
         },
         Job::Bootstrap if is_finishing(turn) => Some(wait_for(job)),
-        // It cannot be cancelled any more, and is not waited for.
+        // The promotion cannot be cancelled any more, and the shutdown does not wait for it.
         Job::Promote if turn.promotion_has_begun() => shut_down(turn, cluster),
         Job::Bootstrap
         | Job::Clone { .. }

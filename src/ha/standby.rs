@@ -1,9 +1,9 @@
 //! Standby clusters: the leader follows a remote primary and never promotes (spec/ha.md §17).
 //!
-//! Histories are compared with the remote primary's, by every member. The remote server need not be a primary yet: after the order to
-//! turn both sites round each may be a standby of the other for a while. So the leader starts without a verdict when none can be had;
-//! PostgreSQL itself does not stream what does not continue its history, and a server that does not stream is compared while it runs. A
-//! former primary does not follow another member without a verdict (S3).
+//! Every member compares its history with the remote primary's. The remote server need not be a primary yet: while two sites swap roles, each may
+//! be a standby of the other for a while. So the leader starts without a verdict if none can be reached. PostgreSQL itself does not stream WAL that
+//! does not continue its history, and a running server that does not stream is compared again. A former primary does not follow another member
+//! without a verdict (S3).
 
 use crate::cluster::Cluster;
 use crate::types::{MemberName, PgState};
@@ -16,10 +16,10 @@ use super::observation::{JobEnd, JobView, Outcome, Source, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{leader, rejoin, switchover};
 
-/// A write that failed is repeated after so long.
+/// How soon a failed write is retried.
 const TRY_AGAIN_MILLIS: u64 = 1000;
 
-/// A primary in a standby cluster is stopped and comes back as a standby. One without the key is stopped as everywhere.
+/// Stops a primary in a standby cluster, so that it restarts as a standby. If another member has the key, `lost_key` stops it instead.
 pub(super) fn no_primary_here(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     turn.obs.settings.standby_cluster.as_ref()?;
     if !turn.leads && !cluster.is_unlocked() {
@@ -31,7 +31,7 @@ pub(super) fn no_primary_here(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice 
     ))
 }
 
-/// The leader of a standby cluster: receive from the remote server instead of promoting.
+/// Decides for the leader of a standby cluster, which follows the remote server instead of promoting.
 pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let remote = turn.obs.settings.standby_cluster.clone()?;
     let me = turn.obs.me.clone();
@@ -44,7 +44,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some(receive(turn, cluster, remote, &me, steady))
 }
 
-/// A member of a standby cluster below its leader.
+/// Decides for a member of a standby cluster that follows its leader.
 pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, upstream: &Upstream) -> Choice {
     turn.obs.settings.standby_cluster.as_ref()?;
     let leader = turn.memory.last_leader.clone()?;
@@ -55,7 +55,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, upstream: &Upstream
     Some(receive(turn, cluster, upstream.clone(), &leader, steady))
 }
 
-/// Receives from `upstream`; repairs what keeps it from doing so.
+/// Makes the server receive WAL from `upstream`, and repairs whatever prevents that.
 fn receive(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -77,7 +77,7 @@ fn receive(
     if let Some(choice) = stop_to_repair(turn, cluster) {
         return choice;
     }
-    // One that was a primary, or may have been, follows another member only after a comparison.
+    // A server that was, or may have been, a primary follows another member only after a comparison.
     if !pointed
         && !turn.leads
         && (turn.memory.history.was_primary_on.is_some() || stands_still_below_the_remote(turn))
@@ -93,7 +93,7 @@ fn receive(
     compare_if_it_waits(turn, upstream).unwrap_or((Step::Rest, steady))
 }
 
-/// A running server that is known to have diverged from the remote primary.
+/// Stops a running server that has diverged from the remote primary, if it may be repaired.
 fn stop_to_repair(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
     let diverged = histories::verdict(turn, cluster, &reference)?;
@@ -110,7 +110,7 @@ fn stop_to_repair(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     })
 }
 
-/// Pointed at the right server and not streaming from it for a while: the histories may be why.
+/// Compares histories if the server has the right upstream but has not streamed for a while, because a divergence may be the cause.
 fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
     if turn.paused() {
@@ -134,8 +134,8 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     Some(rejoin::prove(turn, &reference))
 }
 
-/// A server that is down in a standby cluster: the leader, and everyone while nobody leads, starts behind the remote server, the others
-/// behind their leader. One that was a primary is compared first, if that is possible (S3).
+/// Starts a stopped server in a standby cluster. The leader follows the remote server, as does every member while there is no leader. The others
+/// follow their leader. A former primary's history is compared first, if that is possible (S3).
 pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let remote = turn.obs.settings.standby_cluster.clone()?;
     let of = match &cluster.leader {
@@ -145,7 +145,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             turn.memory.downtime.ended_at = None;
             let leader = leader.name.clone();
             match turn.upstream(cluster, &leader) {
-                // It starts as it was, and is pointed at its leader once it runs.
+                // The server starts with its old upstream, and is pointed at its leader once it runs.
                 Some(Upstream::Member { .. }) if may_have_left_the_remote(turn) => remote,
                 Some(upstream) => upstream,
                 None => {
@@ -170,8 +170,8 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Start(Job::StartStandby { of }), why))
 }
 
-/// Where the history of this former primary ends: whoever moves the writes to the other site waits for it (spec/ha.md §17). A store that
-/// does not take it is asked again, for one lease at most.
+/// Publishes the final position of this former primary. An operator who moves the writes to the other site waits for it (spec/ha.md §17). A failed
+/// write is retried for at most one `ttl`.
 fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (at, since) = turn.memory.downtime.ended_at?;
     let late = turn.obs.now.since(since) >= turn.obs.settings.ttl;
@@ -189,8 +189,8 @@ fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((step, Why::PublishingEnd { at }))
 }
 
-/// Configured to receive from the remote primary and not known to continue its history: a former primary may have been started like that
-/// when no verdict could be had, and nothing but this configuration tells of it once the agent is another one.
+/// Whether the server is configured to follow the remote primary but is not proven to share its history. A former primary may have been started
+/// that way when no verdict was possible. After a restart of the agent, only this configuration shows it.
 fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
     let below = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let proven = || {
@@ -199,25 +199,26 @@ fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
     below && !turn.memory.downtime.fresh && !proven()
 }
 
-/// Like [`may_have_left_the_remote`], for a running server. One that streams from the remote primary does continue its history.
+/// Like [`may_have_left_the_remote`], for a running server. A server that streams from the remote primary does share its history.
 fn stands_still_below_the_remote(turn: &Turn<'_>) -> bool {
     may_have_left_the_remote(turn) && !upstream::is_streaming(turn)
 }
 
-/// A standby that nothing shows to have been a primary, as far as a former primary could be told from it.
+/// Whether the server is a standby that shows no sign of having been a primary.
 fn never_wrote(turn: &Turn<'_>) -> bool {
     let alone = turn.obs.postgres.follows == Some(Upstream::Nobody) && !turn.obs.tags.nostream;
     !turn.was_primary_by_control() && turn.memory.history.was_primary_on.is_none() && !alone
 }
 
-/// What the remote primary's history asks for before a start. `unproven`: a comparison that comes to no verdict does not prevent it.
+/// Compares the history with the remote primary's before a start, and repairs it, where either is necessary. With `unproven`, a comparison that
+/// reaches no verdict does not prevent the start.
 fn repair(turn: &mut Turn<'_>, cluster: &Cluster, unproven: bool) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
     if let Some(diverged) = histories::verdict(turn, cluster, &reference) {
         if histories::can_repair(turn, &diverged) {
             return Some(rejoin::repair(turn, &reference, diverged));
         }
-        // Nothing may mend it. While nobody else leads it serves reads, and may be elected.
+        // No repair is allowed. Unless another member leads, the server serves reads and may be elected.
         if turn.leads || cluster.is_unlocked() {
             return Some(rejoin::start_alone(turn));
         }
@@ -235,7 +236,7 @@ fn repair(turn: &mut Turn<'_>, cluster: &Cluster, unproven: bool) -> Choice {
     Some(rejoin::prove(turn, &reference))
 }
 
-/// A comparison with the remote primary has ended without a verdict. One that was cancelled says nothing.
+/// Whether a comparison with the remote primary has ended without a verdict. A cancelled comparison does not count.
 fn is_undecided(turn: &Turn<'_>) -> bool {
     let JobView::Finished { job, end } = &turn.obs.job else {
         return false;
@@ -251,7 +252,7 @@ fn is_undecided(turn: &Turn<'_>) -> bool {
     }
 }
 
-/// Nobody leads in a standby cluster: members may follow the remote server directly.
+/// Lets a member follow the remote server directly while the standby cluster has no leader.
 pub(super) fn without_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let remote = turn.obs.settings.standby_cluster.clone()?;
     if let Some(choice @ (Step::Start(_), _)) = stop_to_repair(turn, cluster) {

@@ -1,8 +1,8 @@
-//! The other standbys follow a new leader before it is promoted, so that commits there find their quorum as soon as there are any.
+//! Lets standbys follow a new leader before it is promoted, so that its very first commits find their quorum.
 //!
-//! Histories can be compared only with a server that has left recovery. Before that the two standbys tell each other whose WAL they have: the
-//! one that has more of the same leader's WAL on the same timeline continues the history of the other, wherever its own timeline begins. A
-//! standby that sends WAL goes on sending while it is promoted.
+//! Histories can be compared only with a server that has left recovery. Until then, two standbys exchange the origin of their WAL. The one with
+//! more of the same leader's WAL on the same timeline continues the history of the other, wherever its own timeline begins. A standby that sends
+//! WAL keeps sending while it is promoted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use super::observation::{PeerAnswer, Received, Upstream};
 use super::takeover;
 use super::turn::{Choice, PASS, Turn};
 
-/// The new leader has other things to do than to answer. Without its word it is followed after its promotion.
+/// The timeout for the answer of the new leader, which is busy. Without an answer, this standby follows it after its promotion.
 const ANSWER: Duration = Duration::from_millis(300);
-/// The last leader is about to end its connections.
+/// How soon to check again while the last leader is about to close its connections.
 const SOON_MILLIS: u64 = 20;
 
-/// This standby streams: from the leader itself or from another standby.
+/// Records the origin of a streaming standby's WAL. `from_leader` is false if it streams from another standby.
 pub(super) fn note(turn: &mut Turn<'_>, leader: &Member, from_leader: bool) {
     if !upstream::is_streaming(turn) {
         return;
@@ -41,17 +41,17 @@ pub(super) fn note(turn: &mut Turn<'_>, leader: &Member, from_leader: bool) {
     });
 }
 
-/// All WAL here is this leader's, and it has not opened another timeline since.
+/// Whether all local WAL came from this leader, and the leader has not opened another timeline since.
 pub(super) fn is_source(turn: &Turn<'_>, leader: &Member) -> bool {
     let received = turn.memory.received.as_ref();
-    // A leader that stops publishes no timeline, and opens none.
+    // A leader that is stopping publishes no timeline, and opens none.
     let stops = leader.state == Some(PgState::Stopping);
     received.is_some_and(|it| {
         it.from == leader.name && leader.timeline.map_or(stops, |now| now == it.timeline)
     })
 }
 
-/// Finds out whether a leader that has yet to be promoted continues the history here ([`takeover::is_continued_by`]).
+/// Finds out whether a leader that has yet to be promoted continues the local history ([`takeover::is_continued_by`]).
 pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream) -> Choice {
     let is_its_standby = matches!(upstream, Upstream::Member { name, .. } if *name == leader.name);
     let reloads = turn.obs.postgres.version.is_some_and(|it| it.at_least(13));
@@ -62,7 +62,7 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
     if is_known || !is_its_standby || !reloads || histories::is_ready(leader) {
         return PASS;
     }
-    // What still arrives may be more than the new leader has.
+    // WAL that is still arriving may put this standby ahead of the new leader.
     if upstream::is_streaming(turn) {
         turn.wake_in(SOON_MILLIS);
         return PASS;

@@ -13,21 +13,20 @@ use super::observation::{JobView, Outcome, PeerAnswer, Position, Upstream};
 use super::sync;
 use super::turn::{Choice, PASS, Turn};
 
-/// After its stop the old leader waits so long for somebody to have received everything; then it starts again.
+/// How long the old leader waits after its stop for a member to be up to date. Then it starts again.
 const CATCH_UP: Duration = Duration::from_secs(5);
-/// While a candidate does not answer, the old leader waits this long instead: on a busy machine that one may have everything, and be slow to say
-/// so.
+/// Replaces [`CATCH_UP`] while a candidate does not answer. On a busy machine the candidate may be up to date but slow to report it.
 const ANSWER: Duration = Duration::from_secs(15);
-/// How often it asks meanwhile.
+/// How often the old leader asks the candidates for their positions while it waits.
 const ASK_AGAIN_MILLIS: u64 = 50;
-/// How long a leader that serves waits for its candidate to connect before it stops.
+/// How long a running leader waits for its candidate to connect before it stops.
 const CONNECTION: Duration = Duration::from_secs(6);
-/// How often it looks for it.
+/// How often the leader checks whether its candidate has connected.
 const LOOK_AGAIN_MILLIS: u64 = 100;
-/// How long one that has stopped leaves the key to a member of a higher priority that still receives.
+/// How long a stopped leader waits for a member with a higher priority that is still receiving WAL.
 const PREFERENCE: Duration = Duration::from_millis(500);
 
-/// A request, seen by the leader (spec/ha.md §9.3).
+/// Handles a switchover or failover request on the leader (spec/ha.md §9.3).
 pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let request = cluster.failover.as_ref()?;
     if turn.writes_fail() {
@@ -74,8 +73,8 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     begin(turn, able, why).or_else(|| refuse("no healthy candidate"))
 }
 
-/// Whether the one that is to take over does not stream from this leader yet, and may still come to. Clients would wait for it without a
-/// primary, and what it lacks would be lost with it if it never came.
+/// Whether to wait because the successor does not stream from this leader yet but may still connect. Otherwise clients would wait for it without a
+/// primary, and the WAL that it lacks would be lost if it never connected.
 fn awaits_connection(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -92,7 +91,7 @@ fn awaits_connection(
         .collect();
     let highest = wanted.iter().map(|(priority, _)| *priority).max();
     wanted.retain(|(priority, _)| Some(*priority) == highest);
-    // One that receives from another standby never connects here.
+    // A member that receives from another standby never connects to this server.
     let cascades = |name: &MemberName| {
         let member = cluster.members.get(name);
         let upstream = member.and_then(|member| cluster.named_upstream(&member.tags));
@@ -117,12 +116,12 @@ fn awaits_connection(
     true
 }
 
-/// It has this leader's history. Somebody with more WAL on an older timeline has another one, not all of this.
+/// Whether the peer has this leader's history. A peer with more WAL on an older timeline has a different history, and lacks part of this one.
 fn has_history(turn: &Turn<'_>, answer: &PeerAnswer) -> bool {
     answer.timeline.is_none() || answer.timeline == turn.my_timeline()
 }
 
-/// Remembers those of `able` that have this leader's history; whether there are any.
+/// Remembers the members of `able` that have this leader's history, and returns whether there are any.
 fn name_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> bool {
     let successors: BTreeSet<MemberName> = able
         .into_iter()
@@ -134,9 +133,8 @@ fn name_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> 
     any
 }
 
-/// The leader of a standby cluster gives the key away without a stop: no commit is acknowledged here. It lets go of the remote server
-/// first, so that its slot there is free and the successor, which has everything received here, lacks nothing that the slot no longer
-/// keeps.
+/// Gives away the key of a standby cluster without a stop, since its leader acknowledges no commits. The leader first disconnects from the remote
+/// server to free its slot there. The successor has all WAL that this leader received, so it needs none that the slot has released.
 fn hand_on(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -172,7 +170,7 @@ fn hand_on(
     ))
 }
 
-/// Stops this leader so that one of `able` can take over; nothing if none of them has its history.
+/// Stops this leader so that a member of `able` can take over. Passes if none of them has this leader's history.
 pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, why: Why) -> Choice {
     if !name_successors(turn, able) {
         return PASS;
@@ -188,8 +186,8 @@ pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, wh
     Some((Step::Start(job), why))
 }
 
-/// A request that is due waits for its candidate to connect, or for the members' word to run out: until then none of them takes the key
-/// (`failsafe`).
+/// Reports that a due request is waiting, either for its candidate to connect or for the members' failsafe promises to expire. No member takes the
+/// key while its promise lasts (`failsafe`).
 pub(super) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match schedule(turn, cluster.failover.as_ref()?) {
         Due::Now => {}
@@ -239,7 +237,7 @@ fn schedule(turn: &mut Turn<'_>, request: &FailoverRequest) -> Due {
     }
 }
 
-/// Whether a request counts in a race: a scheduled one does not before its time.
+/// The request, if it counts in an election. A scheduled request does not count before its time.
 pub(super) fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
     cluster
         .failover
@@ -251,7 +249,7 @@ pub(super) fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a 
         })
 }
 
-/// The winner removes the request that made it leader, beside its promotion.
+/// Removes the request that made this member the leader, while its promotion runs.
 pub(super) fn done(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let request = cluster.failover.as_ref()?;
     if !turn.just_acquired() || turn.obs.tried.write.is_some() {
@@ -265,7 +263,7 @@ pub(super) fn done(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Write(write), Why::RequestDone))
 }
 
-/// The leader stops for a switchover; the key is given away at the safe point.
+/// Decides while the leader stops for a switchover. The key is given away at the safe point.
 pub(super) fn while_stopping(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -280,13 +278,13 @@ pub(super) fn while_stopping(
     }))
 }
 
-/// The leader has stopped for a switchover and still has the key.
+/// Decides for a leader that has stopped for a switchover and still has the key.
 pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    // A stop of which the position is unknown was no clean one: nobody can be asked for it.
+    // A stop without a known position was not clean, so there is no position to check the candidates against.
     let Some((at, since)) = turn.memory.downtime.stopped_at else {
         turn.memory.switchover.stopped_leader = false;
         return cut_short(turn, cluster).or_else(|| {
-            // It would be stopped for the same request again and again.
+            // Otherwise the server would be stopped for the same request again and again.
             let goes_on = cluster.failover.is_some() && turn.obs.tried.write.is_none();
             goes_on.then(|| refuse("PostgreSQL left no shutdown checkpoint"))?
         });
@@ -316,7 +314,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
-/// How long it goes on asking.
+/// How long the old leader keeps asking whether a candidate is up to date.
 fn patience(turn: &Turn<'_>) -> Duration {
     let peers = turn.obs.peers.as_deref().unwrap_or_default();
     let is_silent = |name: &MemberName| {
@@ -329,8 +327,8 @@ fn patience(turn: &Turn<'_>) -> Duration {
     }
 }
 
-/// The stop was no clean one. If its bound (`primary_stop_timeout`) cut it short, the synchronous standbys have all that was
-/// acknowledged, and the switchover goes on among them.
+/// Continues a switchover after an unclean stop. If `primary_stop_timeout` cut the stop short, the synchronous standbys have all acknowledged
+/// commits, and one of them takes over.
 fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let bounded = !turn.obs.settings.primary_stop_timeout.is_zero();
     if !bounded || cluster.failover.is_none() || election::electorate(turn, cluster).is_none() {
@@ -351,7 +349,7 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Gives the key to a member that has all WAL up to `at`; `None`: nobody has.
+/// Gives the key to a member that has all WAL up to `at`. Passes if there is none.
 pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
     let named = cluster
         .failover
@@ -363,7 +361,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
         Ok(able) => able,
     };
     let all = turn.able_to_lead(cluster, whom, Some(Lsn::ZERO));
-    // The timeline is best known while it streams; what was known when the switchover began counts.
+    // A member's timeline is best known while it streams, so what was known when the switchover began counts.
     let mine = turn.memory.history.was_primary_on;
     let successors = &turn.memory.successors.names;
     let fit = |(name, answer): &(MemberName, PeerAnswer)| {
@@ -383,7 +381,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
             },
             Why::HandingOver { to, at },
         )),
-        // A hand-over of unknown outcome may have happened; a release is compare-and-set on our own lease and then does nothing.
+        // A hand-over with an unknown outcome may have happened. A release is compare-and-set on this member's lease, so it then does nothing.
         None | Some(Outcome::Refused | Outcome::Unknown) if turn.obs.tried.release.is_none() => {
             Some((
                 Step::Release { publish: Some(at) },
@@ -397,7 +395,8 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
     }
 }
 
-/// The stopping server still sends to a member of a higher priority than the one that is up to date: that is a matter of milliseconds.
+/// Waits briefly if the stopping server still sends WAL to a member with a higher priority than the up-to-date one. That member normally catches up
+/// within milliseconds.
 fn await_preferred(
     turn: &mut Turn<'_>,
     behind: Vec<(MemberName, PeerAnswer)>,
@@ -426,7 +425,7 @@ fn await_preferred(
     Some((Step::Rest, Why::AwaitingPreferred { peer, at }))
 }
 
-/// The one with the highest priority, then most WAL, then the first name.
+/// Picks the member with the highest priority, then the most WAL, then the first name.
 fn best(
     able: impl IntoIterator<Item = (MemberName, PeerAnswer)>,
 ) -> Option<(MemberName, PeerAnswer)> {

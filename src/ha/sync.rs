@@ -1,9 +1,9 @@
-//! Synchronous replication (spec/ha.md §12, §13): on a primary the order of changes to the `sync` document and to
-//! `synchronous_standby_names`, before a promotion what must be in place, before a stop the way out of duty.
+//! Synchronous replication (spec/ha.md §12, §13). This module orders the changes to the `sync` document and to `synchronous_standby_names` on a
+//! primary, prepares both for a promotion, and lets a standby leave the synchronous set before it stops.
 //!
-//! It takes one change at a time and looks again; nothing is remembered that safety needs. Whom commits wait for is only ever changed
-//! under a lease confirmed in the same turn, and never by a node that may have been superseded: a relaxed list acknowledges the commits
-//! that wait. The rules themselves are in `plan`.
+//! It makes one change at a time and then observes again, so safety does not depend on the memory. The list of standbys that commits wait for
+//! changes only under a lease confirmed in the same turn. A member that may have been replaced never changes it, because a relaxed list would
+//! acknowledge the waiting commits. The rules themselves are in `plan`.
 
 mod candidates;
 mod names;
@@ -28,13 +28,13 @@ use candidates::Candidate;
 use names::{Method, Names};
 use plan::{Change, Node, Nodes, Situation, State, Style};
 
-/// After a reload every process that is not busy has taken the new value up within this time.
+/// After a reload, every process that is not busy has loaded the new value within this time.
 const TAKEN_UP: Duration = Duration::from_millis(100);
 /// A standby that disappears is noticed within this time.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
-/// What commits wait for while a leader hears nobody (`isolation`): nobody has this name.
+/// The standby name that commits wait for while a leader is isolated (`isolation`). No member has this name.
 pub(super) const HELD: &str = "__howdah_isolated__";
-/// Strict mode and nobody may confirm.
+/// The standby name that commits wait for in strict mode when no standby may confirm them.
 pub(super) const NOBODY: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// The mode in the planner's terms.
@@ -66,20 +66,20 @@ fn version(turn: &Turn<'_>) -> PgVersion {
     turn.obs.postgres.version.unwrap_or(PgVersion(100_000))
 }
 
-/// A value that could not be written is not on its way.
+/// Forgets a value whose write failed, because it will not take effect.
 pub(super) fn note(turn: &mut Turn<'_>) {
     if turn.obs.tried.names == Some(Outcome::Refused) {
         turn.memory.sync.names_written = None;
     }
 }
 
-/// Since when this value is in the server's files, if it was the last to be written there.
+/// When this value was written to the server's files, if it is the last one written.
 pub(super) fn written_since(turn: &Turn<'_>, value: &StandbyNames) -> Option<Moment> {
     let written = turn.memory.sync.names_written.as_ref();
     written.and_then(|(names, at)| (names == value).then_some(*at))
 }
 
-/// The server has not taken up within a whole turn what its files say: something else decides there, most likely ALTER SYSTEM.
+/// Detects that the server has not applied the written value within `loop_wait`. Something overrides it, most likely ALTER SYSTEM.
 pub(super) fn overridden(turn: &Turn<'_>) -> Option<Why> {
     let running = turn.obs.postgres.replication.as_ref()?;
     let value = StandbyNames::Managed(not_in_force(turn, running)?);
@@ -89,7 +89,7 @@ pub(super) fn overridden(turn: &Turn<'_>) -> Option<Why> {
         .then_some(Why::NamesOverridden { names })
 }
 
-/// A running primary with the lease: the next step towards the wanted state.
+/// Takes the next step towards the wanted synchronous state, on a running primary that holds the lease.
 pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let Some(mode) = mode(turn) else {
@@ -198,21 +198,22 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Every other member listens to this one, in case it has to be replaced early, and its connection ends when it does: no need to look.
+/// Whether the leader learns of a lost standby without polling. That is so if every other member monitors it for an early take-over, because that
+/// connection closes when the member dies.
 fn hears_of_losses(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let takes_part = |member: &Member| member.tie != Tie::Unknown;
     turn.memory.takeover.tie != Tie::Unknown && cluster.members.values().all(takes_part)
 }
 
-/// Whom commits wait for is not for the cluster to say: nobody else is known to have them.
+/// Publishes that there are no synchronous standbys. While `synchronous_standby_names` is overridden, no other member is known to have the commits.
 fn rely_on_nobody(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let nobody = Nodes::new();
     let settled = document(turn, cluster, 0, &nobody) == cluster.sync;
     (!settled).then(|| publish(turn, cluster, 0, &nobody))
 }
 
-/// The value that is written and that the server has not been seen to use. Nothing may be concluded from the one it still uses: it gives
-/// that up at any moment.
+/// The value that was written but has not been seen in force. The value that the server still uses cannot be relied on, because it may be replaced
+/// at any moment.
 fn not_in_force(turn: &Turn<'_>, replication: &Replication) -> Option<Option<String>> {
     match &turn.obs.postgres.standby_names {
         Some(StandbyNames::Managed(names))
@@ -225,7 +226,7 @@ fn not_in_force(turn: &Turn<'_>, replication: &Replication) -> Option<Option<Str
     }
 }
 
-/// Keeps track of the value in force and of what was acknowledged before it.
+/// Tracks the value in force, and the position up to which commits may have been acknowledged before it.
 fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> InForce {
     let at = replication.at;
     let primary_since = turn
@@ -246,7 +247,7 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
             reference: None,
             primary_since,
         });
-    // A commit asks only whether anybody is to be waited for, and the checkpointer alone says so: not before it has read the first
+    // A commit first checks whether any standby must be waited for, and only the checkpointer sets that flag. It does so when it loads the first
     // value after an empty one, which it may put off until its checkpoint is done.
     let heeded = turn.memory.sync.commits_wait || !replication.checkpointing;
     if in_force.reference.is_none() && at.since(in_force.since) >= TAKEN_UP && heeded {
@@ -257,7 +258,7 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
     in_force
 }
 
-/// The listed standbys that hold everything acknowledged before they were listed.
+/// The listed standbys that have every commit acknowledged before they were listed.
 fn ready(found: &[Candidate], in_force: &InForce, listed: &Nodes) -> Nodes {
     let Some(reference) = in_force.reference else {
         return Nodes::new();
@@ -273,7 +274,7 @@ fn ready(found: &[Candidate], in_force: &InForce, listed: &Nodes) -> Nodes {
         .collect()
 }
 
-/// A fresh primary's standbys need a moment to connect; dropping and listing them again would only cost.
+/// Whether listed standbys may still be connecting to this new primary. Dropping them and listing them again would be wasted work.
 fn is_reconnecting(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -293,7 +294,7 @@ fn is_reconnecting(
     missing && turn.obs.now < until
 }
 
-/// How many of whom must confirm a commit under this value.
+/// How many standbys must confirm a commit under this value, and which ones may.
 fn required(names: Option<&Names>) -> (usize, Nodes) {
     let Some(names) = names else {
         return (0, Nodes::new());
@@ -313,7 +314,7 @@ fn required(names: Option<&Names>) -> (usize, Nodes) {
     }
 }
 
-/// The value that requires it.
+/// The value of `synchronous_standby_names` that requires `needed` of the `listed` standbys.
 fn text(turn: &Turn<'_>, style: Style, needed: usize, listed: &Nodes) -> Option<String> {
     if needed == 0 {
         return None;
@@ -367,7 +368,8 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes
     (Step::Write(Write::Sync(sync)), why)
 }
 
-/// A change of the value on a running primary: once per turn unless it was seen in force, and only under a lease confirmed in it.
+/// Changes the value on a running primary, and only under a lease confirmed in this turn. A further change in the same turn needs the previous one
+/// to have been seen in force.
 fn require(turn: &mut Turn<'_>, replication: &Replication, names: Option<String>) -> Choice {
     let tried = &turn.obs.tried;
     match tried.names {
@@ -394,9 +396,9 @@ fn assign(names: StandbyNames) -> (Step, Why) {
     (Step::SetSynchronousNames(names), why)
 }
 
-/// A write of `sync` that was not answered may still happen, as long as nothing else has changed the revision it was based on. Until
-/// then nothing is taken off the list that it might publish. `fresh`: nothing is known of earlier writes, this agent may have been
-/// restarted in the middle of one.
+/// Whether an unanswered write of `sync` may still take effect. It may until the revision that it was based on changes, and meanwhile no standby
+/// that it might publish is taken off the list. `fresh` means that nothing is known of earlier writes, because the agent may have been restarted in
+/// the middle of one.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
     if fresh && turn.memory.tenure.sync_sent.is_none() {
         turn.memory.sync.doubt = Some((cluster.sync.revision, turn.obs.now));
@@ -409,7 +411,7 @@ fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
             Some(Outcome::Done | Outcome::Refused) => turn.memory.sync.doubt = None,
         }
     }
-    // No request travels longer than a lease lasts.
+    // A request is assumed to be in flight for at most one `ttl`.
     let ttl = turn.obs.settings.ttl;
     let (now, revision) = (turn.obs.now, cluster.sync.revision);
     turn.memory
@@ -419,7 +421,7 @@ fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
     turn.memory.sync.doubt.is_some()
 }
 
-/// Synchronous mode is off: the document first, then the list (spec/ha.md §12.7).
+/// Cleans up when synchronous mode is off: first removes the document, then resets the list (spec/ha.md §12.7).
 fn switched_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.writes_fail() {
         return PASS;
@@ -441,7 +443,7 @@ fn switched_off(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-/// Before this standby is promoted (spec/ha.md §12.6).
+/// Prepares the `sync` document and `synchronous_standby_names` before this standby is promoted (spec/ha.md §12.6).
 pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let Some(mode) = mode(turn) else {
         return match &turn.obs.postgres.standby_names {
@@ -449,8 +451,8 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
             Some(StandbyNames::Managed(_)) => Some(assign(StandbyNames::Configured)),
         };
     };
-    // Somebody has led while the votes were counted: they say nothing of what was acknowledged since.
-    // An agent that was restarted in the middle of a take-over finds what the votes were counted under beside its data.
+    // If `sync` has changed, another member led while the votes were counted, and they do not cover the commits acknowledged since. An agent that
+    // was restarted during a take-over finds the revision of the vote in the cut-off marker.
     let published = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
     let cut = turn.obs.postgres.cut.filter(|_| !published);
     let elected_under = turn.memory.sync.elected_under;
@@ -463,7 +465,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         return rely_on_nobody(turn, cluster);
     }
     let me = Node::from(&turn.obs.me);
-    // A state that quorum mode has left behind keeps its quorum: not every voter of it is up to date.
+    // A state left over from quorum mode keeps its quorum, because not all of its voters are up to date.
     let (quorum, others) = match mode.style {
         Style::Priority if !mode.strict => (0, Nodes::new()),
         Style::Priority | Style::Quorum => (cluster.sync.quorum, others(turn, cluster, &me)),
@@ -471,8 +473,8 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     let begun = mode.style == Style::Priority || cluster.sync.leader.is_some();
     let quorum = usize::try_from(quorum).unwrap_or(usize::MAX / 4);
     let wanted = document(turn, cluster, quorum, &others);
-    // Upstream leaves a quorum's document alone until after the promotion; then the old leader, which needs no votes, could take over
-    // again without what this one has acknowledged. Written even if it says so already: an earlier write may still be on its way.
+    // Patroni leaves a quorum's document alone until after the promotion. The old leader, which needs no votes, could then take over again without
+    // the commits that this one has acknowledged. The document is written even if it is unchanged, because an earlier write may be in flight.
     if begun && (wanted != cluster.sync || turn.memory.tenure.sync_sent.is_none()) {
         return Some(match turn.obs.tried.write {
             None | Some(Outcome::Done) => publish(turn, cluster, quorum, &others),
@@ -486,7 +488,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     if turn.obs.postgres.standby_names != Some(StandbyNames::Managed(names.clone())) {
         return Some(assign(StandbyNames::Managed(names)));
     }
-    // What is in the files and not yet in force would let the first commits of the new primary through.
+    // A value that is in the files but not yet in force would not make the new primary's first commits wait.
     let running = turn.obs.postgres.replication.as_ref();
     let in_force =
         running.is_none_or(|running| running.names == names.as_deref().unwrap_or_default());
@@ -494,7 +496,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         turn.wake_in(50);
         return Some((Step::Rest, Why::NamesNotInForce));
     }
-    // The checkpointer may take longer, in a restartpoint. That can last for minutes; the cluster does not stay without a primary for it.
+    // The checkpointer may need longer during a restartpoint. That can last minutes, so the promotion does not wait for it.
     let taken_up = turn.memory.sync.names_on_standby.as_ref()?.1 + TAKEN_UP;
     if turn.obs.now < taken_up {
         turn.wake_by(taken_up);
@@ -503,7 +505,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     PASS
 }
 
-/// What the first commits here have to wait for if this standby is promoted under the published state.
+/// The `synchronous_standby_names` that the first commits need if this standby is promoted under the published state.
 fn of_a_new_primary(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<String> {
     match mode.style {
         Style::Priority if !mode.strict => None,
@@ -515,7 +517,7 @@ fn of_a_new_primary(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<S
     }
 }
 
-/// A standby that may be promoted within a moment has the value in force before, because a server takes its time to take one up.
+/// Sets `synchronous_standby_names` in advance on a standby that may be promoted at any moment, because a server needs time to load a new value.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let mode = mode(turn)?;
     let names = StandbyNames::Managed(of_a_new_primary(turn, cluster, &mode));
@@ -524,7 +526,7 @@ pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     (!known && !tried).then_some((Step::SetSynchronousNames(names), Why::PreparingToLead))
 }
 
-/// Before a primary is started where it stands: what it will require of commits must go with what is published.
+/// Makes `synchronous_standby_names` consistent with the published state before a stopped primary is started again.
 pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let Some(mode) = mode(turn) else {
         return PASS;
@@ -556,7 +558,7 @@ pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some(assign(StandbyNames::Managed(names)))
 }
 
-/// The recorded leader and standbys without me.
+/// The recorded leader and standbys, without this member.
 fn others(turn: &Turn<'_>, cluster: &Cluster, me: &Node) -> Nodes {
     let mut others = members(cluster);
     others.remove(me);
@@ -581,7 +583,7 @@ fn members(cluster: &Cluster) -> Nodes {
     }
 }
 
-/// As many of the published members as can elect nobody without one of them.
+/// The value that makes commits wait for enough published members that every election includes a member with the commit.
 fn covering(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<String> {
     let me = Node::from(&turn.obs.me);
     let mut others = members(cluster);
@@ -596,7 +598,7 @@ fn covering(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<String> {
     text(turn, mode.style, needed, &others)
 }
 
-/// A synchronous standby is about to stop: commits would wait for it, so it asks to be released first (spec/ha.md §12.8).
+/// Makes a synchronous standby ask to be released before it stops, because commits would wait for it (spec/ha.md §12.8).
 pub(super) fn leave(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let listed = obs.settings.synchronous != Synchronous::Off

@@ -1,9 +1,9 @@
 //! Failing over before a dead leader's lease ends, in the synchronous modes (docs/development/fast-failover.md has the argument).
 //!
-//! The synchronous state names the voters and the quorum q. Once q + 1 voters receive no WAL from the leader until `sync` has another
-//! revision, it can acknowledge nothing more, and whoever of them holds the most holds everything that it ever acknowledged. That one takes
-//! the leader key by compare and set, writes `sync` with its own name by compare and set on that revision, and is promoted. No clock, no lease
-//! and no word of the leader is needed for that; they only decide when it is tried.
+//! The synchronous state names the voters and the quorum q. Once q + 1 voters have stopped receiving the leader's WAL until the revision of `sync`
+//! changes, the leader can acknowledge no more commits. The one among them with the most WAL then has every commit that the leader ever
+//! acknowledged. It takes the leader key by compare-and-set, writes `sync` with its own name by compare-and-set on that revision, and is promoted.
+//! Safety does not depend on clocks, the lease or any message from the leader. Those only decide when a take-over is tried.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,23 +19,23 @@ use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Proce
 use super::turn::{Choice, PASS, Turn};
 use super::{death, failsafe, switchover, sync};
 
-/// Members that live answer within this time; the others count as nothing.
+/// The timeout for a member's answer. Members that take longer are not counted.
 const ANSWER: Duration = Duration::from_millis(300);
-/// How soon to look again while the other standbys are about to notice the silence, or to be cut off, too.
+/// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
 const SOON_MILLIS: u64 = 20;
-/// Once they have not for so long, it takes more than a moment.
+/// Once the leader has been silent for twice this time, a quick take-over is unlikely and the checks slow down.
 const PATIENCE: Duration = Duration::from_secs(2);
 const LATER_MILLIS: u64 = 500;
-/// Whoever goes first has so long to take the key.
+/// How long a better candidate is given to take the key.
 const GOES_FIRST: Duration = Duration::from_millis(500);
-/// A leader that has followed one that was replaced early is only replaced so, too, if its processes are gone: machines that stall for a
-/// moment now and then must not send the lead round and round.
+/// For this long, the successor of a leader that was replaced early is itself replaced early only if its processes are gone. Otherwise machines
+/// that stall now and then would cause one failover after another.
 const SPARED: Duration = Duration::from_secs(60);
 
-/// Whether this member takes part at all.
+/// Whether this member takes part in early take-overs.
 fn applies(obs: &Observation) -> bool {
     let settings = &obs.settings;
-    // Before 13 a running server cannot be pointed elsewhere.
+    // Before PostgreSQL 13, a running server cannot change its upstream.
     let reloads = |version: PgVersion| version.at_least(13);
     settings.silence_limit.is_some()
         && settings.synchronous != Synchronous::Off
@@ -43,18 +43,18 @@ fn applies(obs: &Observation) -> bool {
         && obs.postgres.version.is_some_and(reloads)
 }
 
-/// The leader that a standby listens to, if that can be replaced before its lease ends.
+/// The leader that this standby monitors, if that leader can be replaced before its lease ends.
 pub(super) fn watched(obs: &Observation) -> Option<&Member> {
     let cluster = obs.last_known().filter(|_| applies(obs))?;
     let leader = cluster.leader_member()?;
-    // Only then does it take members back that have turned away from it.
+    // Only a leader that takes part takes back the members that have cut themselves off from it.
     let takes_part = leader.tie != Tie::Unknown;
     let owns_the_state = cluster.sync.leader.as_ref() == Some(&leader.name);
     let idle = obs.lease.is_none() && !obs.settings.pause;
     (idle && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
 }
 
-/// What this member says of its tie and of its leader, whoever asks.
+/// Updates the tie and the suspected leader that this member reports to others.
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.takeover.tie = match turn.obs.postgres.cut {
         Some(cut) if cut.done => Tie::Cut(cut.from),
@@ -65,7 +65,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     let (obs, memory) = (turn.obs, &mut turn.memory.takeover);
     let is_readable = !matches!(obs.postgres.directory, Directory::Inaccessible(_));
     memory.seen_uncut |= is_readable && obs.postgres.cut.is_none();
-    // No request travels longer than a lease lasts.
+    // A request is assumed to be in flight for at most one `ttl`.
     memory.claim_in_doubt = match obs.tried.acquire {
         Some(Outcome::Unknown) => Some(obs.now + obs.settings.ttl),
         Some(Outcome::Done) => None,
@@ -73,8 +73,8 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     };
 }
 
-/// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the mark
-/// of the cut shows that the votes for it are out of date.
+/// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the cut-off marker
+/// shows that the votes for it are out of date.
 fn may_arrive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let (obs, memory) = (turn.obs, &turn.memory.takeover);
     let inherited = !memory.seen_uncut
@@ -84,7 +84,7 @@ fn may_arrive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     !turn.leads && !cluster.is_unlocked() && (inherited || unanswered)
 }
 
-/// The leader, if nothing has been heard of it for too long.
+/// Returns the leader if it is known to be dead or has been silent for too long.
 fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     let (obs, now) = (turn.obs, turn.obs.now);
     let leader = &watched(obs)?.name;
@@ -92,7 +92,7 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
         return Some(leader.clone());
     }
     let silence = obs.silence.as_ref().filter(|it| it.of == *leader)?;
-    // Its processes close what they leave, also to the WAL receiver.
+    // When the leader's processes exit, all their connections close, including the one to the WAL receiver.
     if silence.gone && !upstream::is_streaming(turn) {
         return Some(leader.clone());
     }
@@ -113,7 +113,7 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     Some(leader.clone())
 }
 
-/// Who leads, and what is owed to the one before.
+/// Records a change of leader, and how long a new leader must keep the key because its predecessor's lease may still run.
 pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let now = turn.obs.now;
     if let (Some(before), Some(leader)) = (&turn.memory.last_leader, &cluster.leader)
@@ -122,7 +122,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         if turn.obs.postgres.cut.is_some() {
             turn.memory.takeover.spared_until = Some(now + SPARED);
         }
-        // It was said of whoever comes next, and of nobody after that.
+        // `continued_by` applies only to the next leader, not to any later one.
         let holds = |(_, names): &(Lsn, BTreeSet<MemberName>)| {
             names.contains(&leader.name) && !names.contains(before)
         };
@@ -145,10 +145,10 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         && turn.memory.takeover.owed.is_none()
         && let Some(from) = taken.or_else(|| left(turn, cluster))
     {
-        // Its last renewal was before the key changed hands.
+        // The old leader's last renewal was before this member took the key.
         turn.memory.takeover.owed = Some((from, now + turn.obs.settings.ttl));
     }
-    // It says itself that it is none any more.
+    // The wait also ends when the old leader itself reports that it is not a primary.
     let is_over = |(name, until): &mut (MemberName, _)| {
         let role = cluster.members.get(name).and_then(|member| member.role);
         now >= *until || matches!(role, Some(Role::Replica | Role::Demoted))
@@ -156,14 +156,15 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     turn.memory.takeover.owed.take_if(is_over);
 }
 
-/// From whom this member was cut off when it got the key: an agent that was restarted knows no better.
+/// The leader from which this member was cut off when it got the key. A restarted agent has no other record of the take-over.
 fn left(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
     turn.obs.postgres.cut?;
     let owner = cluster.sync.leader.as_ref();
     owner.filter(|owner| **owner != turn.obs.me).cloned()
 }
 
-/// The key that was taken from a leader must not be free before that one's lease is over: whoever then raced for it would count on that.
+/// Delays the release of a key that was taken from a leader until that leader's lease has ended. Members that race for a free key rely on the lease
+/// being over.
 pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, Why) {
     let Step::Release { .. } = step else {
         return (step, why);
@@ -179,11 +180,11 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
     (Step::Rest, Why::KeyIsOwed { until })
 }
 
-/// `sync` has another revision than the one this member was cut off under: whoever wrote that has made every candidate fail that counted on
-/// it. A new leader keeps the mark as long as its key is owed: it tells a restarted agent of that.
+/// Ends the cut-off once the revision of `sync` has changed, because every candidate that counted on the old revision must then fail. A new leader
+/// keeps the marker for as long as it must keep the key, so that a restarted agent knows about that too.
 pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let cut = turn.obs.postgres.cut?;
-    // A new leader has yet to be promoted under that revision, or has failed to.
+    // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
     let is_owed = turn.memory.takeover.owed.is_some();
     if in_force(cluster, cut) || elected || is_owed || may_arrive(turn, cluster) {
@@ -197,13 +198,13 @@ fn in_force(cluster: &Cluster, cut: Cut) -> bool {
     cluster.sync.revision == Some(cut.from)
 }
 
-/// Whether this member must not receive from anybody.
+/// Whether this member is cut off, and so must not receive WAL from any server.
 pub(super) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let cut = turn.obs.postgres.cut;
     cut.is_some_and(|cut| in_force(cluster, cut))
 }
 
-/// A running standby whose leader may be dead.
+/// Takes the next step of an early take-over on a running standby whose leader may be dead.
 pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
     let from = &leader.name;
     if turn.memory.takeover.suspects.as_ref() != Some(from)
@@ -215,7 +216,7 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
     let electorate = election::electorate(turn, cluster)?;
     let revision = cluster.sync.revision?;
     let cut = is_cut_off(turn, cluster);
-    // A new mark would replace the one that is kept for a take-over on its way.
+    // A new marker would replace the one that is kept for a take-over in flight.
     if !cut && turn.obs.postgres.cut.is_some() {
         return PASS;
     }
@@ -225,7 +226,7 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
         let leader = from.clone();
         return Some((Step::AskPeers { whom }, Why::SuspectingLeader { leader }));
     };
-    // A member with a bad cable does not take a healthy leader down, whether it hears the others or not.
+    // A member with a bad network link must not depose a healthy leader, whether or not it can reach the other members.
     let by = answers.iter().find(|(_, answer)| hears(answer, from));
     if let Some((by, _)) = by {
         let (leader, by) = (from.clone(), by.clone());
@@ -289,12 +290,12 @@ fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Ve
         .collect()
 }
 
-/// It takes part, and the leader is there for it.
+/// Whether the peer takes part in early take-overs and does not suspect `leader`.
 fn hears(answer: &PeerAnswer, leader: &MemberName) -> bool {
     answer.tie != Tie::Unknown && answer.suspects.as_ref() != Some(leader)
 }
 
-/// A synchronous standby is ready to take over at any time.
+/// Keeps a synchronous standby ready to take over at any time.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let takes_part = turn.memory.takeover.tie != Tie::Unknown && !turn.paused();
     let electorate = election::electorate(turn, cluster).filter(|_| takes_part)?;
@@ -302,14 +303,14 @@ pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     sync::prepare(turn, cluster).filter(|_| votes)
 }
 
-/// This member was cut off from the same leader with no more WAL than that one: whatever that one writes now is a continuation of what is
-/// here, and no comparison is needed to follow it.
+/// Whether this member stopped receiving from the same leader as `name`, and has no more WAL than `name`. Everything that `name` writes then
+/// continues the local history, so this member can follow it without a comparison.
 pub(super) fn is_continued_by(turn: &Turn<'_>, name: &MemberName) -> bool {
     let known = turn.memory.takeover.continued_by.as_ref();
     known.is_some_and(|(mine, names)| *mine == turn.my_lsn() && names.contains(name))
 }
 
-/// Cut off, with enough others that can be: does this member take over?
+/// Decides whether this member takes over, once it is cut off and enough other voters can be.
 fn stand(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -336,7 +337,7 @@ fn stand(
     let mut known = 0;
     let mut first = None;
     for (peer, answer) in answers {
-        // What a server replays that it had received before its start is not in its position.
+        // The position of a server that is still replaying WAL from before its start does not include all of that WAL.
         let counts = electorate.votes(peer) && answer.tie == away && !answer.replaying;
         if !counts || answer.lsn == Lsn::ZERO {
             continue;
@@ -376,14 +377,14 @@ fn stand(
     (Step::TakeOver, Why::TakingOver { leader })
 }
 
-/// Of two with the same position one goes first, so that they do not race for nothing.
+/// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.
 fn is_preferred(turn: &Turn<'_>, peer: &MemberName, answer: &PeerAnswer) -> bool {
     let order = |priority: i64, name: &MemberName| (std::cmp::Reverse(priority), name.clone());
     let theirs = order(answer.tags.leader_priority(), peer);
     theirs < order(turn.obs.tags.leader_priority(), &turn.obs.me)
 }
 
-/// What keeps this member from leading, as in every election; it waits for the end of the lease.
+/// Returns what keeps this member from leading, as in any election. Such a member waits for the lease to end.
 fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<Why> {
     let obs = turn.obs;
     if let Some(until) = turn.memory.retry.race.filter(|until| obs.now < *until) {
@@ -413,7 +414,7 @@ fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<W
     (lag > obs.settings.maximum_lag_on_failover).then_some(Why::LagsBehind { bytes: lag })
 }
 
-/// A leader that lives takes back who has turned away from it: the same state again, under another revision.
+/// Lets a live leader take back the members that have cut themselves off, by writing the same synchronous state under a new revision.
 pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let away = Tie::Cut(cluster.sync.revision?);
     let mut others = cluster.members.values().filter(|it| it.name != turn.obs.me);

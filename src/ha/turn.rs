@@ -1,4 +1,4 @@
-//! One call of the core: the observation, the memory being rewritten, and the questions every concern asks of them.
+//! The state of one call of the core: the observation, the memory being updated, and helpers that all concerns use.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ use super::observation::{
     Source, Upstream,
 };
 
-/// What a concern says: the step and its reason, or nothing.
+/// The result of a concern: a step and its reason, or `None` if the concern passes.
 pub(super) type Choice = Option<(Step, Why)>;
 
-/// A concern that passes.
+/// The result of a concern that leaves the decision to the next one.
 pub(super) const PASS: Choice = None;
 
 /// One call of the core.
 pub(super) struct Turn<'a> {
     pub(super) obs: &'a Observation,
     pub(super) memory: Memory,
-    /// We hold the lease and the snapshot agrees.
+    /// This member holds the lease, and the snapshot confirms it.
     pub(super) leads: bool,
     /// The leader whose key counts as free, because its container has ended.
     pub(super) dead: Option<MemberName>,
@@ -58,7 +58,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// Updates what later turns need to know of this one.
+    /// Records in the memory what later turns need to know about this one.
     pub(super) fn remember(&mut self, cluster: &Cluster) {
         if let Some(leader) = &cluster.leader {
             if self.memory.last_led != cluster.members {
@@ -86,7 +86,7 @@ impl<'a> Turn<'a> {
         if self.obs.lease.is_none() {
             self.memory.tenure = TenureMemory::default();
         }
-        // Once this is no standby cluster any more, or has another source, its former source says nothing about who may lead.
+        // Divergence from a former remote primary does not affect who may lead, once the cluster has another one or is no standby cluster.
         let remote = self.obs.settings.standby_cluster.as_ref();
         let other = |from: &mut Source| {
             from.is_remote() && remote.and_then(Upstream::source).as_ref() != Some(from)
@@ -96,7 +96,7 @@ impl<'a> Turn<'a> {
             self.memory.switchover.handing_on = None;
         }
         if self.is_restarting() {
-            // Its standbys have yet to connect again, and what it uses then has yet to be seen.
+            // After the restart the standbys have to reconnect, and the value in force has to be observed again.
             self.memory.sync.in_force = None;
         }
         if self.paused() || !self.is_restarting() {
@@ -112,7 +112,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// What this agent has not seen itself: the server was a primary, and has only been read since.
+    /// Loads from the marker on disk what this agent has not seen itself: the server was a primary and has been read-only since.
     fn recall(&mut self) {
         let memory = &mut self.memory;
         if memory.history.was_primary_on.is_none()
@@ -124,13 +124,13 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// The data here are others now: what was known of those before does not hold.
+    /// Forgets what was known about the history, because the data has been replaced.
     pub(super) fn forget_history(&mut self) {
         self.memory.received = None;
         self.memory.history = HistoryMemory::default();
     }
 
-    /// What the control file tells of a server that is down, before a start as a standby changes it.
+    /// Records what the control file shows about a stopped server, before a start as a standby changes it.
     pub(super) fn remember_stopped(&mut self) {
         self.memory.sync.in_force = None;
         self.memory.received = None;
@@ -145,7 +145,7 @@ impl<'a> Turn<'a> {
         self.recall();
     }
 
-    /// A restart is at work, or its start goes on by itself.
+    /// Whether a restart job is running or the server is still starting.
     fn is_restarting(&self) -> bool {
         let at_work = matches!(
             &self.obs.job,
@@ -201,12 +201,12 @@ impl<'a> Turn<'a> {
         self.recall();
     }
 
-    /// The one long job runs.
+    /// Whether a job is running.
     pub(super) fn is_at_work(&self) -> bool {
         matches!(self.obs.job, JobView::Running { .. })
     }
 
-    /// Observe again no later than this.
+    /// Schedules the next observation for `at` at the latest.
     pub(super) fn wake_by(&mut self, at: Moment) {
         self.wake_at = Some(self.wake_at.map_or(at, |sooner| sooner.min(at)));
     }
@@ -233,7 +233,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// The control file was last written by a primary, not by a standby or an unfinished base backup.
+    /// Whether the control file was last written by a primary, not by a standby or an unfinished base backup.
     pub(super) fn was_primary_by_control(&self) -> bool {
         self.control().is_some_and(|control| {
             !control.backup_label
@@ -249,8 +249,8 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// PostgreSQL was a primary and its history has not been compared with a leader's since (S3). Survives an agent restart: a
-    /// server that was started read-only without an upstream still shows it in its configuration.
+    /// Whether PostgreSQL was a primary and its history has not been compared with a leader's since (S3). This survives a restart of the agent,
+    /// because the configuration shows that the server was started read-only without an upstream.
     pub(super) fn is_former_primary(&self) -> bool {
         !self.memory.downtime.fresh
             && (self.was_primary_by_control()
@@ -274,7 +274,7 @@ impl<'a> Turn<'a> {
             .map_or(Lsn::ZERO, Position::lsn)
     }
 
-    /// A write was refused or unanswered in this turn: no further writes of documents until the next.
+    /// Whether a write was refused or unanswered in this turn. No more documents are written until the next turn.
     pub(super) fn writes_fail(&self) -> bool {
         match self.obs.tried.write {
             None | Some(Outcome::Done) => false,
@@ -290,7 +290,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// The promotion that is at work has been told to PostgreSQL.
+    /// Whether PostgreSQL has already been told to promote.
     pub(super) fn promotion_has_begun(&self) -> bool {
         match self.obs.postgres.role {
             Role::Promoted | Role::Primary => true,
@@ -298,7 +298,7 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// How a job that ended in this turn failed.
+    /// The error of a job that matches `which` and has failed or been cancelled in this turn.
     pub(super) fn failed(&self, which: impl Fn(&Job) -> bool) -> Option<String> {
         match &self.obs.job {
             JobView::Finished { job, end } if which(job) => match end {
@@ -311,7 +311,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-/// A stop without bound and checkpoint.
+/// A step that stops the server without a timeout and without a preceding checkpoint.
 pub(super) fn stop(mode: StopMode, purpose: StopPurpose) -> Step {
     Step::Start(Job::Stop {
         mode,
@@ -321,7 +321,8 @@ pub(super) fn stop(mode: StopMode, purpose: StopPurpose) -> Step {
     })
 }
 
-/// Who opened the timeline on which this server is or was a primary: this member, unless it had another name then.
+/// Pairs the timeline on which this server is or was a primary with the member that opened it. That is this member, unless it had another name
+/// then.
 fn opened(obs: &Observation, timeline: Timeline) -> (Timeline, MemberName) {
     let opener = obs.postgres.opener.as_ref();
     let opener = opener.filter(|(opened, _)| *opened == timeline);

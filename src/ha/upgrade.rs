@@ -1,8 +1,8 @@
-//! The data of the cluster have got another major version, and with it another system identifier (`postgres::upgrade`).
+//! Makes a major upgrade take effect for the cluster. The upgraded data has a new system identifier (`postgres::upgrade`).
 //!
-//! The leader's data say whose successor they are. It writes that into the history document, and only then the new identifier into `initialize`:
-//! from that write on the cluster is the new one, and nobody can lead with data of before. No server is started on the new data earlier. The
-//! others find in the history that the cluster's data are the successor of theirs, and copy them.
+//! The leader's upgraded data records the identifier of its predecessor. The leader writes that into the history document, and only then writes the
+//! new identifier into `initialize`. From that write on the cluster is upgraded, and no member can lead with the old data. No server starts on the
+//! new data before then. The other members see in the history that the cluster's data succeeds theirs, and clone it.
 
 use crate::cluster::{Cluster, HistoryEntry};
 use crate::types::SystemId;
@@ -13,10 +13,10 @@ use super::facts::upstream::{as_upstream, named};
 use super::observation::Source;
 use super::turn::{Choice, PASS, Turn};
 
-/// After a copy has failed it is tried again so much later.
+/// How soon a failed clone is retried.
 const TRY_AGAIN_MILLIS: u64 = 5000;
 
-/// The data here and the cluster have different identifiers: is an upgrade the reason?
+/// Handles local data whose identifier differs from the cluster's, if an upgrade is the cause. Passes otherwise.
 pub(super) fn succession(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -27,7 +27,7 @@ pub(super) fn succession(
     if is_successor && turn.leads {
         return Some(take_effect(turn, cluster, mine, theirs));
     }
-    // Or this member's own upgrade did not become the cluster's, or was taken back.
+    // If `is_successor` is true here, this member's own upgrade never took effect for the cluster, or was undone.
     let was_left = is_successor || cluster.predecessors().any(|it| it == *mine);
     if !was_left || turn.leads {
         return PASS;
@@ -58,14 +58,14 @@ fn take_effect(
     )
 }
 
-/// The history ends with an upgrade of the data that have this identifier.
+/// Whether the history ends with an upgrade of the data that has this identifier.
 fn is_announced(cluster: &Cluster, of: &SystemId) -> bool {
     let last = cluster.history.as_ref().and_then(|it| it.entries.last());
     last.and_then(HistoryEntry::predecessor).as_ref() == Some(of)
 }
 
-/// The last leader's write of the new identifier may still be on its way. If it arrived after a promotion, the cluster would give up the
-/// commits made since. Writing the old identifier again makes one of the two writes fail.
+/// Cancels the last leader's unfinished upgrade, whose write of the new identifier may still be in flight. If that write arrived after a promotion,
+/// the cluster would discard the commits made since. Writing the old identifier again makes one of the two writes fail.
 pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let present = cluster.system_id().filter(|id| is_announced(cluster, id))?;
     let revision = cluster.initialize_revision?;
@@ -81,7 +81,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     Some((step, Why::CancellingUpgrade))
 }
 
-/// What is here is of no use to the cluster any more. Whoever ordered the upgrade has agreed to that.
+/// Replaces the local data, which the cluster cannot use, with a clone of the leader. The operator agreed to that by ordering the upgrade.
 fn copy(turn: &mut Turn<'_>, cluster: &Cluster, is_successor: bool) -> (Step, Why) {
     let leader = cluster.leader_member();
     let Some(leader) = leader.filter(|it| it.name != turn.obs.me) else {

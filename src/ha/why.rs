@@ -1,6 +1,6 @@
-//! Why the core decided as it did, and each reason in words.
+//! The reasons for the core's decisions, and their wording.
 //!
-//! The log keeps the fragments that people search upstream's logs for.
+//! The log lines keep the phrases that people search for in Patroni's logs.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,106 +11,106 @@ use crate::types::{Lsn, MemberName, Moment, SystemId, Timeline};
 use super::observation::Source;
 use super::work::ReplaceReason;
 
-/// The reason of a decision. One variant per branch of the core; put into words by `words` alone.
+/// The reason for a decision. There is one variant per branch of the core, and only `words` turns it into text.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Why {
     /// Placeholder until the first decision.
     NotDecidedYet,
 
     // The lease and the store.
-    /// The lease ends soon and was not renewed: PostgreSQL must be down before.
+    /// The lease ends soon and was not renewed, so PostgreSQL must be stopped first.
     LeaseEnds {
         left: Duration,
         store_silent: bool,
     },
-    /// The stop for that reason is on its way.
+    /// PostgreSQL is already being stopped because the lease ends.
     LeaseEndsStopping,
-    /// The lease ended; PostgreSQL accepts no writes here.
+    /// The lease has ended, and the local PostgreSQL accepts no writes.
     LeaseOver,
     /// A renewal is due.
     RenewalDue,
-    /// The store did not say whether the renewal happened.
+    /// The outcome of the renewal is unknown.
     RenewalUnanswered {
         until: Moment,
     },
-    /// The store refused the renewal: the key is not ours.
+    /// The store refused the renewal, because this member does not hold the key.
     RenewalRefused,
-    /// The snapshot shows somebody else.
+    /// The snapshot shows another member as the leader.
     KeyTaken {
         by: MemberName,
     },
-    /// The snapshot shows no leader although we had the key.
+    /// This member does not hold the key any more, and the snapshot shows no leader.
     KeyGone,
-    /// The snapshot shows the key as ours, without a lease on record.
+    /// The key has this member's name, but the agent has no record of a lease.
     KeyIsMine,
-    /// The snapshot shows the key as ours, but the store does not confirm it.
+    /// The key has this member's name, but the store does not confirm that this agent holds it.
     KeyNotConfirmed,
-    /// The store is silent; the lease still covers this primary.
+    /// The store does not answer, but the lease still covers this primary.
     StoreSilentLeading {
         until: Moment,
     },
-    /// The store answers and lets this member read nothing; the lease still covers this primary.
+    /// The store answers but refuses all reads by this member. The lease still covers this primary.
     StoreRefuses {
         until: Moment,
     },
-    /// The store is silent and this is no primary.
+    /// The store does not answer, and the local server is not a primary.
     StoreSilent,
-    /// The store is silent and the cluster is paused.
+    /// The store does not answer, and the cluster is paused.
     StoreSilentPaused,
-    /// A primary without a lease while the store is silent.
+    /// A primary is stopped because it has no lease and the store does not answer.
     PrimaryWithoutLease,
-    /// The store is silent and no lease covers this node: its server may be read.
+    /// The store does not answer and this member has no lease, so its server is started read-only.
     ReadOnlyWithoutStore,
 
     // Failsafe mode.
-    /// The topology is not what is published.
+    /// The failsafe topology is being published.
     WritingFailsafe,
-    /// The store does not answer: may this leader go on?
+    /// The store does not answer, so the leader asks the members whether it may continue.
     AskingFailsafe,
-    /// All members agreed.
+    /// All members have agreed that this leader may continue without the store.
     FailsafeLeading {
         until: Moment,
     },
-    /// Not all of them did.
+    /// Not all members have agreed that this leader may continue without the store.
     FailsafeRefused {
         until: Moment,
     },
-    /// The store answered the renewal and rejects it: does it let this member read?
+    /// The store rejected the renewal, so it is read again to see whether it accepts this member at all.
     RenewalRejected,
-    /// Nothing writes here any more, and members are still bound to this one.
+    /// This member takes no more writes, so it releases the members from their promises.
     FreeingMembers,
-    /// The store is back, the key is not.
+    /// The store answers again, and the leader takes back the key that it lost meanwhile.
     FailsafeTakesKeyBack,
-    /// Nobody holds the key, but this member gave its word to a leader.
+    /// This member is bound by its failsafe promise to a leader, so it does not try for the key.
     BoundByFailsafe {
         leader: MemberName,
     },
-    /// The mode is off, and its topology goes.
+    /// Failsafe mode is off, so its topology is withdrawn.
     WithdrawingFailsafe,
-    /// Not in the published topology, of which somebody does not answer and may lead.
+    /// This member is not in the failsafe topology, and a member that is in it does not answer and may be leading.
     NotInFailsafe {
         silent: MemberName,
     },
-    /// What this agent's predecessor promised is not known, and somebody does not answer.
+    /// This agent does not know what its predecessor promised, and a member of the topology does not answer.
     FailsafeUncertain {
         silent: MemberName,
     },
-    /// Not in the published topology, of which somebody else may lead.
+    /// This member is not in the failsafe topology, and waits for a member that is in it and could lead.
     KnownGoFirst {
         peer: MemberName,
         until: Moment,
     },
-    /// The members are bound to this leader.
+    /// A switchover waits because the members are still bound by their promises to this leader.
     SwitchoverWaits,
 
-    // A leader that hears nobody.
-    /// Commits are to wait from now on.
+    // An isolated leader.
+    /// The leader is isolated, and begins to hold its commits.
     HoldingCommits,
-    /// Commits wait.
+    /// Commits are being held because the leader is isolated.
     CommitsHeld,
-    /// The lease is confirmed: they go on.
+    /// The lease is confirmed, so the held commits are released.
     ReleasingCommits,
-    /// Their sessions have ended with PostgreSQL.
+    /// The sessions with held commits have ended with PostgreSQL, so the setting that held them is removed.
     ForgettingHeldCommits,
 
     // Jobs.
@@ -128,7 +128,7 @@ pub enum Why {
     LostDuring {
         job: &'static str,
     },
-    /// Work with a leader that is gone holds up the race.
+    /// A job that involves the lost leader is cancelled, because it delays the election.
     LeaderGoneDuring {
         job: &'static str,
     },
@@ -143,21 +143,21 @@ pub enum Why {
     },
 
     // Bootstrap and clone.
-    /// Nobody has created the cluster: claim it.
+    /// The cluster does not exist yet, so this member claims its creation.
     ClaimingBootstrap,
-    /// Nobody has created the cluster, and this node's configuration does not say that it may.
+    /// The cluster does not exist yet, and this member's configuration does not allow it to create one.
     MayNotBootstrap,
-    /// Another node was faster.
+    /// Another member claimed the creation of the cluster first.
     LostBootstrapRace,
-    /// It is unknown whether the claim is ours.
+    /// It is unknown whether this member's claim on `initialize` succeeded.
     BootstrapClaimInDoubt,
-    /// The claim's owner is gone.
+    /// The member that claimed the creation of the cluster is gone.
     BootstrapClaimAbandoned,
     /// Create the cluster.
     Bootstrapping,
     /// Create the cluster as a copy of a remote one.
     BootstrappingStandbyCluster,
-    /// The new cluster's documents.
+    /// The system identifier is being written to `initialize`.
     WritingInitialize,
     /// The dynamic configuration is missing in the store.
     WritingConfig,
@@ -169,21 +169,21 @@ pub enum Why {
     BootstrapFailed {
         detail: String,
     },
-    /// Copy a member.
+    /// Clone a member.
     Cloning {
         from: String,
     },
-    /// A replica method needs no server.
+    /// Create the replica with a method that needs no server.
     CloningWithoutLeader,
-    /// It would be restored without a leader, but has confirmed commits that a backup may lack.
+    /// This member is not restored without a leader, because it has confirmed commits that a backup may lack.
     BackupMayLackCommits,
-    /// Empty directory, nobody to copy from.
+    /// The data directory is empty, and there is no leader to clone.
     WaitingForLeader,
-    /// Empty directory while paused.
+    /// The data directory is empty, and the cluster is paused.
     EmptyDirectoryPaused,
     /// The server runs and its directory is gone.
     DataGone,
-    /// Empty or unusable directory with the key held.
+    /// The key is released because the data directory is empty or unusable.
     NoDataWithLock,
     /// The directory cannot be read.
     DirectoryInaccessible {
@@ -191,64 +191,64 @@ pub enum Why {
     },
     /// The control file is unreadable.
     DirectoryBroken,
-    /// Another cluster's data.
+    /// The data belongs to another cluster.
     SystemIdMismatch {
         me: MemberName,
         mine: SystemId,
         theirs: SystemId,
     },
-    /// The history document is to say whose successor the data are.
+    /// The upgrade is being recorded in the history document.
     RecordingUpgrade,
     /// The cluster gets the identifier of the upgraded data.
     UpgradeTakesEffect,
     /// A new leader makes sure that its predecessor's upgrade cannot take effect any more.
     CancellingUpgrade,
-    /// The cluster has another major version, and nobody leads from whom it could be copied.
+    /// The cluster has another major version, and there is no leader to clone.
     AwaitingUpgradedLeader,
-    /// The cluster goes on with the data from before the upgrade that was made here.
+    /// The cluster continues with the data from before this member's upgrade.
     UpgradeTakenBack,
 
     // PostgreSQL is down or starting.
-    /// The lease holder's server died: start it where it stands.
+    /// The leader's server is down, and is started again as a primary on its timeline.
     RestartingInPlace {
         crashed: bool,
     },
-    /// The lease holder's server is down and another can lead at once.
+    /// The key is released because the leader's server is down and another member can lead at once.
     GivingUpLock,
     /// A standby was found running, and the store knows of no cluster.
     StandbyBeforeItsPrimary,
-    /// Ask whether somebody else could lead.
+    /// Ask whether another member could lead.
     AskingCandidates,
-    /// The start takes too long and another can lead.
+    /// The start takes too long, and another member can lead.
     StartTooSlow {
         after: Duration,
     },
-    /// Crash recovery takes too long and another can lead.
+    /// Crash recovery takes too long, and another member can lead.
     RecoveryTooSlow {
         after: Duration,
     },
-    /// The start takes long, but nobody else can lead.
+    /// The start takes too long, but no other member can lead.
     StartSlowNobodyElse,
     Starting,
-    /// The start failed with the lease held.
+    /// The leader's server failed to start, so the key is released.
     FailedToStartLeading,
-    /// The start failed with the lease held, and nobody else can lead.
+    /// The leader's server failed to start, but no other member can lead.
     StartFailedNobodyElse,
-    /// Start without an upstream with the lease held.
+    /// The leader's server is started read-only, without an upstream.
     ReadOnlyWithLock,
     /// Start without an upstream because there is no leader.
     ReadOnlyWithoutLeader,
-    /// Start as a secondary.
+    /// Start as a standby.
     StartingAsSecondary {
         of: String,
     },
-    /// A former primary that was not shut down cleanly.
+    /// Single-user crash recovery runs because the server was not shut down cleanly.
     CrashRecovering,
     /// Compare histories before following.
     Comparing {
         with: String,
     },
-    /// Does the next leader have what is here?
+    /// Ask the next leader whether it has all of this standby's WAL.
     AskingNextLeader {
         leader: MemberName,
     },
@@ -260,26 +260,26 @@ pub enum Why {
     WaitingForCheckpoint {
         leader: Source,
     },
-    /// Histories diverged: rewind.
+    /// The histories have diverged, so the directory is rewound.
     Rewinding {
         from: Source,
         detail: String,
     },
-    /// Histories diverged: stop first.
+    /// The histories have diverged, so the server is stopped for the repair.
     StoppingToRepair {
         detail: String,
     },
-    /// Histories diverged: copy again.
+    /// The data directory is replaced by a new clone.
     Recloning {
         from: String,
         because: ReplaceReason,
     },
-    /// Histories diverged and no way back is allowed.
+    /// The histories have diverged, and no repair is allowed.
     CannotRejoin {
         leader: Source,
         detail: String,
     },
-    /// The WAL that this standby needs next is gone, and it is not replaced by itself.
+    /// The WAL that this standby needs next is gone, and the standby is not cloned again automatically.
     WalGone {
         leader: Source,
         segment: String,
@@ -289,45 +289,45 @@ pub enum Why {
         leader: Source,
         segment: String,
     },
-    /// pg_rewind did not finish in the data directory, and nothing else may replace it.
+    /// pg_rewind did not finish in the data directory, and the directory cannot be replaced automatically.
     HalfRewound {
         mark: String,
     },
-    /// Histories diverged, and the directory is not replaced in pause.
+    /// The histories have diverged, and the directory is not replaced while the cluster is paused.
     RecloneAwaitsResume {
         leader: Source,
         detail: String,
     },
-    /// Histories diverged, and nothing is mended in pause.
+    /// The histories have diverged, and no repair is made while the cluster is paused.
     DivergedPaused {
         leader: Source,
         detail: String,
     },
-    /// PostgreSQL is down in pause.
+    /// PostgreSQL is down, and the cluster is paused.
     DownPaused,
-    /// The key goes because PostgreSQL is down in pause.
+    /// The key is released because PostgreSQL is down in a paused cluster.
     DownPausedWithLock,
     /// The server does not answer queries.
     NoAnswer,
-    /// The server answers, and does not let this agent in.
+    /// The server answers, but refuses this agent's queries.
     LockedOut {
         detail: String,
     },
-    /// A primary has not answered queries for too long: it has failed.
+    /// A primary has not answered queries for too long, and counts as failed.
     SilentPrimary {
         after: Duration,
     },
-    /// The disk takes nothing, and another can lead.
+    /// PostgreSQL is killed because the disk hangs and another member can lead.
     KilledForDisk {
         after: Duration,
     },
-    /// The disk takes nothing: nothing is begun here.
+    /// The disk hangs, so this member starts nothing.
     DiskHangs {
         after: Duration,
     },
 
     // The race.
-    /// No race because a promotion failed or the watchdog is unusable.
+    /// This member stays out of the election because a promotion failed or the watchdog could not be armed.
     NoRaceUntil {
         until: Moment,
     },
@@ -335,48 +335,48 @@ pub enum Why {
     RaceBackoff {
         until: Moment,
     },
-    /// The tag forbids it.
+    /// This member's tags forbid it to lead.
     NoFailover,
-    /// This history has left the cluster's: leading with it would lose what the last leader acknowledged.
+    /// This history has diverged from the cluster's. Leading with it would lose commits that the last leader acknowledged.
     KnownDiverged {
         from: Source,
     },
     /// The watchdog is required and unusable.
     WatchdogUnusable,
-    /// This node could not serve as leader, and another can.
+    /// This member could not serve as leader, and another member can.
     CannotServe {
         because: String,
     },
-    /// A peer does not know yet how much it has.
+    /// A peer is still replaying WAL, and does not know its final position yet.
     PeerReplaying {
         peer: MemberName,
         until: Moment,
     },
-    /// A peer whose PostgreSQL is about to run may have been on a timeline that this one has never seen.
+    /// A peer whose PostgreSQL is about to start may have been on a timeline that this member has never seen.
     PeerReturning {
         peer: MemberName,
         until: Moment,
     },
-    /// Too far behind the last published position.
+    /// This member is too far behind the last published position.
     LagsBehind {
         bytes: u64,
     },
-    /// Behind it, and those who are not may not have appeared yet.
+    /// This member is behind the last published position, and up-to-date members may not have appeared yet.
     AwaitingMembers {
         bytes: u64,
     },
-    /// Behind the cluster's timeline.
+    /// This member is behind the cluster's timeline.
     BehindTimeline {
         mine: Option<Timeline>,
         cluster: Timeline,
     },
-    /// Peers are to be asked.
+    /// Ask the peers for their status.
     AskingPeers,
     /// A peer is a running primary.
     PrimaryAlive {
         peer: MemberName,
     },
-    /// A peer has more.
+    /// A peer has more WAL.
     PeerAhead {
         peer: MemberName,
         lsn: Lsn,
@@ -387,7 +387,7 @@ pub enum Why {
         theirs: i64,
         mine: i64,
     },
-    /// A named candidate is healthy.
+    /// This member leaves the key to the named candidate, which is healthy.
     LeavingToCandidate {
         candidate: MemberName,
     },
@@ -399,28 +399,28 @@ pub enum Why {
     RacingAsCandidate,
     /// A running primary takes the free key.
     PrimaryTakesFreeKey,
-    /// In a pause, so does a standby that receives from the remote primary.
+    /// In a paused standby cluster, the standby that follows the remote primary takes the free key.
     StandbyLeaderTakesFreeKey,
-    /// Somebody else got it.
+    /// Another member took the key first.
     LostRace,
-    /// Whether we got the key is unknown.
+    /// It is unknown whether this member got the key.
     RaceInDoubt,
-    /// A primary on an old timeline without the key.
+    /// A primary without the key is stopped because the cluster has a newer timeline.
     StalePrimary {
         mine: Timeline,
         cluster: Timeline,
     },
-    /// A primary that could not get the free key.
+    /// A primary is stopped because it could not take the free key.
     PrimaryLostRace,
 
     // Taking over before the lease ends.
-    /// What commits would have to wait for here is in force before it counts.
+    /// `synchronous_standby_names` is set in advance to the value that a promotion of this standby would need.
     PreparingToLead,
-    /// The leader answers nobody here: do the others hear it?
+    /// The leader does not answer this member, so it asks whether the others can reach the leader.
     SuspectingLeader {
         leader: MemberName,
     },
-    /// Another member hears it.
+    /// The leader does not answer this member, but another member can reach it.
     LeaderHeard {
         leader: MemberName,
         by: MemberName,
@@ -429,21 +429,21 @@ pub enum Why {
     HearingNobody {
         leader: MemberName,
     },
-    /// Nobody hears it, and it could still acknowledge commits with those that cannot be cut off.
+    /// No member can reach the leader, but it could still acknowledge commits with the standbys that cannot be cut off.
     CannotCutOff {
         leader: MemberName,
         able: usize,
         needed: usize,
     },
-    /// This standby receives nothing from it any more.
+    /// This standby stops receiving WAL from the silent leader.
     CuttingOff {
         leader: MemberName,
     },
-    /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although nobody leads.
+    /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although the key is free.
     LeavingLast {
         leader: MemberName,
     },
-    /// Enough of them do so, and this one is up to date.
+    /// This member takes the key from a silent leader that can acknowledge no more commits.
     TakingOver {
         leader: MemberName,
     },
@@ -459,33 +459,33 @@ pub enum Why {
     RevokingTenure {
         leader: MemberName,
     },
-    /// The members' lease has run out, and the store takes no new `tenure`.
+    /// The members' lease has run out, so PostgreSQL is frozen, and the store has not accepted a new `tenure`.
     Frozen,
     /// This leader was silent for too long.
     ReplacedForSilence,
-    /// It has, and some standby still receives what it had sent before.
+    /// The leader's container has ended, but a standby is still receiving WAL that the leader sent before.
     LastWalArrives {
         leader: MemberName,
     },
-    /// The leader is there after all.
+    /// This standby has cut itself off from a leader that turned out to be alive, and waits to be taken back.
     TurnedAway {
         leader: MemberName,
     },
-    /// The synchronous state is another one.
+    /// The cut-off ends because the synchronous state has changed.
     CutEnds,
-    /// Members that have turned away from this leader are to come back.
+    /// The leader takes back the members that have cut themselves off from it.
     TakingBack,
-    /// The key must not be free before the lease of the one from whom it was taken is over.
+    /// This member took the key early, and must keep it until the previous leader's lease has ended.
     KeyIsOwed {
         until: Moment,
     },
 
     // Leading.
-    /// Promote after winning.
+    /// Promote after winning the election.
     PromotedByAcquiring,
-    /// Promote because the key is ours.
+    /// Promote because this member holds the key.
     PromotedWithLock,
-    /// Promotion accepted, still in recovery.
+    /// PostgreSQL has accepted the promotion but is still in recovery.
     PromotionUnderWay,
     PromotionFailed {
         detail: String,
@@ -497,17 +497,17 @@ pub enum Why {
     Leading {
         me: MemberName,
     },
-    /// Steady, leader of a standby cluster.
+    /// This member leads a standby cluster and has nothing to do.
     LeadingStandbyCluster {
         me: MemberName,
     },
-    /// The history document is behind.
+    /// The history document is out of date.
     WritingHistory,
-    /// Synchronous mode is off; its document goes.
+    /// Synchronous mode is off, so its document is removed.
     DroppingSync,
-    /// A primary in a standby cluster.
+    /// A primary is stopped because this is a standby cluster.
     BecameStandbyCluster,
-    /// Its shutdown checkpoint is what the other side has to receive.
+    /// The former primary publishes its shutdown checkpoint, which the other site has to receive.
     PublishingEnd {
         at: Lsn,
     },
@@ -515,30 +515,30 @@ pub enum Why {
     // Synchronous replication.
     /// The synchronous state begins, or this leader takes it over.
     EnablingSync,
-    /// Who is synchronous has changed.
+    /// The synchronous standbys or the quorum have changed.
     PublishingSync {
         quorum: u32,
         standbys: Vec<MemberName>,
     },
-    /// The last write of the synchronous state was not answered: settle it first.
+    /// The synchronous state is written again, because an earlier write of it may still be in flight.
     SettlingSync,
-    /// Whom commits wait for changes.
+    /// `synchronous_standby_names` is being changed.
     AssigningNames {
         names: Option<String>,
     },
-    /// What is confirmed now may be changed under a lease confirmed now.
+    /// The lease is renewed first, because the next change needs a lease that was confirmed in this turn.
     ConfirmingLease,
-    /// Strict mode and no standby: commits wait.
+    /// Commits wait, because the mode is strict and no standby is available.
     CommitsWait,
     /// The synchronous state could not be written before the promotion.
     PromotionPostponed,
-    /// The server has not taken up what its commits shall wait for.
+    /// The promotion waits until the server has loaded the new `synchronous_standby_names`.
     NamesNotInForce,
-    /// The server uses this value instead of what its files say.
+    /// The server uses this `synchronous_standby_names` instead of the value that the agent wrote.
     NamesOverridden {
         names: String,
     },
-    /// Not a synchronous standby.
+    /// This member is not a synchronous standby.
     NotSynchronous,
     /// Too few of the voters are known not to be ahead.
     TooFewVotes {
@@ -549,13 +549,13 @@ pub enum Why {
     LeavingSynchronousDuty,
 
     // Switchover.
-    /// This leader cannot serve as it should, and another can.
+    /// This leader cannot serve properly, and another member can.
     SteppingDown {
         because: String,
     },
-    /// A request was carried out; it goes.
+    /// The request has been carried out, so it is removed.
     RequestDone,
-    /// A request that cannot be carried out.
+    /// The request cannot be carried out, so it is removed.
     RequestRefused {
         because: &'static str,
     },
@@ -563,13 +563,13 @@ pub enum Why {
     SwitchingOver {
         candidate: Option<MemberName>,
     },
-    /// PostgreSQL is stopping; the safe point is not reached.
+    /// PostgreSQL is stopping and has not reached the safe point yet.
     StoppingForSwitchover,
-    /// Shut down; which candidate is up to date?
+    /// PostgreSQL has shut down, and the leader asks which candidate is up to date.
     VerifyingCandidates {
         at: Lsn,
     },
-    /// The candidate does not receive from here yet.
+    /// The candidate does not stream from this leader yet.
     AwaitingConnection {
         candidate: MemberName,
     },
@@ -577,7 +577,7 @@ pub enum Why {
     NobodyCaughtUp {
         at: Lsn,
     },
-    /// Somebody has, but not the one of the highest priority, which still receives.
+    /// A candidate is up to date, but the one with the highest priority is still receiving WAL.
     AwaitingPreferred {
         peer: MemberName,
         at: Lsn,
@@ -587,12 +587,12 @@ pub enum Why {
         to: MemberName,
         at: Lsn,
     },
-    /// The key is deleted for the candidates to race.
+    /// The key is deleted so that the candidates can race for it.
     ReleasingFor {
         to: MemberName,
         at: Lsn,
     },
-    /// Nobody has caught up: the old leader starts again.
+    /// No candidate has caught up, so the old leader resumes.
     SwitchoverAbandoned {
         at: Lsn,
     },
@@ -603,7 +603,7 @@ pub enum Why {
         me: MemberName,
         leader: MemberName,
     },
-    /// Point replication at the leader, or what the tags say.
+    /// Point replication at the leader, or at the upstream that the tags choose.
     FollowingDifferent {
         leader: MemberName,
         upstream: String,
@@ -618,7 +618,7 @@ pub enum Why {
     },
     /// Replay is paused by settings that are smaller than the primary's.
     RestartingForRoom,
-    /// Another node leads and this is a primary.
+    /// A primary is stopped because another member leads.
     SomebodyElseLeads {
         leader: MemberName,
     },
@@ -630,15 +630,15 @@ pub enum Why {
     },
 
     // Pause.
-    /// Primary with the lock.
+    /// The cluster is paused, and this primary holds the key.
     LeadingPaused {
         me: MemberName,
     },
-    /// Primary without the lock.
+    /// The cluster is paused, and this primary runs without the key.
     PrimaryWithoutLockPaused,
-    /// The key goes because this is no primary.
+    /// The key is released in a paused cluster because the server is not the cluster's primary.
     NotPrimaryPaused,
-    /// Paused, nothing to do.
+    /// The cluster is paused, and there is nothing to do.
     Paused,
 
     // Requests and shutdown.
@@ -647,19 +647,19 @@ pub enum Why {
         accepted: bool,
     },
     Restarting,
-    /// Stop before a copy.
+    /// Stop the server before it is cloned again.
     StoppingToReinitialize,
-    /// The agent stops: PostgreSQL first.
+    /// The agent is shutting down, and stops PostgreSQL first.
     ShuttingDown,
-    /// The agent stops: a job is to end first.
+    /// The agent is shutting down, and waits for a job to end first.
     ShuttingDownJob {
         job: &'static str,
     },
-    /// The key is deleted at the end.
+    /// The key is released at the end of a shutdown.
     ReleasingAtShutdown,
-    /// The agent ends.
+    /// The agent exits.
     ShutDown,
-    /// The agent ends and leaves PostgreSQL alone.
+    /// The agent exits and leaves PostgreSQL running, because the cluster is paused.
     ShutDownPaused,
     /// PostgreSQL did not stop.
     CannotStop {
@@ -667,18 +667,18 @@ pub enum Why {
     },
 }
 
-/// A reason in words: what the log says, and what else `explain` tells.
+/// The wording of a reason, for the log and for `explain`.
 ///
-/// The line is the explanation, too, unless it is one that people search upstream's logs for and says little to others.
+/// The log line also serves as the explanation, unless it is a phrase from Patroni's logs that means little to other readers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Words {
     /// The reason as the log shows it.
     pub(super) line: Cow<'static, str>,
-    /// For people who do not know the loop, where the line is not.
+    /// A plain explanation, if the log line is not clear to readers who do not know the loop.
     meaning: Option<Cow<'static, str>>,
-    /// What must happen for the member to go on; `None`: it waits for nothing.
+    /// What the member waits for, or `None` if it waits for nothing.
     pub(super) waits_for: Option<Cow<'static, str>>,
-    /// It waits for that no longer than this.
+    /// The latest time at which the wait ends.
     pub(super) until: Option<Moment>,
 }
 
@@ -692,7 +692,7 @@ fn says(line: impl Into<Cow<'static, str>>) -> Words {
 }
 
 impl Words {
-    /// Why the member is what it is.
+    /// The explanation of the member's state.
     pub(super) fn because(&self) -> &str {
         self.meaning.as_ref().unwrap_or(&self.line)
     }
@@ -728,7 +728,7 @@ impl fmt::Display for Why {
 }
 
 impl Why {
-    /// One arm per branch of the core: a new reason must be put into words.
+    /// Returns the wording of this reason. The match is exhaustive, so every new reason must get one.
     pub(super) fn words(&self) -> Words {
         match self {
             Why::NotDecidedYet => says("starting")

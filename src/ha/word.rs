@@ -1,24 +1,24 @@
-//! What a member asks itself before it gives its word to a leader that goes on without the store (`failsafe`).
+//! Decides whether a member makes its promise to a leader that wants to continue without the store (`failsafe`).
 //!
-//! Refusing is always safe: that leader stops before its lease ends, as it does without failsafe mode. What is decided here is who the
-//! leader should be. A leader that nobody has told anything keeps its place, since its clients reach it. One that the store contradicts does
-//! not: its pod was deleted, its token withdrawn, its user removed, and nobody routes clients to it or takes its word any more. The store
-//! that tells this member so can also make another member the leader.
+//! Refusing is always safe, because the leader then stops before its lease ends, as it does without failsafe mode. So the only question is which
+//! member should lead. A leader that merely cannot reach the store keeps its place, since its clients still reach it. A leader that the store
+//! contradicts does not: its pod was deleted, its token withdrawn or its user removed, so clients are not routed to it and it is not trusted. The
+//! store that shows this to a member can also make another member the leader.
 
 use crate::cluster::{Cluster, Tags};
 use crate::types::MemberName;
 
-/// A leader that asks for this member's word.
+/// A leader's request for this member's promise.
 #[derive(Debug, Clone, Copy)]
 pub struct FailsafeRequest<'a> {
     pub leader: &'a MemberName,
-    /// Where it says that it answers.
+    /// The API address that the leader gives for itself.
     pub api_url: &'a str,
-    /// The store answers it, and lets it read nothing.
+    /// The store answers the leader but refuses all its reads.
     pub refused: bool,
 }
 
-/// This member, and what its own store has told it.
+/// The member that receives the request, and its own view of the store.
 #[derive(Debug, Clone, Copy)]
 pub struct Listener<'a> {
     pub me: &'a MemberName,
@@ -31,18 +31,18 @@ pub struct Listener<'a> {
     pub lists_the_silent: bool,
 }
 
-/// What the store holds against the leader that asks.
+/// The evidence in the store against the leader that asks for a promise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Objection {
-    /// Somebody else has the leader key.
+    /// Another member has the leader key.
     AnotherLeads(MemberName),
-    /// It has been removed from the cluster, or another process has its name.
+    /// The leader has been removed from the cluster, or another process has its name.
     Removed,
-    /// The store refuses it and answers this member, which may lead instead.
+    /// The store refuses the leader but answers this member, which may lead instead.
     Refused,
 }
 
-/// Why this member does not give its word, if its store says anything against it.
+/// Returns why this member refuses its promise, or `None` if its view of the store shows nothing against the leader.
 #[must_use]
 pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Option<Objection> {
     let cluster = listener.cluster;
@@ -65,7 +65,7 @@ pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Opti
     (request.refused && listener.answers && may_lead(listener)).then_some(Objection::Refused)
 }
 
-/// A refused leader is better than none: only who may take its place objects to it.
+/// Whether this member could replace the leader. Only then does it object, because a leader that the store refuses is better than none.
 fn may_lead(listener: &Listener<'_>) -> bool {
     let sync = &listener.cluster.sync;
     let is_electable = sync.leader.is_none() || sync.standbys.contains(listener.me);
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    /// What b says to a.
+    /// The objection of member b to a request from leader a.
     fn said(
         cluster: &Cluster,
         refused: bool,
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_leader_that_hears_nothing_has_the_word_although_this_members_store_answers() {
         assert_eq!(said(&led_by("a"), false, |_| {}), None);
-        // Its key and its member key have expired with its session.
+        // The leader key and the leader's member key have expired with its session.
         assert_eq!(said(&Cluster::default(), false, |_| {}), None);
     }
 
@@ -178,7 +178,7 @@ mod tests {
         });
         cluster.members.insert(name("a"), member.clone());
         assert_eq!(said(&cluster, false, pods), None);
-        // A new pod has its name.
+        // A new pod has the leader's name.
         member.api_url = Some("http://elsewhere/patroni".to_owned());
         cluster.members.insert(name("a"), member);
         assert_eq!(said(&cluster, false, pods), Some(Objection::Removed));

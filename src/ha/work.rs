@@ -1,21 +1,21 @@
-//! The one long job: what it does, with which server, and how far it is. Decisions begin it, observations show it.
+//! Jobs: what each does, which server it uses, and how far it has come. A decision starts a job, and observations show its state.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::types::{Lsn, MemberName, Moment};
 
-/// Long work. One at a time; cancellable; never in the loop.
+/// A long-running operation. Jobs run one at a time, outside the loop, and can be cancelled.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Job {
     /// Create a new database cluster: initdb or a custom method, start, users and post_bootstrap. Cleans up after itself.
     Bootstrap,
     /// Copy another server's data directory, then configure it as its standby (not started).
     Clone {
-        /// From whom; `Nobody`: a method that needs no server.
+        /// The server to copy. `Nobody` selects a method that needs no server.
         from: Upstream,
     },
-    /// Start the server as a primary where it stands (crash recovery under the held lease).
+    /// Start the server as a primary on its current timeline, with any crash recovery under the held lease.
     StartPrimary {
         /// The time after which the start is given up.
         timeout: Duration,
@@ -24,12 +24,12 @@ pub enum Job {
     StartStandby { of: Upstream },
     /// Restart a running standby because its new settings need it.
     RestartToFollow { of: Upstream },
-    /// Leave recovery. The agent starts it only with the lease at hand.
+    /// Leave recovery. The agent starts this job only while it holds the lease.
     Promote,
     /// Stop the server and stay down.
     Stop {
         mode: StopMode,
-        /// Bound; `None` = until it is down (escalates to immediate at the bound).
+        /// The timeout after which the stop escalates to immediate mode. With `None` the job waits until the server is down.
         bound: Option<Duration>,
         /// Run a CHECKPOINT first to make the stop short.
         checkpoint: bool,
@@ -38,7 +38,7 @@ pub enum Job {
     },
     /// Restart the server in its role (user's request, pending settings).
     Restart {
-        /// Bound of the start.
+        /// The timeout of the start.
         timeout: Duration,
         data: Data,
     },
@@ -48,7 +48,7 @@ pub enum Job {
     CheckDivergence { with: Upstream },
     /// Single-user crash recovery, so that a rewind is possible.
     CrashRecovery,
-    /// pg_rewind from this server (stopped before).
+    /// Run pg_rewind on the stopped local server, with this server as the source.
     Rewind { from: Upstream },
     /// Put the directory aside or remove it (as the settings allow), then clone.
     Replace {
@@ -137,21 +137,21 @@ impl Job {
     }
 }
 
-/// What a job is called in different outputs. Tools read all three, so they cannot be made alike.
+/// What a job is called in different outputs. Tools read all three, so they cannot be unified.
 struct Names {
     label: &'static str,
     name: &'static str,
     busy_name: &'static str,
 }
 
-/// With which files a server is started again.
+/// The data with which a server is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Data {
-    /// The files that it has.
+    /// The current data.
     Present,
-    /// The files of an earlier moment, which were restored beside them.
+    /// The data of an earlier point in time, which was restored beside the current data.
     Restored,
-    /// The files of another major version, which are made of them. The server stays down until the cluster knows of it (`ha::upgrade`).
+    /// The current data, converted to another major version. The server stays down until the store records the upgrade (`ha::upgrade`).
     Upgraded,
 }
 
@@ -166,11 +166,11 @@ pub enum StopMode {
 /// Why a stop happens (spec/ha.md §7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopPurpose {
-    /// A switchover or failover request; the key goes to somebody else at the safe point.
+    /// A switchover or failover was requested. The key goes to another member at the safe point.
     Switchover,
-    /// The lease is lost or about to end, or somebody else leads.
+    /// The lease is lost or about to end, or another member leads.
     LostLease,
-    /// The store is silent.
+    /// The store does not answer.
     StoreSilent,
     /// The agent is stopping.
     Shutdown,
@@ -191,14 +191,14 @@ pub enum ReplaceReason {
     Diverged,
     /// A rewind failed or the WAL that the standby needs is gone, and either `remove_data_directory_on_*` setting is on.
     RewindFailed,
-    /// No rewind can mend it. It must be kept aside, or stay where it is.
+    /// pg_rewind cannot repair the directory. It must be kept aside, or stay where it is.
     Unrewindable,
     /// The cluster has another major version.
     Upgraded,
 }
 
 impl ReplaceReason {
-    /// Whether an operator asked for it; then no setting is needed that allows it.
+    /// Whether an operator asked for the replacement, in which case no setting has to allow it.
     pub fn on_request(self) -> bool {
         match self {
             ReplaceReason::Requested
@@ -211,20 +211,20 @@ impl ReplaceReason {
     }
 }
 
-/// The one long job.
+/// The state of the job. Only one job runs at a time.
 #[derive(Debug, Clone, PartialEq)]
 pub enum JobView {
     Idle,
     Running {
         job: Job,
         since: Moment,
-        /// A stop has written its shutdown checkpoint at this position: no commit can be acknowledged any more (the safe
-        /// point), although the postmaster may still run (archiving, slow walsenders).
+        /// The position at which a stop has written its shutdown checkpoint. This is the safe point: no more commits can be acknowledged, although
+        /// the postmaster may still be running for archiving or slow walsenders.
         shut_down_at: Option<Lsn>,
-        /// It was told to cancel.
+        /// The job has been asked to cancel.
         cancelled: bool,
     },
-    /// Ended; shown in exactly one turn.
+    /// The job has ended. Exactly one turn shows this state.
     Finished {
         job: Job,
         end: JobEnd,
@@ -238,16 +238,16 @@ pub enum JobEnd {
     Done,
     /// A stop that wrote its shutdown checkpoint.
     StoppedAt(ShutdownEnd),
-    /// Not; the text is for people.
+    /// The job failed, with this error message.
     Failed(String),
     /// Cancelled before its point of no return.
     Cancelled,
 }
 
-/// Where the WAL of a server ends that was shut down cleanly.
+/// The end of the WAL of a server that was shut down cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShutdownEnd {
-    /// A standby that has received this lacks no commit. With archiving it is right before the checkpoint (spec/ha.md §7.3).
+    /// A standby that has received WAL up to here lacks no commit. With archiving, this is just before the checkpoint (spec/ha.md §7.3).
     pub commits: Lsn,
     /// The shutdown checkpoint.
     pub checkpoint: Lsn,
@@ -260,7 +260,7 @@ pub enum Upstream {
     Member { name: MemberName, conn_url: String },
     /// The remote primary of a standby cluster (or its archive only).
     Remote {
-        /// Host or hosts; `None`: archive only.
+        /// The host or hosts, or `None` if there is only an archive.
         host: Option<String>,
         /// Port or ports.
         port: Option<String>,
@@ -268,12 +268,12 @@ pub enum Upstream {
         slot: Option<String>,
         restore_command: Option<String>,
     },
-    /// Configured as a standby of nobody (read-only, waits).
+    /// No upstream: the server is a read-only standby that waits.
     Nobody,
 }
 
 impl Upstream {
-    /// Whom a copy is made from, in upstream's words.
+    /// Names this server as the source of a clone, in Patroni's wording.
     #[must_use]
     pub fn as_source(&self, leader: Option<&MemberName>) -> String {
         match self {
@@ -287,7 +287,7 @@ impl Upstream {
         }
     }
 
-    /// Whose history the local one is compared with when it is compared with this server's; `None`: nobody's.
+    /// Identifies this server for a comparison of histories. Returns `None` if there is no upstream.
     #[must_use]
     pub fn source(&self) -> Option<Source> {
         match self {
@@ -301,7 +301,7 @@ impl Upstream {
     }
 }
 
-/// Whose history the local one is compared with. A verdict about one server says nothing about another.
+/// The server with whose history the local one is compared. A verdict about one server does not apply to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     /// A member of this cluster.

@@ -1,8 +1,8 @@
-//! Who could lead instead of this node, and elections while the synchronous state is published (spec/ha.md §6.3, §6.5 – §6.7, §13.5): who
-//! may stand, and how many of whom must not be ahead.
+//! Which members could lead instead of this one, and the rules of an election while the synchronous state is published: who may stand, and how many
+//! voters must not be ahead of it (spec/ha.md §6.3, §6.5 – §6.7, §13.5).
 //!
-//! The published `quorum` counts in both modes: a state of quorum mode is not to be read with the rules of priority mode while the
-//! cluster changes over. A voter that never leads still votes: what counts is what it holds.
+//! The published `quorum` counts in both modes, because a state from quorum mode must not be read with the rules of priority mode while the cluster
+//! changes modes. A voter that never leads still votes, because what counts is the WAL that it has.
 
 use crate::cluster::{Cluster, SyncState, Tie};
 use crate::types::{Lsn, MemberName, Timeline};
@@ -12,16 +12,16 @@ use super::super::observation::{PeerAnswer, Synchronous};
 use super::super::turn::Turn;
 use super::peers::limitation;
 
-/// The published electorate.
+/// The leader and the voters that the `sync` document names.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::ha) struct Electorate<'a> {
     leader: &'a MemberName,
     sync: &'a SyncState,
-    /// A member that is not in it may stand, with one vote more.
+    /// A member outside the electorate may stand, but needs one more vote.
     outsiders: bool,
 }
 
-/// The electorate; `None`: synchronous mode is off or has not begun.
+/// Returns the electorate, or `None` if synchronous mode is off or has not begun.
 pub(in crate::ha) fn electorate<'a>(
     turn: &Turn<'_>,
     cluster: &'a Cluster,
@@ -39,27 +39,28 @@ pub(in crate::ha) fn electorate<'a>(
 }
 
 impl Electorate<'_> {
-    /// It is the recorded leader or a voter.
+    /// Whether `name` is the recorded leader or a voter.
     pub(in crate::ha) fn includes(&self, name: &MemberName) -> bool {
         self.leader.matches(name) || self.votes(name)
     }
 
-    /// It is a voter.
+    /// Whether `name` is a voter.
     pub(in crate::ha) fn votes(&self, name: &MemberName) -> bool {
         self.sync.standbys.iter().any(|voter| voter.matches(name))
     }
 
-    /// How many others a voter must find not ahead of it.
+    /// How many other members a voter must find not to be ahead of it.
     pub(in crate::ha) fn quorum(&self) -> u32 {
         self.sync.quorum
     }
 
-    /// It may stand at all.
+    /// Whether `name` may stand for election.
     pub(in crate::ha) fn may_stand(&self, name: &MemberName) -> bool {
         self.outsiders || self.includes(name)
     }
 
-    /// The first thing that speaks against this member, a mere preference last; a running primary was looked for before.
+    /// Returns the first reason why this member must not take the key. A mere preference for another member comes last. The caller has already
+    /// checked for a running primary.
     pub(in crate::ha) fn objection(
         &self,
         turn: &Turn<'_>,
@@ -111,7 +112,8 @@ impl Electorate<'_> {
         preference
     }
 
-    /// Of those who could take over, those who may while this leader goes of its own will (spec/ha.md §6.6). `named`: only one was asked.
+    /// Narrows `able` to the members that may take over when this leader leaves voluntarily (spec/ha.md §6.6). `named` means that only a named
+    /// candidate was asked.
     pub(in crate::ha) fn successors(
         &self,
         mut able: Vec<(MemberName, PeerAnswer)>,
@@ -129,13 +131,13 @@ impl Electorate<'_> {
     }
 }
 
-/// It still receives WAL, although nobody leads, and will turn away from that server in a moment: until then its position is not final.
+/// Whether the peer still streams WAL although the cluster has no leader. It will disconnect shortly, and until then its position is not final.
 pub(in crate::ha) fn may_confirm(answer: &PeerAnswer) -> bool {
     answer.streaming && answer.tie == Tie::Kept
 }
 
-/// Positions on different timelines are compared by timeline: the older one is either a prefix, or a tail that was left behind when the
-/// newer one was opened, however long it is.
+/// Whether `theirs` is ahead of `mine`. If the timelines differ, the newer one is ahead: the older one is either a prefix of it, or has a tail that
+/// was abandoned when the newer one was opened, however long that tail is.
 pub(in crate::ha) fn ahead(theirs: (Option<Timeline>, Lsn), mine: (Option<Timeline>, Lsn)) -> bool {
     match (theirs, mine) {
         ((Some(their_timeline), _), (Some(my_timeline), _)) if their_timeline != my_timeline => {
@@ -146,8 +148,12 @@ pub(in crate::ha) fn ahead(theirs: (Option<Timeline>, Lsn), mine: (Option<Timeli
 }
 
 impl Turn<'_> {
-    /// Who could take over now (spec/ha.md §6.6): `Err` = ask first. With `at`: only those who have received everything up to it. While
-    /// the synchronous state is published only those whom it allows, unless a manual failover names somebody.
+    /// Returns the members that could take over now (spec/ha.md §6.6). With `at`, they must have received all WAL up to that position. While the
+    /// synchronous state is published, it must allow them too, unless a manual failover is requested.
+    ///
+    /// # Errors
+    ///
+    /// Returns the members to ask if they have not all been asked in this turn.
     pub(in crate::ha) fn able_to_lead(
         &self,
         cluster: &Cluster,

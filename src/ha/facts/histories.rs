@@ -1,4 +1,4 @@
-//! Histories: whose this member's is compared with, the verdict, what it lacks, and whether it may lead with it (S3; spec/ha.md §15).
+//! Facts about this member's history: the server it is compared with, the verdict, the WAL it lacks, and whether it may lead (S3; spec/ha.md §15).
 
 use crate::cluster::{Cluster, Member, lag};
 use crate::types::{Lsn, MemberName, PgState, ReplicationState, Role, Timeline};
@@ -10,14 +10,14 @@ use super::super::turn::Turn;
 use super::election;
 use super::upstream::as_upstream;
 
-/// Whose history ours is compared with: the leader's, in a standby cluster the remote primary's.
+/// The server with whose history the local one is compared: the leader, or the remote primary in a standby cluster.
 pub(in crate::ha) struct Reference {
     pub(in crate::ha) name: Source,
-    /// As it says; `None`: not known.
+    /// The timeline that the server reports, or `None` if it is unknown.
     pub(in crate::ha) timeline: Option<Timeline>,
-    /// It has left recovery, as far as is known.
+    /// The server has left recovery, as far as is known.
     pub(in crate::ha) is_ready: bool,
-    /// Its control file shows its timeline, as far as is known.
+    /// The server's control file shows its current timeline, as far as is known.
     pub(in crate::ha) has_checkpoint: bool,
     pub(in crate::ha) server: Option<Upstream>,
 }
@@ -33,7 +33,7 @@ impl Reference {
         }
     }
 
-    /// The remote primary, to compare histories with; `None`: there is only its archive.
+    /// The remote primary as a reference. Returns `None` if there is none, or only its archive.
     pub(in crate::ha) fn of_the_remote(turn: &Turn<'_>) -> Option<Self> {
         let remote = turn.obs.settings.standby_cluster.as_ref()?;
         match remote {
@@ -52,7 +52,8 @@ impl Reference {
     }
 }
 
-/// A leader whose history can be compared with: it has left recovery, and is not down for a restart, in which it keeps its role.
+/// Whether the leader is ready for a comparison of histories. It must have left recovery and must not be restarting, during which it keeps its
+/// role.
 pub(in crate::ha) fn is_ready(leader: &Member) -> bool {
     if leader.state == Some(PgState::Restarting) {
         return false;
@@ -79,9 +80,11 @@ pub(in crate::ha) fn proven(turn: &Turn<'_>, leader: &Reference) -> bool {
     }
 }
 
-/// This member restores WAL from an archive, and that is the leader's history. It is compared with each leader, and again when the archive
-/// has brought it to another timeline, or past the place where the cluster has left this one: the archive may have what the last leader wrote
-/// there, and nothing else tells that this member has left the history.
+/// Whether this member restores WAL from an archive and is proven to be on the leader's history.
+///
+/// The history is compared with each leader. It is compared again when the archive brings this member to another timeline, or past the point where
+/// the cluster left its timeline. The archive may hold what the last leader wrote beyond that point, and nothing else would show that this member
+/// has diverged.
 pub(in crate::ha) fn restores_the_same(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -103,11 +106,11 @@ pub(in crate::ha) fn restores_the_same(
 /// A known divergence from the leader.
 pub(in crate::ha) struct Diverged {
     pub(in crate::ha) detail: String,
-    /// pg_rewind would find nothing to do: it compares timelines by their numbers.
+    /// Both timelines have the same number. pg_rewind compares timelines by number, so it would find nothing to do.
     pub(in crate::ha) same_number: bool,
 }
 
-/// The known divergence from this leader; remembered, so that a member does not lead with it once that leader is gone.
+/// Returns the known divergence from this leader. It is also remembered, so that this member does not lead once that leader is gone.
 pub(in crate::ha) fn verdict(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
@@ -150,8 +153,8 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
     })
 }
 
-/// Two members may each have opened a timeline of the same number, even at the same position; then neither numbers nor history files
-/// nor pg_rewind can tell the two apart. The history document names who opened it.
+/// Detects that two members have each opened a timeline with the same number, possibly at the same position. Neither numbers nor history files nor
+/// pg_rewind can distinguish the two, but the history document names the member that opened the cluster's.
 fn same_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Option<Diverged> {
     let (timeline, opener) = turn.memory.history.opened_by.as_ref()?;
     let now = opener_of(cluster, *timeline).filter(|name| *name != opener)?;
@@ -162,7 +165,7 @@ fn same_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Option<Diverged> {
     })
 }
 
-/// Whether what the leader publishes of its WAL tells anything about this standby's: two timelines of one number look the same in it.
+/// Whether the positions that the leader publishes apply to this standby's WAL. They do not distinguish two timelines with the same number.
 pub(in crate::ha) fn are_shared(obs: &Observation, memory: &Memory, cluster: &Cluster) -> bool {
     let streams = matches!(
         obs.postgres.position,
@@ -186,19 +189,19 @@ pub(in crate::ha) fn are_shared(obs: &Observation, memory: &Memory, cluster: &Cl
     (streams || proven) && !left
 }
 
-/// Who opened this timeline, as far as the history document knows.
+/// The member that opened this timeline, according to the history document.
 pub(in crate::ha) fn opener_of(cluster: &Cluster, timeline: Timeline) -> Option<&MemberName> {
     let history = cluster.history.as_ref()?;
     history
         .entries
         .iter()
-        // After several upgrades there are as many first timelines.
+        // Each upgrade starts again at timeline 1, so the last matching entry counts.
         .rfind(|entry| entry.timeline.0 + 1 == timeline.0)?
         .new_leader
         .as_ref()
 }
 
-/// Whether anything may be done about a divergence.
+/// Whether the settings allow a rewind or a new clone to repair this divergence.
 pub(in crate::ha) fn can_repair(turn: &Turn<'_>, diverged: &Diverged) -> bool {
     let settings = &turn.obs.settings;
     match &turn.obs.postgres.divergence {
@@ -217,7 +220,7 @@ pub(in crate::ha) fn can_repair(turn: &Turn<'_>, diverged: &Diverged) -> bool {
     }
 }
 
-/// Where the cluster's history has left this member's timeline; `None`: it has not, or that is not known.
+/// The position at which the cluster's history left this member's timeline, or `None` if it has not or that is unknown.
 fn left_at(turn: &Turn<'_>, cluster: &Cluster) -> Option<Lsn> {
     let of_a_remote = turn.obs.settings.standby_cluster.is_some();
     let history = cluster.history.as_ref().filter(|_| !of_a_remote)?;
@@ -226,19 +229,21 @@ fn left_at(turn: &Turn<'_>, cluster: &Cluster) -> Option<Lsn> {
     Some(entry.lsn)
 }
 
-/// What this member lacks of what the cluster is known to have. Whatever it has beyond the place where the cluster went on without it is
-/// its own, and no substitute.
+/// How many bytes of the cluster's known WAL this member lacks. WAL beyond the point where the cluster left this member's timeline does not count,
+/// because it is not the cluster's.
 pub(in crate::ha) fn lag(turn: &Turn<'_>, cluster: &Cluster) -> u64 {
     let mine = turn.my_lsn();
     let common = left_at(turn, cluster).map_or(mine, |left| left.min(mine));
     lag::behind_optime(cluster, common)
 }
 
-/// Whether this member must not lead because of its history. A failover (not a switchover) to it is an operator's word against that, and
-/// so is `maximum_lag_on_failover` where the cluster has written no more than that since: whoever has it may be gone for good. The
-/// verdict about a standby cluster's remote primary only lets others go first ([`super::serving`]): nobody writes here.
+/// Returns why this member must not lead because of its history.
+///
+/// An operator can override a divergence with a failover (not a switchover) to this member. `maximum_lag_on_failover` also overrides it if the
+/// cluster has written no more than that since, because the members with that WAL may be gone permanently. Divergence from a standby cluster's
+/// remote primary only lets others go first ([`crate::ha::serving`]), because a standby cluster takes no writes.
 pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
-    // Somebody has started it by hand. No word of an operator makes that whole.
+    // The server was started by hand after an unfinished rewind. Not even an operator's failover makes that directory consistent.
     if let Some(mark) = turn.obs.postgres.half_rewound.clone() {
         return Some(Why::HalfRewound { mark });
     }
@@ -252,7 +257,7 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
     (!bearable && !is_forced(turn, cluster)).then_some(Why::KnownDiverged { from })
 }
 
-/// An operator has asked for a failover (not a switchover) to this member.
+/// Whether an operator has asked for a failover (not a switchover) to this member.
 pub(in crate::ha) fn is_forced(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     cluster.failover.as_ref().is_some_and(|request| {
         request.leader.is_none() && request.candidate.as_ref() == Some(&turn.obs.me)

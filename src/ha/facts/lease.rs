@@ -23,7 +23,7 @@ pub fn lease_term(settings: &Settings, kept: bool) -> Duration {
     )
 }
 
-/// Until when a primary may serve under this lease; then its stop begins.
+/// The time until which a primary may serve under this lease. Its stop begins then.
 pub(in crate::ha) fn serve_until(lease: &LeaseView, settings: &Settings) -> Moment {
     before(lease.expires, settings.stop_margin)
 }
@@ -38,7 +38,7 @@ pub(in crate::ha) fn next_renewal(lease: &LeaseView, settings: &Settings) -> Mom
     lease.sent + renewal_interval(settings.ttl, settings.loop_wait)
 }
 
-/// The store has confirmed it in this turn.
+/// Whether this member leads and the store has confirmed its lease in this turn.
 pub(in crate::ha) fn is_lease_confirmed(turn: &Turn<'_>) -> bool {
     let done = |outcome| match outcome {
         Some(Outcome::Done) => true,
@@ -54,7 +54,7 @@ pub(in crate::ha) fn may_write(turn: &Turn<'_>) -> bool {
 
 /// See [`crate::ha::may_write`].
 pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
-    // A job that waits for the disk like the server has been cancelled, and begins nothing any more.
+    // The kill has also cancelled the job. Even if the job still waits for the disk, like the server, it starts nothing more.
     if obs.tried.killed == Some(Outcome::Done) {
         return false;
     }
@@ -62,7 +62,7 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
     let opening = match &obs.job {
         JobView::Running { job, .. } => match job {
             Job::Promote | Job::StartPrimary { .. } => true,
-            // While it is down its role says nothing: it comes back as what its files make it.
+            // The role is meaningless while the server is down. Its files decide whether it comes back as a primary.
             Job::Restart { .. } => !postgres.standby_configured,
             Job::Bootstrap
             | Job::Clone { .. }
@@ -80,7 +80,7 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
     let open = match postgres.process {
         Process::Down { .. } => false,
         Process::Starting { .. } => !postgres.standby_configured,
-        // It leaves recovery, whether the promotion is still waited for or not.
+        // The server is leaving recovery, whether or not a job still waits for the promotion.
         Process::Up if postgres.role == Role::Promoted => true,
         Process::Up => match &postgres.position {
             Some(Position::Primary { .. }) => true,
@@ -92,14 +92,14 @@ pub(in crate::ha) fn is_or_may_become_primary(obs: &Observation) -> bool {
 }
 
 impl Turn<'_> {
-    /// When the agent must begin to stop PostgreSQL; `None` without a lease.
+    /// When the agent must begin to stop PostgreSQL, or `None` without a lease.
     pub(in crate::ha) fn deadline(&self) -> Option<Moment> {
         self.obs
             .lease
             .map(|lease| serve_until(&lease, &self.obs.settings))
     }
 
-    /// Bound of a clean stop here: a primary's in the synchronous modes (spec/ha.md §7.2), where nothing acknowledged is lost by it.
+    /// The timeout of a clean stop. Only a primary in a synchronous mode has one (spec/ha.md §7.2), because there it loses no acknowledged commit.
     pub(in crate::ha) fn stop_bound(&self) -> Option<Duration> {
         let settings = &self.obs.settings;
         let synchronous = match settings.synchronous {

@@ -15,7 +15,7 @@ pub(in crate::ha) const PATIENCE: Duration = Duration::from_secs(2);
 const PATIENCE_ABSENT: Duration = Duration::from_millis(100);
 
 impl Turn<'_> {
-    /// The members who could lead instead of this node, as the documents say; only `named` if given.
+    /// The members that could lead instead of this one, according to their documents. If `named` is given, only that member is considered.
     pub(in crate::ha) fn candidates(
         &self,
         cluster: &Cluster,
@@ -31,7 +31,7 @@ impl Turn<'_> {
             .collect()
     }
 
-    /// How to ask this member; `None` for myself and for one without an address.
+    /// Returns how to ask `member`, or `None` if it is this member or has no address.
     pub(in crate::ha) fn asked(&self, member: &Member, alive: bool) -> Option<Asked> {
         if member.name == self.obs.me {
             return None;
@@ -43,8 +43,8 @@ impl Turn<'_> {
         })
     }
 
-    /// Its data are other ones than those here, from before an upgrade or after it: how much it has, and on which timeline, says nothing, and it
-    /// cannot go on with what is here.
+    /// Whether the peer is a standby with another system identifier, from before or after an upgrade. Its position and timeline are then not
+    /// comparable, and it cannot continue the local history.
     pub(in crate::ha) fn is_of_other_data(&self, answer: &PeerAnswer) -> bool {
         let mine = self.system_id().zip(answer.system_id.as_ref());
         answer.in_recovery && mine.is_some_and(|(mine, theirs)| mine != theirs)
@@ -77,7 +77,7 @@ pub(in crate::ha) enum Limitation {
     CannotServe,
 }
 
-/// Limitation of a peer (spec/ha.md §6.2).
+/// Returns what keeps a peer from leading, if anything does (spec/ha.md §6.2).
 pub(in crate::ha) fn limitation(answer: &PeerAnswer) -> Option<Limitation> {
     if answer.tags.never_leads() {
         Some(Limitation::NoFailover)

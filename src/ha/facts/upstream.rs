@@ -8,7 +8,7 @@ use super::super::observation::{Position, Upstream};
 use super::super::turn::Turn;
 
 impl Turn<'_> {
-    /// What the leader (or the tags) say to receive WAL from, when `leader` leads (spec/ha.md §5.10).
+    /// The server to receive WAL from when `leader` leads: the leader, unless this member's tags choose otherwise (spec/ha.md §5.10).
     pub(in crate::ha) fn upstream(
         &self,
         cluster: &Cluster,
@@ -20,7 +20,7 @@ impl Turn<'_> {
         let wanted = cluster
             .named_upstream(&self.obs.tags)
             .filter(|name| **name != self.obs.me);
-        // One that still calls itself a primary and does not lead may not know yet that it was replaced: what is confirmed to it is lost.
+        // A primary that is not the leader may not know yet that it was replaced. Commits that this standby confirmed to it would be lost.
         let serves =
             |member: &&Member| member.name == *leader || member.role != Some(Role::Primary);
         let member = wanted
@@ -39,7 +39,7 @@ pub(in crate::ha) fn as_upstream(member: &Member) -> Option<Upstream> {
     })
 }
 
-/// The upstream in words.
+/// The upstream's name for messages.
 pub(in crate::ha) fn named(upstream: &Upstream) -> String {
     match upstream {
         Upstream::Member { name, .. } => name.to_string(),
@@ -60,7 +60,7 @@ pub(in crate::ha) fn is_streaming(turn: &Turn<'_>) -> bool {
     }
 }
 
-/// Changes the upstream of a proven standby.
+/// Changes the upstream of a standby whose history is proven to match.
 pub(in crate::ha) fn point(
     turn: &mut Turn<'_>,
     upstream: Upstream,

@@ -1,4 +1,4 @@
-//! Who may do synchronous duty, best first (spec/ha.md §12.2).
+//! Finds the standbys that may be synchronous, best first (spec/ha.md §12.2).
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ pub(in crate::ha) struct Candidate {
     priority: i64,
     pub(in crate::ha) standing: SenderSyncState,
     lsn: Lsn,
-    /// Up to here it holds everything: flushed, or only written where commits wait for no more.
+    /// The position up to which the standby has all WAL: flushed, or only written if commits wait for no more than that.
     pub(in crate::ha) holds: Lsn,
 }
 
-/// All candidates, best first. `at`: the primary's own position; `lag`: what they may be behind.
+/// All candidates, best first. `at` is the primary's own position, and `lag` is how many bytes a candidate may be behind.
 pub(in crate::ha) fn candidates(
     me: &MemberName,
     cluster: &Cluster,
@@ -55,7 +55,7 @@ pub(in crate::ha) fn candidates(
     found
 }
 
-/// The member as its connection shows it. Of several connections in its name the one that is furthest behind counts.
+/// Builds a candidate from the member's connection. If several connections have its name, the one that is furthest behind counts.
 fn candidate(member: &Member, replication: &Replication) -> Option<Candidate> {
     let folded = member.name.folded();
     let shown = |connection: &Connection| match replication.acknowledged {
@@ -68,7 +68,7 @@ fn candidate(member: &Member, replication: &Replication) -> Option<Candidate> {
         .iter()
         .filter(|connection| connection.streaming && connection.name.to_lowercase() == folded)
         .filter_map(|connection| {
-            // What is replayed matters to readers; what is flushed survives.
+            // The replayed position matters to readers, but the flushed position is what survives a crash.
             let holds = match replication.acknowledged {
                 Acknowledged::Written => connection.written?,
                 Acknowledged::Flushed | Acknowledged::Replayed => connection.flushed?,
@@ -85,7 +85,7 @@ fn candidate(member: &Member, replication: &Replication) -> Option<Candidate> {
         .min_by_key(|candidate| candidate.holds)
 }
 
-/// It is meant to receive from another standby: its chain of `replicatefrom` leads to a member that is connected here.
+/// Whether `member` is meant to receive from another standby: its chain of `replicatefrom` leads to a member that is connected here.
 fn cascades(
     me: &MemberName,
     cluster: &Cluster,
@@ -109,7 +109,7 @@ fn cascades(
     false
 }
 
-/// Priority mode: the first `count`.
+/// Picks the standbys for priority mode: the first `count` candidates.
 pub(in crate::ha) fn picked(candidates: &[Candidate], count: usize) -> Nodes {
     candidates
         .iter()
@@ -118,7 +118,7 @@ pub(in crate::ha) fn picked(candidates: &[Candidate], count: usize) -> Nodes {
         .collect()
 }
 
-/// Quorum mode: all, those that never lead only to fill up to `count`.
+/// Picks the standbys for quorum mode: all candidates, but those that never lead only to reach `count`.
 pub(in crate::ha) fn all(candidates: &[Candidate], count: usize) -> Nodes {
     let mut nodes = Nodes::new();
     for candidate in candidates {

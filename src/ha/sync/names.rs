@@ -1,6 +1,6 @@
-//! The text of `synchronous_standby_names` (spec/ha.md §12.5): read with PostgreSQL's own grammar, written in one form per case.
+//! Parses and renders `synchronous_standby_names` (spec/ha.md §12.5). Parsing follows PostgreSQL's grammar, and rendering uses one form per case.
 //!
-//! It never decides who is listed.
+//! This module never decides which standbys are listed.
 
 use crate::types::PgVersion;
 
@@ -17,13 +17,13 @@ pub(in crate::ha) enum Method {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::ha) struct Names {
     pub(in crate::ha) method: Method,
-    /// How many of them must confirm a commit.
+    /// How many of the listed standbys must confirm a commit.
     pub(in crate::ha) count: u32,
-    /// As written, quotes removed. `*` stands for everybody and is kept as it is: nobody of that name exists, so it gets replaced.
+    /// The names as written, without quotes. The wildcard `*` is kept as it is. No member has that name, so the planner replaces it.
     pub(in crate::ha) names: Vec<String>,
 }
 
-/// Reads a value. `None`: empty, or nothing that PostgreSQL would accept.
+/// Parses a value. Returns `None` if it is empty or PostgreSQL would not accept it.
 pub(in crate::ha) fn parse(text: &str) -> Option<Names> {
     let tokens = tokens(text)?;
     let (method, rest) = match tokens.as_slice() {
@@ -117,7 +117,7 @@ fn is_word(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii()
 }
 
-/// Writes a value for this release; `None`: the setting is removed.
+/// Renders a value for this version of PostgreSQL. `None` means that the setting is removed.
 pub(in crate::ha) fn render(names: &Names, version: PgVersion) -> Option<String> {
     let mut sorted: Vec<&str> = names.names.iter().map(String::as_str).collect();
     sorted.sort_unstable();

@@ -1,18 +1,19 @@
-//! The order of changes (spec/ha.md §12.3, §13): given who may acknowledge a commit, who may elect a leader and who is there, the one
-//! next change of either, so that at every moment every acknowledging set meets every electing set.
+//! Plans the order of changes to the synchronous state (spec/ha.md §12.3, §13). The input is which members may acknowledge a commit, which may
+//! elect a leader, and which are connected. The output is the next change, chosen so that every acknowledging set always overlaps every electing
+//! set.
 //!
-//! One rule for both modes; priority mode is the case in which every listed standby must confirm and any published one may lead alone.
-//! It looks at the present state only: a change that was interrupted anywhere, by anybody, is simply continued.
+//! One rule covers both modes. Priority mode is the case in which every listed standby must confirm, and any published one may lead alone. The plan
+//! depends only on the present state, so it simply continues a change that any member left unfinished at any point.
 //!
-//! Upstream's quorum resolver lowers `quorum` on the word of a standby that has not caught up yet when another one disappears; here a
-//! published state only ever gets weaker when the standbys it relies on hold everything that was acknowledged before.
+//! When a standby disappears, Patroni's quorum resolver lowers `quorum` in reliance on another that may not have caught up yet. Here a published
+//! state is weakened only when the standbys that it relies on have every commit acknowledged before.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use crate::types::MemberName;
 
-/// A name as PostgreSQL compares it: case does not count.
+/// A member's name, compared case-insensitively as PostgreSQL does.
 #[derive(Debug, Clone)]
 pub(in crate::ha) struct Node {
     folded: String,
@@ -51,26 +52,27 @@ impl Ord for Node {
 /// A set of nodes.
 pub(in crate::ha) type Nodes = BTreeSet<Node>;
 
-/// What holds now.
+/// The current synchronous state: what is published, and what is in force on the primary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::ha) struct State {
     /// The primary: this node.
     pub(in crate::ha) me: Node,
     /// Published: the owner of the synchronous state.
     pub(in crate::ha) leader: Node,
-    /// Published: how many of the others a candidate must find not ahead of it.
+    /// Published: how many other members a candidate must find not to be ahead of it.
     pub(in crate::ha) quorum: usize,
-    /// Published: who is asked.
+    /// Published: the members that are asked in an election.
     pub(in crate::ha) voters: Nodes,
-    /// In force here: how many of the listed must confirm a commit. One of nobody: nothing can be confirmed.
+    /// In force here: how many listed standbys must confirm a commit. If this is 1 and the list is empty, no commit can be confirmed.
     pub(in crate::ha) needed: usize,
-    /// In force here: who may confirm it.
+    /// In force here: the standbys that may confirm a commit.
     pub(in crate::ha) listed: Nodes,
 }
 
 impl State {
-    /// Every set that can acknowledge a commit here meets every set that can elect a leader: |V ∪ {L} ∪ S ∪ {me}| ≤ q + n + 1, and one of
-    /// the two groups contains the other. With nobody but this node published only this node can be elected.
+    /// Whether every set that can acknowledge a commit here overlaps every set that can elect a leader. That requires
+    /// |V ∪ {L} ∪ S ∪ {me}| ≤ q + n + 1, and that one of the two groups contains the other.
+    /// If only this node is published, only it can be elected.
     pub(in crate::ha) fn holds(&self) -> bool {
         if self.voters.is_empty() && self.leader == self.me {
             return true;
@@ -105,50 +107,50 @@ impl State {
 /// How the state is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::ha) enum Style {
-    /// A fixed number of named standbys, each with everything.
+    /// A fixed number of named standbys, each of which has every acknowledged commit.
     Priority,
-    /// Any `wanted` of all.
+    /// Any `wanted` of all the standbys confirm a commit.
     Quorum,
 }
 
-/// The state, and what is wanted of it.
+/// The planner's input: the current state and the wanted one.
 #[derive(Debug, Clone)]
 pub(in crate::ha) struct Situation {
     pub(in crate::ha) state: State,
     pub(in crate::ha) style: Style,
-    /// How many standbys shall confirm a commit.
+    /// How many standbys should confirm a commit.
     pub(in crate::ha) wanted: usize,
     /// Commits wait rather than run unreplicated.
     pub(in crate::ha) strict: bool,
-    /// The standbys that are there and picked for duty.
+    /// The standbys that are connected and picked to be synchronous.
     pub(in crate::ha) active: Nodes,
-    /// The listed standbys that are known to hold everything acknowledged before the present list was in force.
+    /// The listed standbys that are known to have every commit acknowledged before the present list was in force.
     pub(in crate::ha) ready: Nodes,
-    /// Listed standbys may still be on their way to this new primary: do not give them up yet.
+    /// Listed standbys may still be connecting to this new primary, so they must not be dropped yet.
     pub(in crate::ha) reconnecting: bool,
 }
 
 /// The next change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::ha) enum Change {
-    /// Publish this under my name.
+    /// Publish this state with this member as its leader.
     Publish { quorum: usize, voters: Nodes },
-    /// Have commits confirmed like this. Nobody listed and some needed: nobody can confirm anything.
+    /// Require `needed` of the `listed` standbys to confirm each commit. If some are needed and none is listed, no commit can be confirmed.
     Require { needed: usize, listed: Nodes },
-    /// Not yet: a standby has to catch up, or to come back.
+    /// No change is possible until a standby catches up or reconnects.
     Wait,
     /// The state is the desired one, so nothing changes.
     Settled,
 }
 
-/// Names the next change.
+/// Returns the next change.
 pub(in crate::ha) fn next(situation: &Situation) -> Change {
     let state = &situation.state;
     if state.leader != state.me {
         return take_over(situation);
     }
     if !state.holds() {
-        // Somebody changed the setting or the document behind our back. What was acknowledged meanwhile is known here only.
+        // The setting or the document was changed from outside. Only this primary is known to have the commits acknowledged meanwhile.
         return publish(0, Nodes::new());
     }
     let active = &situation.active;
@@ -185,8 +187,8 @@ fn publish(quorum: usize, voters: Nodes) -> Change {
     Change::Publish { quorum, voters }
 }
 
-/// The document is another leader's. In quorum mode its voters, and it, go on to be those who are asked; whatever this node requires
-/// of commits was set so before it was promoted.
+/// Takes over a document that names another leader. In quorum mode, that leader and its voters remain the voters. This member's
+/// `synchronous_standby_names` was already set accordingly before its promotion.
 fn take_over(situation: &Situation) -> Change {
     let state = &situation.state;
     let mut voters = state.voters.clone();
@@ -200,7 +202,7 @@ fn take_over(situation: &Situation) -> Change {
     }
 }
 
-/// Strict mode and nobody there: commits wait for those who could also elect a leader.
+/// Plans for strict mode without any standby: commits wait for the members that could also elect a leader.
 fn nobody_left(state: &State) -> Change {
     let needed = state.voters.len().saturating_sub(state.quorum).max(1);
     let listed = state.voters.clone();
@@ -210,7 +212,7 @@ fn nobody_left(state: &State) -> Change {
     Change::Require { needed, listed }
 }
 
-/// Priority mode, before a listed standby goes: publish only those who were and will be asked for every commit.
+/// In priority mode, before a listed standby is dropped, publishes only the standbys that confirm every commit both before and after the change.
 fn reduce(situation: &Situation) -> Change {
     let state = &situation.state;
     let kept: Nodes = state
@@ -227,7 +229,8 @@ fn reduce(situation: &Situation) -> Change {
     }
 }
 
-/// Quorum mode, when neither order of the two changes is safe: ask more voters than either needs, then change the list, then come back.
+/// In quorum mode, handles the case where neither order of the two changes is safe. It publishes a state that asks more voters than the old or the
+/// new list needs. Later steps change the list and then relax the state again.
 fn tighten(state: &State, wanted: usize, active: &Nodes) -> Change {
     if active.is_empty() {
         return publish(0, Nodes::new());
@@ -249,7 +252,7 @@ fn tighten(state: &State, wanted: usize, active: &Nodes) -> Change {
     }
 }
 
-/// Priority mode with the list as wanted: every standby that is up to date is published.
+/// In priority mode, once the list is as wanted, publishes every standby that is up to date.
 fn publish_ready(situation: &Situation) -> Change {
     let state = &situation.state;
     let voters: Nodes = situation
@@ -269,8 +272,8 @@ fn publish_ready(situation: &Situation) -> Change {
     }
 }
 
-/// Quorum mode with the list as wanted: a candidate must ask so many that one of them has everything, also of what was acknowledged
-/// under earlier lists. Either enough are known to have it, or it asks no fewer of the old voters than before.
+/// In quorum mode, once the list is as wanted, publishes the voters. A candidate must ask enough of them that one has every commit, including those
+/// acknowledged under earlier lists. So either enough voters are known to have those commits, or it asks no fewer of the old voters than before.
 fn publish_voters(situation: &Situation) -> Change {
     let (state, active) = (&situation.state, &situation.active);
     if active.is_empty() {

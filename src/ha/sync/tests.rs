@@ -1,5 +1,5 @@
-//! The order of changes held to brute force, and whole lives of a cluster through `decide`: whatever is interrupted where, whoever is
-//! elected by the rules has everything that was acknowledged.
+//! Checks the order of changes by brute force, and runs whole lifetimes of a cluster through `decide`. Wherever a change is interrupted, a member
+//! that is elected by the rules must have every acknowledged commit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::ha::observation::*;
 use crate::ha::{Decision, Memory, decide};
 use crate::types::{Moment, Revision, Role, SystemId, Timeline, WallTime};
 
-/// A small generator with a seed (xorshift64*).
+/// A small seeded random number generator (xorshift64*).
 struct Random(u64);
 
 impl Random {
@@ -60,7 +60,7 @@ fn subsets(of: &Nodes, size: usize) -> Vec<Nodes> {
         .collect()
 }
 
-/// Every set that can acknowledge a commit meets every set that can elect a leader, by trying all of them.
+/// Checks by brute force that every set that can acknowledge a commit overlaps every set that can elect a leader.
 fn meets(state: &State) -> bool {
     let mut electing = state.voters.clone();
     electing.insert(state.leader.clone());
@@ -129,7 +129,7 @@ fn the_invariant_is_what_brute_force_says() {
             held += 1;
             assert!(meets(&state), "{state:?}");
         } else if state.quorum < state.voters.len() && state.leader == state.me {
-            // Nestedness is demanded on top; without it the count alone must be exact.
+            // `holds` also demands nested sets. Apart from that, its count must match the brute-force result exactly.
             let nested =
                 state.voters.is_subset(&state.listed) || state.listed.is_subset(&state.voters);
             assert!(!nested || !meets(&state), "{state:?}");
@@ -177,7 +177,7 @@ fn arrives(start: &State, active: &Nodes, wanted: usize, style: Style, strict: b
     for step in 0.. {
         let change = next(&situation);
         let after = apply(&situation.state, &change);
-        // What is broken at the start is mended by the first change and never broken again.
+        // The first change repairs a state that starts out broken, and no later change breaks it.
         assert!(after.holds() && meets(&after), "{situation:?} {change:?}");
         held = held || after.holds();
         match &change {
@@ -220,30 +220,30 @@ fn arrives(start: &State, active: &Nodes, wanted: usize, style: Style, strict: b
     assert_eq!(state.quorum, active.len() - count, "{start:?}");
 }
 
-// Whole lives.
+// Whole lifetimes of a cluster.
 
 struct World {
     random: Random,
     now: Moment,
     positions: Vec<u64>,
-    /// Connected to the primary.
+    /// The standbys that are connected to the primary.
     streaming: BTreeSet<usize>,
     primary: usize,
-    /// What the primary requires, and what was last written there.
+    /// The primary's `synchronous_standby_names` in force. `set` is the value last written.
     names: String,
     set: Option<StandbyNames>,
     sync: SyncState,
-    /// A write that was not answered and has not happened yet.
+    /// An unanswered write that has not taken effect yet.
     delayed: Option<SyncState>,
     acknowledged: u64,
     mode: Synchronous,
     memory: Memory,
     elections: usize,
-    /// A random failure after a step.
+    /// Whether random failures are injected after steps.
     faults: bool,
-    /// Nobody can be elected any more.
+    /// No member can be elected any more.
     leaderless: bool,
-    /// The primary's checkpointer is at work.
+    /// The primary's checkpointer is busy.
     checkpointing: bool,
 }
 
@@ -278,7 +278,7 @@ impl World {
         required(names::parse(&self.names).as_ref())
     }
 
-    /// What clients have been told after the latest progress.
+    /// Advances the position up to which commits have been acknowledged to clients.
     fn acknowledge(&mut self) {
         let (needed, listed) = self.required();
         let mut confirmed: Vec<u64> = (0..self.positions.len())
@@ -379,7 +379,7 @@ impl World {
         if sync.revision != self.sync.revision {
             return Outcome::Refused;
         }
-        // Before the first one there is no promise to break.
+        // The first write never fails here, because there is no guarantee to break before it.
         if self.faults && sync.revision.is_some() && self.random.one_in(8) {
             if self.random.one_in(2) {
                 self.store(sync);
@@ -407,7 +407,7 @@ impl World {
         }
     }
 
-    /// One turn of the primary; it may die after any step.
+    /// Runs one turn on the primary, whose agent may die after any step.
     fn turn(&mut self) {
         self.now = self.now + Duration::from_millis(120);
         let mut tried = Tried::default();
@@ -464,7 +464,7 @@ impl World {
         }
     }
 
-    /// The primary is gone; those who can be reached elect. `true`: somebody leads now.
+    /// Holds an election among the reachable members after the primary is lost. Returns `true` if there is a new leader.
     fn elect(&mut self) -> bool {
         let reachable: Vec<usize> = (0..self.positions.len())
             .filter(|index| {
@@ -482,7 +482,7 @@ impl World {
         for candidate in order {
             if self.wins(candidate, &reachable) {
                 if self.sync.leader.is_none() {
-                    // Not synchronous yet.
+                    // The cluster is not synchronous yet, so commits may be lost.
                     self.acknowledged = self.acknowledged.min(self.positions[candidate]);
                 }
                 assert!(
@@ -501,7 +501,7 @@ impl World {
         false
     }
 
-    /// The winner died before it was promoted; the old primary has lost its key.
+    /// Repeats the election after the winner died before its promotion. The old primary has lost its key.
     fn elect_again(&mut self) -> bool {
         for _ in 0..20 {
             if self.elect() {
@@ -645,7 +645,7 @@ fn whoever_is_elected_has_everything_that_was_acknowledged() {
         if world.leaderless {
             continue;
         }
-        // Left in peace it arrives.
+        // Without further faults, the cluster reaches the wanted state.
         world.faults = false;
         world.delayed = None;
         for index in 0..world.positions.len() {
@@ -700,7 +700,7 @@ fn settled(mode: Synchronous) -> (World, Memory) {
         world.turn();
         world.positions = vec![10; 3];
     }
-    // Standbys of a fresh primary would be waited for.
+    // Let time pass, because a new primary would wait for its standbys to reconnect.
     world.now = world.now + Duration::from_secs(20);
     let memory = world.memory.clone();
     (world, memory)
@@ -781,14 +781,14 @@ fn nobody_is_published_while_a_checkpoint_keeps_commits_from_waiting() {
     whys(&mut world, 10);
     assert_eq!(world.names, "ANY 1 (\"Node-1\",\"Node-2\")");
     assert!(world.sync.standbys.is_empty() && world.memory.waits_for_checkpointer());
-    // The agent's own checkpoint is held back for them, for a moment.
+    // The agent briefly delays its own checkpoint for the new synchronous standbys.
     assert!(world.memory.names_settle(world.now));
     assert!(!(world.memory).names_settle(world.now + Duration::from_secs(2)));
     world.checkpointing = false;
     whys(&mut world, 2);
     assert_eq!(world.sync.standbys, [name(1), name(2)]);
     assert!(!world.memory.names_settle(world.now));
-    // Commits wait already: another list is taken up without the checkpointer.
+    // Commits already wait, so another list takes effect without the checkpointer.
     assert!(!world.memory.waits_for_checkpointer());
     world.checkpointing = true;
     world.now = world.now + Duration::from_secs(20);
@@ -879,7 +879,7 @@ fn an_unanswered_write_is_settled_before_the_list_shrinks() {
     assert_eq!(decide(&obs, &doubtful).why, Why::SettlingSync);
     obs.tried.write = Some(Outcome::Unknown);
     assert_eq!(decide(&obs, &doubtful).step, Step::Rest);
-    // Once anything has been written since, it cannot happen any more.
+    // Once another write has changed the revision, the unanswered one cannot take effect.
     world.sync.revision = Some(Revision(99));
     assert_eq!(
         decide(&world.primary_observation(), &doubtful).step,
@@ -993,7 +993,7 @@ fn a_standby_asks_to_be_released_before_it_stops() {
         (Step::Rest, Why::LeavingSynchronousDuty)
     );
     assert!(asked.memory.leaves_synchronous_duty());
-    // Released, or out of patience, it stops.
+    // The standby stops once it is released or its wait has timed out.
     let mut released = obs.clone();
     if let StoreView::Fresh(cluster) = &mut released.store {
         Arc::make_mut(cluster).sync.standbys = vec![name(2)];

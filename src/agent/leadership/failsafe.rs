@@ -1,7 +1,7 @@
-//! Failsafe mode in the agent (spec/ha.md §14): a leader asks, a member gives its word.
+//! The agent's part of failsafe mode (spec/ha.md §14). A leader asks, and each member promises not to take the leader key.
 //!
-//! A member answers although its loop may be waiting for the same store: a task ahead of the loop ([`spawn_responder`]) does it. [`Pledge`] is
-//! the interlock between the two: whoever has given its word does not try to get the leader key, whoever tries gives no word.
+//! A member must answer even while its loop waits for the store, so a task in front of the loop ([`spawn_responder`]) does it. [`Pledge`] is the
+//! interlock between the two: a member that has promised does not try for the leader key, and one that tries makes no promise.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,34 +25,34 @@ use crate::types::{Lsn, MemberName, Moment, Role};
 use crate::agent::Agent;
 use crate::agent::peers::Peers;
 
-/// How long a member's own store may take to answer while a leader that the store refuses waits for this member's word. Asked it has been let
-/// in or turned away within milliseconds; one that hangs is no help against a leader.
+/// How long a member waits for its own store request before it answers a leader that the store has refused. A store grants or denies access within
+/// milliseconds, and one that hangs gives no reason to object to the leader.
 const OWN_STORE: Duration = Duration::from_millis(500);
-/// How long a former primary waits for the members that it releases. They need not hear of it: their word ends by itself.
+/// How long a former primary waits for the members that it releases. A missed release is harmless, because their promises expire.
 const RELEASE: Duration = Duration::from_secs(1);
 /// Pause between attempts to read the silent store while the members are asked.
 const STORE_AGAIN: Duration = Duration::from_millis(200);
 
-/// The word this node has given, and its own attempts to get the key.
+/// This node's failsafe promise, and its own attempts to get the leader key. The two exclude each other.
 #[derive(Debug, Clone, Default)]
 pub(in crate::agent) struct Pledge(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     word: Option<Word>,
-    /// This node holds the key, or a request for it is on its way.
+    /// This node holds the key, or has a request for it in flight.
     races: bool,
-    /// The longest ttl known: a leader without the store may not have heard of a shorter one.
+    /// The longest `ttl` seen. A leader without the store may not know that it has been shortened.
     longest_ttl: Duration,
 }
 
-/// To whom, until when, and what it said of its slots.
+/// A promise made to a leader, with the slot positions that this leader reported.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Word {
     pub(in crate::agent) promise: Promise,
     /// Slot name → position.
     pub(in crate::agent) slots: BTreeMap<String, Lsn>,
-    /// For which leadership it was given.
+    /// Identifies the term of leadership for which the promise was made.
     leadership: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl Pledge {
         lock(&self.0)
     }
 
-    /// Gives the word. `None`: this node leads, or tries to; `Some(true)`: it had not given it before.
+    /// Makes the promise, and returns whether it is a new one. Returns `None` if this node leads or is trying to.
     fn give(&self, ping: FailsafePing, now: Moment, ttl: Duration) -> Option<bool> {
         let mut state = self.state();
         if state.races {
@@ -86,7 +86,7 @@ impl Pledge {
         Some(first)
     }
 
-    /// Its leader writes no more: the word ends, if it was given for that leadership.
+    /// Ends the promise if it was made for this leader and term, because that leader has stopped writing. Returns whether it did.
     fn release(&self, release: &FailsafeRelease) -> bool {
         let mut state = self.state();
         let word = state.word.take_if(|word| {
@@ -96,13 +96,13 @@ impl Pledge {
         word.is_some()
     }
 
-    /// A ttl this node has seen in force.
+    /// Records a `ttl` that this node has seen in force.
     pub(in crate::agent) fn note_ttl(&self, ttl: Duration) {
         let mut state = self.state();
         state.longest_ttl = state.longest_ttl.max(ttl);
     }
 
-    /// Whether this node may try to get the key now; if so, no word is given until [`Pledge::lost`].
+    /// Whether this node may try to get the key now. If so, it makes no promise until [`Pledge::lost`].
     pub(in crate::agent) fn may_try(&self, now: Moment) -> bool {
         let mut state = self.state();
         let bound = state
@@ -113,12 +113,12 @@ impl Pledge {
         !bound
     }
 
-    /// This node has not got the key, or has it no longer.
+    /// Records that this node failed to get the key, or has lost it.
     pub(in crate::agent) fn lost(&self) {
         self.state().races = false;
     }
 
-    /// The word in force.
+    /// Returns the promise in force, if there is one.
     pub(in crate::agent) fn word(&self, now: Moment) -> Option<Word> {
         self.state()
             .word
@@ -127,7 +127,7 @@ impl Pledge {
     }
 }
 
-/// Answers leaders that ask for this member's word, or give it back, and hands everything else on to the loop.
+/// Spawns the task that answers failsafe requests and releases. It forwards all other commands to the returned receiver.
 pub(in crate::agent) fn spawn_responder(
     mut commands: CommandReceiver,
     pledge: Pledge,
@@ -154,7 +154,7 @@ pub(in crate::agent) fn spawn_responder(
                             hand_on(&sender, Command::Wake);
                         }
                     };
-                    // The store may take a moment, and nobody else waits for that.
+                    // The store may be slow, and other commands must not wait for it.
                     tokio::spawn(answering);
                     continue;
                 }
@@ -180,7 +180,7 @@ pub(in crate::agent) fn spawn_responder(
     receiver
 }
 
-/// A loop that is busy must not keep the next question waiting. `false`: it has ended.
+/// Forwards a command without waiting, so that a busy loop does not delay the next failsafe request. Returns `false` if the loop has ended.
 fn hand_on(sender: &mpsc::Sender<Command>, command: Command) -> bool {
     match sender.try_send(command) {
         Ok(()) | Err(mpsc::error::TrySendError::Full(Command::Wake)) => true,
@@ -192,11 +192,11 @@ fn hand_on(sender: &mpsc::Sender<Command>, command: Command) -> bool {
     }
 }
 
-/// What this member's own store has said.
+/// What this member knows from its own access to the store.
 struct Heard {
     /// The cluster, and when it was read.
     snapshot: Option<(Arc<Cluster>, Moment)>,
-    /// It was asked for the leader that asks, and has answered.
+    /// The store was queried for this failsafe request, and has answered.
     answers: bool,
     lists_the_silent: bool,
 }
@@ -212,7 +212,7 @@ impl Heard {
     }
 }
 
-/// Whoever shares the leader's credentials is refused, too, and knows it only when it asks.
+/// Reads the store afresh. A member that shares the leader's credentials is refused too, but finds that out only by asking.
 async fn ask_own_store(store: &Store, view: &NodeView) -> Heard {
     let known = Heard::known(view, store.lists_the_silent());
     match tokio::time::timeout(OWN_STORE, store.load(Freshness::Latest)).await {
@@ -225,7 +225,7 @@ async fn ask_own_store(store: &Store, view: &NodeView) -> Heard {
     }
 }
 
-/// The answer to a leader that asks, and whether the loop has to hear of it.
+/// Returns the answer to a leader's failsafe request, and whether the loop must be woken.
 fn answer(
     ping: FailsafePing,
     view: &NodeView,
@@ -243,7 +243,7 @@ fn answer(
     if primary || ping.name == view.name {
         return (FailsafeOutcome::RunningAsLeader, false);
     }
-    // Older than one ttl the store's word says nothing of who leads.
+    // A snapshot older than one `ttl` does not show who leads.
     let told = heard.snapshot.as_ref();
     let told = told.filter(|(_, read_at)| now.since(*read_at) < view.settings.ttl);
     let request = FailsafeRequest {
@@ -288,8 +288,8 @@ fn answer(
     (FailsafeOutcome::Accepted(lsn), first)
 }
 
-/// Another cluster's leader, one of whose members had the address that this member has got. Not every program looks whom it asks. Only a store that
-/// was heard once tells who belongs to this cluster.
+/// Whether the request comes from the leader of another cluster, one of whose members had this member's address. Not every program checks whom it
+/// asks. Without a snapshot of the store, the cluster's members are unknown and the result is `false`.
 fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
     let Some(snapshot) = &view.snapshot else {
         return false;
@@ -303,23 +303,23 @@ fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
         && !known.any(|(name, api_url)| *name == ping.name && *api_url == ping.api_url)
 }
 
-/// What the members' word means to this leader.
+/// The failsafe promises that the members have made to this leader.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Agreement {
-    /// All agreed: their word holds until then.
+    /// Until when the promises of all members hold, if all have agreed.
     pub(in crate::agent) until: Option<Moment>,
-    /// Some member may be bound until then.
+    /// Until when at least one member may be bound by a promise.
     pub(in crate::agent) bound_until: Option<Moment>,
     /// The WAL positions that the members reported.
     pub(in crate::agent) positions: BTreeMap<MemberName, Lsn>,
-    /// The leadership for which they were asked; another one after every release.
+    /// Identifies the term of leadership for which the members were asked. It changes after every release.
     leadership: Option<String>,
-    /// Who was asked for it, and where.
+    /// The members that were asked in this term, with their API URLs.
     asked: BTreeMap<MemberName, String>,
 }
 
 impl Agreement {
-    /// The store has confirmed the lease, or the lease is gone: the members' word is not needed any more.
+    /// Ends the agreement. It is not needed once the store has confirmed the lease, or the lease is gone.
     pub(in crate::agent) fn end(&mut self) {
         self.until = None;
         self.positions.clear();
@@ -327,7 +327,7 @@ impl Agreement {
 }
 
 impl Agent {
-    /// Failsafe mode for the core.
+    /// The core's view of failsafe mode.
     pub(in crate::agent) fn failsafe_view(&self, now: Moment) -> FailsafeView {
         FailsafeView {
             promise: self.failsafe.pledge.word(now).map(|word| word.promise),
@@ -340,7 +340,7 @@ impl Agent {
         }
     }
 
-    /// Until when failsafe mode is active here, for people.
+    /// Until when failsafe mode is active on this member, for display.
     pub(in crate::agent) fn failsafe_until(&self, now: Moment) -> Option<Moment> {
         let word = self
             .failsafe
@@ -350,7 +350,7 @@ impl Agent {
         self.failsafe.agreement.until.max(word)
     }
 
-    /// This leader depends on quick answers of the store, because it has to ask the members in time if there are none.
+    /// Whether this leader may need failsafe mode. It must then give up on the store early enough to ask the members in time.
     pub(in crate::agent) fn may_need_failsafe(&self) -> bool {
         let listed = self
             .last_cluster
@@ -360,8 +360,7 @@ impl Agent {
         self.settings.failsafe && !self.settings.pause && self.lead.is_held() && listed
     }
 
-    /// Asks all members, and a silent store once more meanwhile. If every one of them says yes, the lease holds for another ttl from
-    /// when they were asked.
+    /// Asks all members to agree, and retries a silent store meanwhile. If all agree, the lease holds for another `ttl` from when they were asked.
     pub(in crate::agent) async fn ask_failsafe(&mut self, whom: &[Asked], obs: &mut Observation) {
         let sent = clock::now();
         let attempt = whom.iter().map(|asked| asked.patience).max();
@@ -435,8 +434,8 @@ impl Agent {
         self.confirm_lease();
     }
 
-    /// Nothing writes here any more, and nothing will without the key: the members may try to get it at once. What is left of the lease goes
-    /// first, so that nobody here can begin on it again.
+    /// Releases the members from their promises, so that they may try for the key at once. This node accepts no writes any more, and will not without
+    /// the key. The rest of the lease is dropped first, so that nothing here can start under it again.
     pub(in crate::agent) async fn free_members(&mut self, obs: &mut Observation) {
         if self.lead.end().is_some() {
             self.publish_not_leader();
@@ -453,7 +452,7 @@ impl Agent {
         Peers::release(&self.members(), agreement.asked, &body, RELEASE).await;
     }
 
-    /// `{"name", "conn_url", "api_url", "slots"}` (spec/rest-api.md §13), and what is new beyond Patroni.
+    /// Builds the request body: `{"name", "conn_url", "api_url", "slots"}` (spec/rest-api.md §13), and the fields that Patroni lacks.
     fn failsafe_body(&mut self, refused: bool) -> String {
         let leadership = &mut self.failsafe.agreement.leadership;
         let leadership =
@@ -507,7 +506,7 @@ mod tests {
         }
     }
 
-    /// The answer by what this member knows already.
+    /// Answers from what this member already knows, without asking the store.
     fn answer(
         ping: FailsafePing,
         view: &NodeView,
@@ -555,7 +554,7 @@ mod tests {
         assert!(!release("another") && !pledge.may_try(at(101)));
         assert!(release("first") && pledge.may_try(at(101)));
         pledge.lost();
-        // It leads again, and the first release arrives a second time.
+        // The leader leads again, and the first release arrives a second time.
         let again = FailsafePing {
             leadership: Some("second".to_owned()),
             ..ping("b")

@@ -1,6 +1,6 @@
-//! The right to lead, with everybody who acts on its end: the lease itself, the promotion job, init's guard and the watchdog device.
+//! The right to lead, and everything that acts when it ends: the lease itself, the promotion job, init's guard and the watchdog device.
 //!
-//! They change together, here alone: whoever takes or loses the lease cannot forget one of them.
+//! They change together and only here, so code that takes or loses the lease cannot forget one of them.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ pub(in crate::agent) struct Lead {
     held: Option<Held>,
     authority: Authority,
     guard: Guard,
-    /// Init may hold a promise, perhaps one of this agent's predecessor.
+    /// Init may hold a deadline, possibly one set by the previous agent.
     is_promised: bool,
     watchdog: Watchdog,
 }
 
 impl Lead {
-    /// Of an agent that has just been started.
+    /// The state of an agent that has just started.
     pub(in crate::agent) fn new(guard: Guard, watchdog: Watchdog) -> Lead {
         Lead {
             held: None,
@@ -34,7 +34,7 @@ impl Lead {
         }
     }
 
-    /// The lease, while it is on record here. It may be over.
+    /// The lease, as long as it is recorded here. It may have expired.
     pub(in crate::agent) fn held(&self) -> Option<&Held> {
         self.held.as_ref()
     }
@@ -48,12 +48,12 @@ impl Lead {
         self.held.as_ref().map(Held::view)
     }
 
-    /// For jobs, which look at the moment before their point of no return.
+    /// The authority that jobs check just before their point of no return.
     pub(in crate::agent) fn authority(&self) -> &Authority {
         &self.authority
     }
 
-    /// Init's, for what is no promise.
+    /// Init's guard, for messages other than the lease's deadline.
     pub(in crate::agent) fn guard(&self) -> &Guard {
         &self.guard
     }
@@ -63,12 +63,12 @@ impl Lead {
         margins(ttl, timeout)
     }
 
-    /// The store has granted the key; it was asked at `sent`. [`Lead::confirm`] tells the others.
+    /// Records that the store has granted the key, for a request sent at `sent`. [`Lead::confirm`] passes the deadline on.
     pub(in crate::agent) fn begin(&mut self, lease: dcs::Lease, sent: Moment, term: Duration) {
         self.held = Some(Held::new(lease, sent, term));
     }
 
-    /// The store or the members, asked at `sent`, have confirmed it until `expires`.
+    /// Extends the lease to `expires`. The store or the members have confirmed it, for a request sent at `sent`.
     pub(in crate::agent) fn prolong(&mut self, sent: Moment, expires: Moment) {
         if let Some(held) = &mut self.held {
             held.sent = sent;
@@ -77,7 +77,7 @@ impl Lead {
         }
     }
 
-    /// Tells everyone who depends on the lease how long it holds. In a pause init is promised nothing.
+    /// Passes the lease's deadline on to the jobs and to init. In a paused cluster, init gets no deadline.
     pub(in crate::agent) fn confirm(&mut self, ttl: Duration, pause: bool) {
         let margins = self.margins(ttl);
         let Some(held) = &self.held else { return };
@@ -90,28 +90,28 @@ impl Lead {
         }
     }
 
-    /// Nobody may begin anything on it any more, while it is still being given away.
+    /// Stops jobs from beginning anything under the lease while it is being released.
     pub(in crate::agent) fn revoke(&self) {
         self.authority.revoke();
     }
 
-    /// The lease is not ours any more, or about to be somebody else's. Init and the device go on until nothing here can write.
+    /// Takes the lease off the record, because it is lost or about to be given away. Init and the watchdog stay armed until nothing here can write.
     pub(in crate::agent) fn end(&mut self) -> Option<Held> {
         self.authority.revoke();
         self.held.take()
     }
 
-    /// It could not be given away. The next renewal confirms it.
+    /// Restores a lease that could not be handed over. The next renewal confirms it.
     pub(in crate::agent) fn keep(&mut self, held: Held) {
         self.held = Some(held);
     }
 
-    /// Init has been promised something, and stops PostgreSQL after it.
+    /// Whether init may hold a deadline, at which it stops PostgreSQL.
     pub(in crate::agent) fn is_promised(&self) -> bool {
         self.is_promised
     }
 
-    /// Nothing here accepts writes (any more), or the cluster is paused.
+    /// Disarms init's guard and the watchdog. Call it only when nothing here accepts writes, or the cluster is paused.
     pub(in crate::agent) fn disarm(&mut self) {
         if std::mem::take(&mut self.is_promised)
             && let Err(error) = self.guard.release()
@@ -125,7 +125,7 @@ impl Lead {
         }
     }
 
-    /// The settings in force for the device; `None`: off.
+    /// Applies the watchdog's settings. `None` turns it off.
     pub(in crate::agent) fn configure_watchdog(&mut self, rules: Option<Rules>) {
         let was_armed = self.watchdog.armed().is_some();
         self.watchdog.configure(rules);
@@ -134,7 +134,7 @@ impl Lead {
         }
     }
 
-    /// A pipe in place of the device is armed if it has a reader by now.
+    /// Tries to arm the watchdog. Returns `false` if a pipe stands in for the device and has no reader yet.
     pub(in crate::agent) fn arm_watchdog_if_read(&mut self) -> bool {
         self.watchdog.arm_if_read()
     }

@@ -1,7 +1,7 @@
-//! Listens to the leader while this node is a standby that could replace it before its lease ends: is it there? Its agent says so twice a
-//! second over a kept connection; if that is silent, both the agent and PostgreSQL are asked.
+//! Monitors the leader while this node is a standby that could replace it before its lease ends. The leader's agent sends a heartbeat twice a second
+//! over a persistent connection. If the heartbeats stop, both its agent and its PostgreSQL are probed.
 //!
-//! It only listens; what silence means is decided in the core (`ha::takeover`).
+//! This module only listens. The core decides what silence means (`ha::takeover`).
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -19,18 +19,18 @@ use crate::peers::{Client, Members, Sought, address_of};
 
 use crate::agent::instance::forgotten::Forgotten;
 
-/// The leader gives a sign of life so often.
+/// The interval between the leader's heartbeats.
 const BEAT: Duration = Duration::from_millis(512);
-/// Who says nothing for so long is asked.
+/// How long a heartbeat may take to arrive before the leader is probed.
 const MISSED: Duration = Duration::from_millis(512 + 128);
-/// Who lives answers within this time.
+/// How long the leader may take to answer a probe.
 const ANSWER: Duration = Duration::from_millis(250);
 /// The time to answer after the leader's connection was closed. It is short because a host that went down with the process sends no refusal.
 const ANSWER_AFTER_END: Duration = Duration::from_millis(100);
-/// Between two questions to somebody silent.
+/// The pause between two probes of a silent leader.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Whom to listen to.
+/// The leader that is monitored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watched {
     member: Sought,
@@ -50,14 +50,14 @@ impl Watched {
     }
 }
 
-/// The listening task's handle; it ends with it.
+/// The handle of the task that monitors the leader. Dropping it ends the task.
 pub(in crate::agent) struct LeaderMonitor {
     whom: watch::Sender<Option<Watched>>,
     silence: watch::Receiver<Option<Silence>>,
     forgotten: watch::Receiver<Option<Forgotten>>,
 }
 
-/// What it tells others.
+/// The channels on which the task publishes its findings.
 struct Findings {
     silence: watch::Sender<Option<Silence>>,
     forgotten: watch::Sender<Option<Forgotten>>,
@@ -80,12 +80,12 @@ impl LeaderMonitor {
         }
     }
 
-    /// Tells when a kept connection falls silent while the leader answers on a new one.
+    /// Returns a channel that reports when the persistent connection falls silent while the leader answers on a new one.
     pub(in crate::agent) fn forgotten(&self) -> watch::Receiver<Option<Forgotten>> {
         self.forgotten.clone()
     }
 
-    /// Whom to listen to from now on; nobody: rest.
+    /// Sets the leader to monitor. With `None`, the task is idle.
     pub(in crate::agent) fn listen_to(&self, leader: Option<&Member>, members: &Members) {
         let whom = leader.and_then(|leader| Watched::of(leader, members));
         self.whom.send_if_modified(|now| {
@@ -95,12 +95,12 @@ impl LeaderMonitor {
         });
     }
 
-    /// The leader says nothing.
+    /// Returns the leader's current silence, or `None` if it answers or is not monitored.
     pub(in crate::agent) fn silence(&self) -> Option<Silence> {
         self.silence.borrow().clone()
     }
 
-    /// Resolves when it falls silent, or speaks again.
+    /// Resolves when the leader falls silent or answers again.
     pub(in crate::agent) async fn changed(&mut self) {
         if self.silence.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -127,14 +127,14 @@ async fn listen(client: Client, mut whom: watch::Receiver<Option<Watched>>, find
     }
 }
 
-/// What came of a question.
+/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
-    /// The agent is there.
+    /// The leader's agent answers.
     Agent,
     /// The leader's PostgreSQL answers.
     Server,
-    /// Its host is, and PostgreSQL is not.
+    /// The leader's host refuses the connection, so the host is up and PostgreSQL is not.
     Refused,
     Nothing,
 }
@@ -144,7 +144,7 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
     let mut line = Kept::beating(client, &leader.api_url, BEAT);
     let silence = &findings.silence;
     let (mut heard, mut gone) = (clock::now(), false);
-    // The last connection was not closed, and nothing came on it any more.
+    // Whether the last connection fell silent without being closed.
     let mut has_missed = false;
     loop {
         let patience = if gone { ANSWER_AFTER_END } else { ANSWER };
@@ -180,7 +180,7 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
             tokio::time::sleep(AGAIN).await;
             continue;
         }
-        // Until it misses a beat, or its end closes the connection.
+        // Listen until the leader misses a heartbeat or the connection is closed.
         gone = loop {
             match tokio::time::timeout(MISSED, line.beats()).await {
                 Ok(true) => heard = clock::now(),
@@ -194,8 +194,8 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
     }
 }
 
-/// Asks both at once. The agent's answer is enough; what the server says counts unless the agent's address is somebody else's by now, whose
-/// server it would be.
+/// Probes the agent and PostgreSQL at once. The agent's answer is enough. PostgreSQL's answer does not count if another agent has taken over the
+/// leader's address, because it would come from that agent's server.
 async fn ask(line: &mut Kept, leader: &Watched, patience: Duration) -> Answer {
     let agent = async {
         match tokio::time::timeout(patience, line.answers()).await {
@@ -215,12 +215,12 @@ async fn ask(line: &mut Kept, leader: &Watched, patience: Duration) -> Answer {
             Some(answer) => answer,
             None => server.await,
         },
-        // The agent may take a moment longer than a port, open or closed.
+        // Wait for the agent too, because it may answer slightly later than an open or closed port.
         answer = &mut server => agent.await.unwrap_or(answer),
     }
 }
 
-/// Asks PostgreSQL whether it speaks TLS: its first process answers that, busy or not (PostgreSQL documentation, "Message Flow").
+/// Probes PostgreSQL with an SSL request, which it answers even when it is busy (PostgreSQL documentation, "Message Flow").
 async fn server_answers(address: Option<&(String, u16)>) -> Answer {
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let Some((host, port)) = address else {
@@ -234,7 +234,7 @@ async fn server_answers(address: Option<&(String, u16)>) -> Answer {
     match asked.await {
         Ok(_) => Answer::Server,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Answer::Refused,
-        // A network that is gone says nothing of who is behind it.
+        // A network failure does not show whether the server is running.
         Err(_) => std::future::pending().await,
     }
 }
@@ -262,7 +262,7 @@ mod tests {
         (listener, address)
     }
 
-    /// Until it says this of the leader.
+    /// Waits until the monitor's report of the leader satisfies `wanted`.
     async fn says(leader_monitor: &mut LeaderMonitor, wanted: impl Fn(Option<&Silence>) -> bool) {
         let told = leader_monitor
             .silence

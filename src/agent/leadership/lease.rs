@@ -1,4 +1,4 @@
-//! Our own record of the lease: what the store granted, counted from before we asked, on a clock that also counts sleep.
+//! The local record of the lease. It counts from when the request was sent, on a clock that keeps running during suspend.
 //!
 //! It tells three parties how long this node may lead: the core (through [`ha::observation::LeaseView`]), the promotion job
 //! (through [`Authority`], read right before the point of no return) and init's guard (through the promise). None of them
@@ -12,18 +12,18 @@ use crate::dcs;
 use crate::ha::observation::LeaseView;
 use crate::types::Moment;
 
-/// The lease with the time until which it counts.
+/// The lease and its expiry time.
 #[derive(Debug)]
 pub(in crate::agent) struct Held {
     pub(in crate::agent) lease: dcs::Lease,
     /// When the last confirmed acquire or renewal was sent.
     pub(in crate::agent) sent: Moment,
-    /// `sent` and the lease's term as it was at that time ([`crate::ha::lease_term`]).
+    /// `sent` plus the lease's term at that time ([`crate::ha::lease_term`]).
     pub(in crate::agent) expires: Moment,
 }
 
 impl Held {
-    /// A grant that was asked for at `sent`.
+    /// A lease that was requested at `sent`.
     pub(in crate::agent) fn new(lease: dcs::Lease, sent: Moment, term: Duration) -> Self {
         Held {
             lease,
@@ -32,12 +32,12 @@ impl Held {
         }
     }
 
-    /// The moment `margin` before its end.
+    /// The moment `margin` before the lease expires.
     pub(in crate::agent) fn expires_less(&self, margin: Duration) -> Moment {
         crate::lease::before(self.expires, margin)
     }
 
-    /// The core's view of it.
+    /// The core's view of the lease.
     pub(in crate::agent) fn view(&self) -> LeaseView {
         LeaseView {
             sent: self.sent,
@@ -57,7 +57,7 @@ impl Authority {
         Authority::default()
     }
 
-    /// Holds until `deadline`.
+    /// Grants the authority until `deadline`.
     pub(in crate::agent) fn grant(&self, deadline: Moment) {
         let nanos = u64::try_from(deadline.0.as_nanos()).unwrap_or(u64::MAX);
         self.0.store(nanos, Ordering::SeqCst);
@@ -67,7 +67,7 @@ impl Authority {
         self.0.store(0, Ordering::SeqCst);
     }
 
-    /// Whether it holds at `now`.
+    /// Whether the authority holds at `now`.
     #[must_use]
     pub fn holds(&self, now: Moment) -> bool {
         now.0 < Duration::from_nanos(self.0.load(Ordering::SeqCst))

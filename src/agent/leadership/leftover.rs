@@ -1,7 +1,7 @@
-//! What an earlier agent has left here, when this one cannot ask the store whether it still leads: a primary is stopped in time, and then
-//! this node need not wait for the store to be read.
+//! Handles a server that an earlier agent has left running, when this agent cannot ask the store whether it still leads. A primary is stopped in
+//! time, and the node can then serve reads without waiting for the store.
 //!
-//! Below init the earlier agent's promise stands: init stops PostgreSQL in time, and not before. Without init nobody else would.
+//! Under init, the earlier agent's deadline stands: init stops PostgreSQL in time, and no sooner. Without init, only this agent can stop it.
 
 use std::time::Duration;
 
@@ -17,19 +17,20 @@ use crate::postgres::{
 };
 use crate::types::Moment;
 
-/// What may have been left.
+/// The server that an earlier agent may have left running.
 pub(in crate::agent) struct Leftover<'a> {
     settings: &'a Settings,
     limit: Duration,
     guarded: bool,
-    /// The lease of an earlier agent, if there was one, is over by then.
+    /// When an earlier agent's lease, if there was one, ends at the latest.
     over_at: Moment,
     /// A primary was found running.
     was_primary: bool,
 }
 
 impl<'a> Leftover<'a> {
-    /// `None`: whatever runs here is left alone. A server that has not been in a cluster yet has no lease to lose.
+    /// Returns `None` if a running server is to be left alone: the cluster is paused, or the server has never been in a cluster and has no lease to
+    /// lose.
     pub(in crate::agent) fn of(
         guard: &Guard,
         dynamic: &Dynamic,
@@ -48,8 +49,8 @@ impl<'a> Leftover<'a> {
         })
     }
 
-    /// Stops a primary, if one runs and nobody else does it: how much of its lease is left is not known. `true`: nothing here takes writes,
-    /// and nothing is gained by waiting. A server that was found down may go on where it stands if the store answers before its lease is over.
+    /// Stops a running primary unless init guards it, because the rest of its lease is unknown. Returns `true` if nothing here accepts writes and
+    /// waiting gains nothing. For a server that was found down it is worth waiting: the server can resume if the store answers before its lease ends.
     pub(in crate::agent) async fn settle(&mut self) -> bool {
         if let Some(postmaster) = self.primary() {
             self.was_primary = true;
@@ -68,12 +69,12 @@ impl<'a> Leftover<'a> {
         self.primary().is_none() && (runs || self.was_primary || clock::now() >= self.over_at)
     }
 
-    /// Whether a server runs here that may take writes. Until the agent's first turn nobody starts one.
+    /// Whether a server runs here that may accept writes. No server is started before the agent's first turn.
     pub(in crate::agent) fn runs_a_primary(&self) -> bool {
         self.primary().is_some()
     }
 
-    /// One that is about to leave recovery is a primary, too.
+    /// Returns the postmaster of a running primary. A standby that is being promoted counts as a primary.
     fn primary(&self) -> Option<Postmaster> {
         let data_dir = &self.settings.data_dir;
         let is_primary = !directory::is_standby(data_dir) || promotion::is_pending(data_dir);

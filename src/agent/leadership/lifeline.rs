@@ -1,6 +1,6 @@
-//! Learns at once that the leader's container has ended, while this node is a standby that could replace that leader before its lease ends.
+//! Detects at once that the leader's container has ended, while this node is a standby that could replace that leader before its lease ends.
 //!
-//! It only listens; what follows from a death is decided in the core (`ha::death`).
+//! This module only listens. The core decides what follows from the container's end (`ha::death`).
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::ha::observation::Death;
 use crate::peers::lifeline::End;
 use crate::peers::{Client, Members, Sought};
 
-/// A leader that has just got its key may not know it yet.
+/// The first pause before a retry. A leader that has just got its key may not know it yet.
 const AGAIN: Duration = Duration::from_millis(500);
-/// A member that offers no lifeline is asked again this seldom: it may run another program, or be reached through one.
+/// The longest pause before a retry. A member that offers no lifeline may run another program, or be reached through one.
 const SELDOM: Duration = Duration::from_secs(60);
 
-/// The leader, and under which session of the store it holds its key.
+/// The leader, and the store session under which it holds its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watched {
     member: Sought,
@@ -35,18 +35,18 @@ impl Watched {
     }
 }
 
-/// What is known of containers.
+/// What is known about the leaders' containers.
 #[derive(Debug, Clone, Default)]
 struct Findings {
-    /// The end of this leader's container would be noticed at once.
+    /// The leader whose container is being watched, so that its end would be noticed at once.
     watched: Option<Watched>,
-    /// The last one that has ended while it was watched.
+    /// The last container that ended while it was watched.
     death: Option<Death>,
     /// Why the last attempt to watch this leader failed.
     trouble: Option<(Watched, String)>,
 }
 
-/// The listening task's handle; it ends with it.
+/// The handle of the task that watches the leader's container. Dropping it ends the task.
 pub(in crate::agent) struct Lifeline {
     whom: watch::Sender<Option<Watched>>,
     findings: watch::Receiver<Findings>,
@@ -60,7 +60,7 @@ impl Lifeline {
         Lifeline { whom, findings }
     }
 
-    /// Whose container to watch from now on; nobody's: rest.
+    /// Sets the leader whose container is watched. With `None`, the task is idle.
     pub(in crate::agent) fn watch(
         &self,
         leader: Option<&Leader>,
@@ -82,7 +82,7 @@ impl Lifeline {
         });
     }
 
-    /// The last container that has ended while it was watched. That stays true.
+    /// The last container that ended while it was watched. The result is kept when the leader changes.
     pub(in crate::agent) fn death(&self) -> Option<Death> {
         self.findings.borrow().death.clone()
     }
@@ -99,7 +99,7 @@ impl Lifeline {
         (*self.whom.borrow() == Some(leader) && !self.is_held()).then_some(trouble)
     }
 
-    /// Resolves when the container of a leader has ended, or its end can be noticed.
+    /// Resolves when a leader's container has ended, or when watching it has begun or ceased.
     pub(in crate::agent) async fn changed(&mut self) {
         if self.findings.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -160,12 +160,12 @@ async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Fin
             }
             Err(why) => why,
         };
-        // This is not worth a turn of its own: the next one publishes it.
+        // A failure is not worth waking the loop. The next turn publishes it.
         findings.send_if_modified(|findings| {
             findings.trouble = Some((leader.clone(), trouble.clone()));
             false
         });
-        // Once, when it has been tried for a while.
+        // Log at info level only once, after several attempts have failed.
         if pause < SELDOM && pause * 2 >= SELDOM {
             tracing::info!(
                 "if {name} is lost, the failover takes longer: its container cannot be watched from here ({trouble})"

@@ -1,6 +1,6 @@
 //! Asks the members to extend this leader's lease, and tells init how long it holds. The core decides the rest (`ha::members_lease`).
 //!
-//! This runs beside the loop, because the members' answers must carry a leader whose loop is waiting for the store.
+//! This runs beside the loop, because the members' answers must keep extending the lease while the loop waits for the store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,15 +25,15 @@ use crate::peers::Client;
 use crate::postgres::process::Postmaster;
 use crate::types::MemberName;
 
-/// The handle of the asking task, which ends with it.
+/// The handle of the task that asks the members. Dropping it ends the task.
 pub(in crate::agent) struct MembersLease {
     shared: Arc<Shared>,
     requests: watch::Sender<Option<Requests>>,
-    /// The log has said why the setting has no effect.
+    /// The reason why `silence_failover_timeout` has no effect has been logged.
     has_warned: bool,
 }
 
-/// What is asked of whom.
+/// The members that are asked to extend the lease, and the terms of the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Requests {
     edition: u64,
@@ -45,12 +45,12 @@ struct Requests {
 struct Addressee {
     name: MemberName,
     api_url: String,
-    /// The process that must answer. Whoever else has got its address refuses.
+    /// The agent process that must answer. Any other process at that address refuses.
     instance: String,
 }
 
 impl Addressee {
-    /// `None` for Patroni's members, which publish no instance.
+    /// Returns `None` for Patroni's members, which publish no instance.
     fn of(member: &Member) -> Option<Addressee> {
         Some(Addressee {
             name: member.name.clone(),
@@ -63,15 +63,15 @@ impl Addressee {
 struct Shared {
     ledger: MembersLedger,
     guard: Guard,
-    /// The limit that init knows.
+    /// The limit that was last sent to init.
     told: Mutex<Limit>,
-    /// The last message to init could not be sent, so nobody may rely on a freeze.
+    /// There is no init, or the last message to it could not be sent, so a freeze cannot be relied on.
     is_unguarded: AtomicBool,
     news: Notify,
 }
 
 impl Shared {
-    /// Changes the record and passes its limit on. Returns whether init knows it.
+    /// Changes the record and sends its limit to init. Returns whether init knows the limit.
     fn update(&self, change: impl FnOnce(&mut Holder)) -> bool {
         let mut holder = self.ledger.holder();
         change(&mut holder);
@@ -159,7 +159,7 @@ impl MembersLease {
         self.shared.ledger.is_frozen(clock::now())
     }
 
-    /// Whether init has frozen this server, possibly at an earlier agent's deadline. A query would then only use up the time to thaw it.
+    /// Whether init has frozen this server, possibly at an earlier agent's deadline. A query would then only waste the time needed to thaw it.
     pub(in crate::agent) fn has_frozen(&self, postmaster: &Postmaster) -> bool {
         let is_inherited = self.shared.ledger.holder().limit() == Limit::Inherited;
         self.is_frozen() || (is_inherited && postmaster.is_stopped())

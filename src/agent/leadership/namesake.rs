@@ -1,7 +1,8 @@
-//! Two processes under one name would take the leader key from each other, because each finds its own name in it (spec/ha.md §2.1).
+//! Detects another process with this member's name. Two such processes would take the leader key from each other, because each finds its own name in
+//! it (spec/ha.md §2.1).
 //!
-//! Asked before the start, and again when somebody else has written my member document: whoever starts at the same moment as I do has
-//! written nothing yet.
+//! The check runs at start-up, and again whenever another process has written this member's document. The second check is needed because a process
+//! that starts at the same moment has written nothing yet.
 
 use std::time::Duration;
 
@@ -17,25 +18,25 @@ use super::failsafe::Pledge;
 use super::leftover::Leftover;
 use crate::agent::{Agent, End};
 
-/// How long a namesake may take to answer at the start, when nothing else waits.
+/// How long a namesake may take to answer at start-up, when the wait delays nothing else.
 const AT_START: Duration = Duration::from_secs(3);
 /// How long a namesake may take to answer during a turn.
 const IN_A_TURN: Duration = Duration::from_secs(1);
 
-/// What the member of this name had published before this process.
+/// What the previous process with this member's name had published.
 #[derive(Debug)]
 pub(in crate::agent) enum Predecessor {
     /// The store has answered, with the previous process's member document if there is one.
     Known(Option<Box<Member>>),
-    /// The store has not said.
+    /// The store has not answered.
     Unknown,
 }
 
-/// Waits for the store, which may come up after this node, without a primary that was left running; no longer than it takes until what is
-/// here may be read without the store, or until a leader has this member's word.
+/// Waits for the store, which may come up after this node, and checks that this member's name is free. Meanwhile, a primary that was left running is
+/// stopped. The wait ends early once the local data may be read without the store, or a leader has this member's failsafe promise.
 ///
 /// # Errors
-/// The member of this name answers, and is another process.
+/// Returns an error if another process answers under this member's name.
 pub(in crate::agent) async fn refuse_a_taken_name(
     store: &Store,
     client: &Client,
@@ -79,7 +80,7 @@ pub(in crate::agent) async fn refuse_a_taken_name(
     }
 }
 
-/// The scheduled restart that this member has published: it outlives the agent that took it (spec/ha.md §24).
+/// Returns the scheduled restart in a member document. It outlives the agent that accepted it (spec/ha.md §24).
 pub(in crate::agent) fn published_restart(member: &Member) -> Option<ScheduledRestart> {
     let document = member.scheduled_restart.clone()?;
     let restart = ScheduledRestart::read(document.clone());
@@ -99,7 +100,7 @@ fn taken(me: &Identity<'_>, api_url: &str) -> String {
     )
 }
 
-/// Who has written a member document.
+/// The process that has written a member document.
 #[derive(Debug, PartialEq, Eq)]
 struct Writer {
     instance: Option<String>,
@@ -119,16 +120,16 @@ impl Writer {
 pub(in crate::agent) struct Namesakes {
     /// This process, as its member document names it.
     me: String,
-    /// Who was asked last, and when: somebody silent must not hold up every turn.
+    /// The writer that was asked last, and when. It is remembered so that a silent one does not delay every turn.
     asked: Option<(Writer, Moment)>,
-    /// The store has not been asked yet who had this name before.
+    /// The store has not yet shown which process had this name before.
     is_unasked: bool,
-    /// Why this process ends.
+    /// The reason why this process exits in favour of the other one.
     gives_way: Option<String>,
 }
 
 impl Namesakes {
-    /// `predecessor`: its document was there at the start, and its writer does not live.
+    /// The writer of the `predecessor` document did not answer at start-up, so it counts as already asked.
     pub(in crate::agent) fn new(me: String, predecessor: &Predecessor) -> Self {
         let known = match predecessor {
             Predecessor::Known(member) => member.as_deref(),
@@ -146,12 +147,12 @@ impl Namesakes {
         &self.me
     }
 
-    /// This process ends, and leaves the member document to the other one, which would take fright at it.
+    /// Whether this process is exiting in favour of the other. It then must not write the member document, or the other might exit too.
     pub(in crate::agent) fn gives_way(&self) -> bool {
         self.gives_way.is_some()
     }
 
-    /// The end of the loop, with its cause as the last line of the log.
+    /// Returns how the loop ended. If this process gave way to a namesake, logs that as the last line and returns a failure.
     pub(in crate::agent) fn end(&self, end: End) -> End {
         match &self.gives_way {
             Some(why) => {
@@ -162,7 +163,7 @@ impl Namesakes {
         }
     }
 
-    /// The writer of my member document, if that is neither me nor somebody asked lately.
+    /// Returns the writer of this member's document, unless it is this process or was asked within `patience`.
     fn stranger(&self, member: &Member, patience: Duration) -> Option<Writer> {
         let writer = Writer::of(member);
         let is_known = self
@@ -174,8 +175,8 @@ impl Namesakes {
 }
 
 impl Agent {
-    /// Looks whether another process has written my member document, and who of the two ends: the one without data, else the one that
-    /// does not lead.
+    /// Checks whether another process has written this member's document, and decides which of the two exits: the one without data, or else the one
+    /// that does not lead.
     pub(in crate::agent) async fn meet_namesake(&mut self, obs: &mut Observation) {
         let is_first = obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_unasked);
         if is_first {
@@ -186,7 +187,7 @@ impl Agent {
         if self.stopping || self.stranger(obs).is_none() {
             return;
         }
-        // A copy of the store may be a moment behind my own last write.
+        // A cached snapshot may not yet contain this process's last write.
         obs.store = self.load(Freshness::Latest).await;
         let Some(writer) = self.stranger(obs) else {
             return;
@@ -212,7 +213,7 @@ impl Agent {
                     "another node named '{}' runs at {api_url}, and ends; give it another PATRONI_NAME",
                     self.me
                 );
-                // That is how it finds out, before it takes a leader key with this name for its own.
+                // This write alerts the other process, before it mistakes a leader key with this name for its own.
                 self.touch_member(obs).await;
             }
             Some(_) => {
@@ -220,7 +221,7 @@ impl Agent {
                 self.stopping = true;
                 obs.stopping = true;
             }
-            // That was this member's last agent.
+            // The writer was this member's previous agent.
             None if is_first => {}
             None => tracing::warn!(
                 "another process writes the member document of {:?} and does not answer at its address {api_url:?}; if two nodes have this \

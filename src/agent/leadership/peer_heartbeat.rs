@@ -1,7 +1,7 @@
-//! Listens for the other members while this node leads: is anybody there? Cheap as long as somebody is: one of them says so every second
-//! over a kept connection, or answers when it is asked, as Patroni's members do.
+//! Checks, while this node leads, that at least one other member is reachable. That is cheap while one is: it sends a heartbeat every second over a
+//! persistent connection, or answers requests, as Patroni's members do.
 //!
-//! It only listens; what silence means is decided in the core (`ha::isolation`).
+//! This module only listens. The core decides what silence means (`ha::isolation`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,23 +16,23 @@ use crate::peers::kept::Kept;
 use crate::peers::{Client, Sought};
 use crate::types::Moment;
 
-/// The first one asked has so long before all the others are asked, too.
+/// How long the first member may take to answer before all the others are asked too.
 const ALONE: Duration = Duration::from_millis(300);
-/// Nobody has answered within this time: silence.
+/// The members count as silent if none has answered within this time.
 const ANSWER: Duration = Duration::from_millis(800);
-/// Who speaks by itself and says nothing for so long is asked.
+/// How long a heartbeat may take to arrive before the members are asked.
 const MISSED: Duration = clock::BEAT.saturating_add(Duration::from_millis(128));
 
 /// The result of one round of heartbeats.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Round {
-    /// When the last question that was answered had been asked.
+    /// When the last answered request was sent, or the last heartbeat arrived.
     heard: Option<Moment>,
-    /// Nobody answered the last question.
+    /// No member answered the last request.
     silent: bool,
 }
 
-/// The listening task's handle; it ends with it.
+/// The handle of the task that listens for the other members. Dropping it ends the task.
 pub(in crate::agent) struct PeerHeartbeat {
     whom: watch::Sender<Vec<(Sought, String)>>,
     round: watch::Receiver<Round>,
@@ -46,7 +46,7 @@ impl PeerHeartbeat {
         PeerHeartbeat { whom, round }
     }
 
-    /// Whom to listen to from now on; nobody: rest.
+    /// Sets the members to listen to. With an empty list, the task is idle.
     pub(in crate::agent) fn listen_to(&self, whom: Vec<(Sought, String)>) {
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
@@ -55,7 +55,7 @@ impl PeerHeartbeat {
         });
     }
 
-    /// When somebody was last heard.
+    /// When another member was last heard.
     pub(in crate::agent) fn heard(&self) -> Option<Moment> {
         self.round.borrow().heard
     }
@@ -64,7 +64,7 @@ impl PeerHeartbeat {
         self.round.borrow().silent
     }
 
-    /// Resolves when silence begins.
+    /// Resolves when all other members fall silent.
     pub(in crate::agent) async fn fell_silent(&mut self) {
         loop {
             if self.round.changed().await.is_err() {
@@ -76,7 +76,7 @@ impl PeerHeartbeat {
         }
     }
 
-    /// Resolves while there is silence.
+    /// Resolves if or when all other members are silent.
     pub(in crate::agent) async fn silence(&self) {
         let mut round = self.round.clone();
         if round.wait_for(|round| round.silent).await.is_err() {
@@ -129,7 +129,7 @@ async fn listen(
                 round.heard = Some(asked);
             }
             round.silent = !answered;
-            // Nobody waits to hear that all is well.
+            // Notify only when silence begins or ends.
             was.silent != round.silent
         });
         let next = async {
@@ -147,7 +147,8 @@ async fn listen(
     }
 }
 
-/// Hears a member that speaks by itself. `true`: it has missed a beat, and perhaps nobody is there any more; `false`: it has to be asked.
+/// Listens to a member's heartbeats. Returns `true` if it missed one, in which case all members may be unreachable. Returns `false` if it sends none
+/// and has to be asked.
 async fn falls_silent(member: &mut Kept, round: &watch::Sender<Round>) -> bool {
     while let Ok(beats) = tokio::time::timeout(MISSED, member.beats()).await {
         if !beats {
@@ -161,8 +162,8 @@ async fn falls_silent(member: &mut Kept, round: &watch::Sender<Round>) -> bool {
     true
 }
 
-/// Whether one of them answers, whatever it says; whoever else has the address of one does not count. The first is asked alone for a while,
-/// which is mostly all there is to do.
+/// Whether any member gives any answer. Another process at a member's address does not count. The first member is asked alone for a while, which is
+/// usually enough.
 async fn is_anybody_there(members: &mut [Kept]) -> bool {
     let Some((first, others)) = members.split_first_mut() else {
         return false;
@@ -208,7 +209,7 @@ mod tests {
         }
     }
 
-    /// A member that hears every question, and answers or not.
+    /// Starts a fake member that reads every request, and replies if `answers` is set.
     async fn member(answers: bool) -> Kept {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/patroni", listener.local_addr().unwrap());

@@ -1,7 +1,7 @@
-//! The watchdog device in the agent's hands (spec/ha.md §21): what the settings make of it, and how it fits between the other two guards.
+//! The agent's use of the watchdog device (spec/ha.md §21): its settings, and its timing relative to the other two guards.
 //!
-//! The agent stops PostgreSQL first, init second, and only what both could not do is left to the device. So with an armed device everything
-//! that depends on the lease's end happens earlier, by the time between the device's reset and that end.
+//! The agent stops PostgreSQL first and init second. The device acts only if both have failed. With an armed device, everything that depends on the
+//! lease's end therefore happens earlier, by the time between the device's reset and that end.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::watchdog::{Kind, Rules};
 
 use crate::agent::Agent;
 
-/// How long a pipe in place of a device may take to find its reader.
+/// How long to wait for a reader when a pipe stands in for the device.
 const FOR_A_READER: Duration = Duration::from_secs(1);
 
-/// What the settings make of the device; `None`: off.
+/// Returns the device's rules under these settings, or `None` if the watchdog is off.
 pub(in crate::agent) fn rules(
     watchdog: &config::Watchdog,
     ttl: Duration,
@@ -38,7 +38,7 @@ pub(in crate::agent) fn rules(
 }
 
 impl Agent {
-    /// The settings in force for the device, and what follows from it.
+    /// Applies the current settings to the device, and updates the margins.
     pub(in crate::agent) fn configure_watchdog(&mut self) {
         let (ttl, loop_wait) = (self.settings.ttl, self.settings.loop_wait);
         let rules = rules(&self.loaded.config.watchdog, ttl, loop_wait);
@@ -46,14 +46,14 @@ impl Agent {
         self.update_margins();
     }
 
-    /// Tells the core how much of the lease the device leaves it.
+    /// Updates the core's stop and reset margins, which depend on the armed device's timeout.
     fn update_margins(&mut self) {
         let margins = self.lead.margins(self.settings.ttl);
         self.settings.stop_margin = margins.stop;
         self.settings.reset_margin = margins.reset;
     }
 
-    /// Arms the device; only right after the lease was confirmed.
+    /// Arms the device. Call it only right after the lease was confirmed.
     pub(in crate::agent) async fn arm_watchdog(&mut self, obs: &mut Observation) {
         let until = clock::now() + self.budget(FOR_A_READER);
         while !self.lead.arm_watchdog_if_read() && clock::now() < until {
@@ -64,11 +64,11 @@ impl Agent {
         obs.settings.stop_margin = self.settings.stop_margin;
         obs.settings.reset_margin = self.settings.reset_margin;
         obs.watchdog = self.lead.watchdog_view();
-        // Whoever depends on the lease has less time now.
+        // Pass the deadlines on again, because the device makes them earlier.
         self.confirm_lease();
     }
 
-    /// Nothing here accepts writes (any more), or the cluster is paused: neither init nor the device has anything to guard.
+    /// Disarms init's guard and the device. Call it only when nothing here accepts writes, or the cluster is paused.
     pub(in crate::agent) fn disarm(&mut self) {
         self.lead.disarm();
         self.update_margins();

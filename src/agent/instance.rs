@@ -1,6 +1,6 @@
 //! The local PostgreSQL as the agent knows it: the plan in force, the last observation, what was written and what is pending.
 //!
-//! It looks and remembers; starting, stopping and the like are jobs (`work`).
+//! This module observes and keeps state. Starting, stopping and similar work are jobs (`jobs`).
 
 pub(super) mod callbacks;
 mod cut;
@@ -59,33 +59,33 @@ use self::server::Server;
 use super::FILES_LIMIT;
 use super::blocking_worker::BlockingWorker;
 
-/// A server marks what waits for a restart when its processes have read the files.
+/// The delay before asking for pending restarts. PostgreSQL marks them only once its processes have read the files.
 const PENDING_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the server's program may take to look at the settings when the agent starts.
+/// How long the `postgres` program may take to check the settings when the agent starts.
 const VET_LIMIT: Duration = Duration::from_secs(10);
 
 /// The local PostgreSQL between two turns.
 pub(super) struct Instance {
     plan: Arc<Plan>,
-    /// The plan that the files (and a running server) have; `None`: not known, for example of a server found running.
+    /// The plan that the files and a running server reflect, or `None` if that is unknown, as for a server that was found running.
     applied: Option<Arc<Plan>>,
-    /// The configured settings about which the server's program was asked last.
+    /// The configured settings that the `postgres` program checked last.
     pub(super) vetted: Option<Parameters>,
     reload_wanted: bool,
-    /// The last failure to apply one, so that it is logged once.
+    /// The last error from applying a plan, kept so that it is logged once.
     apply_error: Option<String>,
-    /// When the server shall be asked itself what waits for a restart: a moment after it was given a configuration.
+    /// When to ask the server which settings need a restart. That is shortly after it was given a configuration.
     ask_pending_at: Option<Moment>,
     binaries: PgVersion,
     observer: Observer,
     pub(super) sample: Option<Sample>,
-    /// It runs, answers, and gives no sample: why, and what to do about it.
+    /// The error and its remedy, if the server runs and answers but rejects the status query.
     pub(super) refusal: Option<String>,
     pub(super) control: Option<ControlData>,
-    /// What the files said when the disk last answered.
+    /// The state of the data directory when the disk last answered.
     pub(super) files: Files,
-    /// Where the loop reads and writes them.
+    /// The worker through which the loop reads and writes files.
     pub(super) blocking_worker: BlockingWorker,
     pub(super) postmaster: Option<Postmaster>,
     /// The running postmaster, shared with the jobs.
@@ -95,18 +95,18 @@ pub(super) struct Instance {
     pub(super) starting_since: Option<Moment>,
     /// The last postmaster was asked to stop; otherwise its end is a crash.
     pub(super) asked_to_stop: bool,
-    /// A bootstrap is at work, which may stop a server that it has started.
+    /// A bootstrap is running. It may stop a server that it has started.
     pub(super) bootstrapping: bool,
     /// The last postmaster ended without having been asked to.
     pub(super) crashed: bool,
-    /// Whether a postmaster runs here has been seen once.
+    /// The agent has determined at least once whether a postmaster runs here.
     looked: bool,
-    /// What a dead postmaster left behind may still be there.
+    /// Processes of a dead postmaster may still be running.
     pub(super) unburied: bool,
     /// The last start did not succeed.
     pub(super) start_failed: bool,
     pub(super) divergence: Divergence,
-    /// What the standby here needs next and its upstream has removed, when that was last looked at.
+    /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<Missing>,
     pub(super) follows: Option<Upstream>,
     pending: Option<BTreeMap<String, PendingChange>>,
@@ -115,10 +115,10 @@ pub(super) struct Instance {
 }
 
 impl Instance {
-    /// Looks at what is there before anything is touched: binaries, access, major version. Waits for access to the data directory.
+    /// Checks the binaries, the access rights and the major version before anything is changed. Waits for access to the data directory.
     ///
     /// # Errors
-    /// No usable binaries; a data directory that was made by another major.
+    /// Returns an error if there are no usable binaries, or the data directory belongs to another major version.
     pub(super) async fn open(mut plan: Plan, lock: DirectoryLock) -> anyhow::Result<Self> {
         let settings = &plan.effective.settings;
         let binaries = inquire::usable_programs(settings).await?;
@@ -131,7 +131,7 @@ impl Instance {
             await_access(data_dir).await;
             directory::check_major(data_dir, binaries)?;
         }
-        // A former primary that was started for reads is known by that, whoever looks.
+        // A former primary that was started for reads is recognised by its files, which name no upstream. That also works for a new agent.
         let alone = plan.standby_cluster.is_none() && former_primary::follows_nobody(settings);
         let mut instance = Instance {
             follows: alone.then_some(Upstream::Nobody),
@@ -164,17 +164,17 @@ impl Instance {
             checkpointing: None,
             caller: Caller::new(),
         };
-        // While nothing waits for it.
+        // Check the settings at start-up, when the check delays nothing else.
         instance.vet_settings(VET_LIMIT).await;
         Ok(instance)
     }
 
-    /// Of which major version the programs are.
+    /// The major version of the binaries.
     pub(super) fn programs_major(&self) -> PgVersion {
         self.binaries.first_of_major()
     }
 
-    /// The plan names other programs: their version, and the settings that they know.
+    /// Records the version of the new binaries and the settings that they know, after the plan has switched to them.
     pub(super) fn take_programs(&mut self, version: PgVersion, known: Option<BTreeSet<String>>) {
         self.binaries = version;
         Arc::make_mut(&mut self.plan).known_names = known.map(Arc::new);
@@ -184,7 +184,7 @@ impl Instance {
         Arc::clone(&self.plan)
     }
 
-    /// Resolves when the known postmaster has ended; never without one.
+    /// Resolves when the known postmaster has exited. Never resolves if there is none.
     pub(super) fn postmaster_exit(&self) -> impl Future<Output = ()> + use<> {
         let postmaster = self.postmaster.clone();
         async move {
@@ -195,7 +195,7 @@ impl Instance {
         }
     }
 
-    /// The postmaster is gone; what it said does not hold any more.
+    /// Forgets the postmaster, which is gone, and everything that it had reported.
     pub(super) fn forget_postmaster(&mut self) {
         if self.postmaster.take().is_some() {
             if !self.asked_to_stop && !self.bootstrapping {
@@ -212,14 +212,14 @@ impl Instance {
         self.observer.forget();
     }
 
-    /// No postmaster and nobody at work: news when this agent has just begun to look.
+    /// Notes that neither a postmaster nor a job is running. Logs a warning if this is the agent's first observation of existing data.
     pub(super) fn found_down(&mut self) {
         if !std::mem::replace(&mut self.looked, true) && self.control.is_some() {
             tracing::warn!("Postgresql is not running.");
         }
     }
 
-    /// Ends what a dead postmaster left behind; before that, the node is not down. `false`: not within `limit`.
+    /// Ends the leftover processes of a dead postmaster. The node is not down before that. Returns `false` if it takes longer than `limit`.
     pub(super) async fn bury(&mut self, limit: Duration) -> bool {
         if self.unburied {
             let settings = self.plan.effective.settings.clone();
@@ -230,8 +230,8 @@ impl Instance {
         !self.unburied
     }
 
-    /// Reads what the files say, within `limit`; what they said before stands where the disk does not answer. `true`: another postmaster than
-    /// before works on them.
+    /// Reads the state of the data directory, and keeps the previous state if the disk does not answer within `limit`. Returns `true` if the
+    /// postmaster has changed.
     pub(super) async fn look(&mut self, limit: Duration) -> bool {
         self.lock.complete();
         let (settings, server) = (self.plan.effective.settings.clone(), self.server.clone());
@@ -252,7 +252,7 @@ impl Instance {
         self.find_postmaster()
     }
 
-    /// Takes the postmaster that was found on the data directory; `true` if it is another one than before.
+    /// Adopts the postmaster that was found in the data directory. Returns `true` if the postmaster has changed.
     fn find_postmaster(&mut self) -> bool {
         let runs = |postmaster: &Postmaster| !postmaster.is_doomed();
         if self.postmaster.as_ref().is_some_and(runs) {
@@ -274,14 +274,14 @@ impl Instance {
         true
     }
 
-    /// Brings the managed files to this content.
+    /// Writes this content to the managed configuration files.
     async fn write(&self, wanted: &Wanted, limit: Duration) -> anyhow::Result<Written> {
         let (settings, wanted) = (self.plan.effective.settings.clone(), wanted.clone());
         let writing = move || write::write(&settings, &wanted);
         Ok(self.blocking_worker.run(limit, writing).await??)
     }
 
-    /// One statement over the kept connection, within `limit`; `checkpointer`: it shall say what that is doing.
+    /// Runs the status query on the persistent connection, within `limit`. With `checkpointer`, it also asks what the checkpointer is doing.
     pub(super) async fn take_sample(
         &mut self,
         limit: Duration,
@@ -316,7 +316,7 @@ impl Instance {
         }
     }
 
-    /// After a restart of the agent: what a running server has in force stays until the core decides otherwise.
+    /// Adopts a running server's `synchronous_standby_names` after a restart of the agent. It stays until the core decides otherwise.
     fn adopt_standby_names(&mut self, sample: &Sample) {
         if self.plan.standby_names.is_some() {
             return;
@@ -336,13 +336,13 @@ impl Instance {
         Arc::make_mut(&mut self.plan).standby_names = Some(names);
     }
 
-    /// Whether this standby had replayed all that it received at the last look, and runs with the planned settings.
+    /// Whether this standby had replayed all received WAL at the last sample, and runs with the planned settings.
     pub(super) fn is_caught_up(&self) -> bool {
         !self.is_unsettled() && self.sample.as_ref().is_some_and(Sample::has_replayed_all)
     }
 
-    /// Takes a decision about `synchronous_standby_names` into the plan, and into the files of a running server. Returns the value
-    /// that is to be in force.
+    /// Puts the core's decision about `synchronous_standby_names` into the plan, and into the files of a running server. Returns the value that the
+    /// server should have.
     pub(super) async fn set_standby_names(
         &mut self,
         names: StandbyNames,
@@ -356,7 +356,7 @@ impl Instance {
             .as_ref()
             .is_some_and(|sample| sample.in_recovery);
         let way = match (&self.follows, standby) {
-            // It was promoted with recovery settings; to take them away asks for a restart.
+            // A promoted server keeps its recovery settings, because removing them would require a restart.
             (_, false) => StartAs::RunningPrimary,
             (Some(upstream), true) => StartAs::Standby(upstream),
             (None, true) => StartAs::AnyStandby,
@@ -379,14 +379,14 @@ impl Instance {
         Ok(value)
     }
 
-    /// Closes the kept connection: it must not be what a fast stop waits for.
+    /// Closes the persistent connection, so that a fast shutdown does not wait for it.
     pub(super) fn disconnect(&mut self) {
         self.observer.forget();
         self.sample = None;
         self.refusal = None;
     }
 
-    /// Where the data here stands; `None`: there are none, or a copy that has yet to be recovered.
+    /// Returns the timeline and position of the local data, or `None` if there is no data or only a base backup that has yet to be recovered.
     pub(super) fn place(&self) -> Option<DataPosition> {
         if let Some(sample) = self.sample.as_ref().filter(|sample| sample.in_recovery)
             && let Some(timeline) = sample.timeline()
@@ -407,7 +407,7 @@ impl Instance {
                 | ControlState::ShutDownInRecovery
                 | ControlState::InArchiveRecovery
         );
-        // The record of the checkpoint begins there.
+        // The checkpoint record begins at that position, so the WAL extends beyond it.
         let reached = Lsn(control.checkpoint.0 + 1).max(control.min_recovery_end);
         Some(DataPosition {
             timeline: control.latest_timeline(),
@@ -415,21 +415,21 @@ impl Instance {
         })
     }
 
-    /// A running standby that takes WAL from an archive, or may do so: before 12 it does not say.
+    /// Whether this is a running standby that may restore WAL from an archive. Before version 12 that is unknown and assumed.
     pub(super) fn restores(&self) -> bool {
         self.sample.as_ref().is_some_and(|sample| {
             sample.in_recovery && (sample.restores || !sample.version.at_least(12))
         })
     }
 
-    /// The timeline of what the running server receives; `None`: it does not.
+    /// The timeline of the WAL that the server streams, or `None` if it is not streaming.
     pub(super) fn received_timeline(&self) -> Option<Timeline> {
         let receiver = self.sample.as_ref()?.receiver.as_ref()?;
         receiver.timeline.filter(|_| receiver.status == "streaming")
     }
 
-    /// Whom the running WAL receiver follows, when this agent has not set it itself (it was restarted). `remote`: the remote primary of a
-    /// standby cluster.
+    /// Derives the upstream from the running WAL receiver if this agent has not set it, as after a restart of the agent. `remote` is the remote
+    /// primary of a standby cluster.
     pub(super) fn derive_upstream(&mut self, cluster: Option<&Cluster>, remote: Option<&Upstream>) {
         if self.follows.is_some() {
             return;
@@ -457,7 +457,7 @@ impl Instance {
             self.follows = Some(remote.clone());
             return;
         }
-        // Through another member's slot it would be in that one's way.
+        // A standby that streams through another member's slot would block that member, so its upstream must be set again.
         if (receiver.slot_name.as_ref()).is_some_and(|slot| *slot != self.plan.slot) {
             return;
         }
@@ -515,12 +515,12 @@ impl Instance {
         self.pending = (!pending.is_empty()).then_some(pending);
     }
 
-    /// pg_rewind could work on this directory (checksums or wal_log_hints); unknown counts as yes.
+    /// Whether pg_rewind could work on this directory (checksums or `wal_log_hints`). Returns `true` if that is unknown.
     pub(super) fn rewindable(&self) -> bool {
         self.control.as_ref().is_none_or(ControlData::rewindable)
     }
 
-    /// The control file has a checkpoint of the current timeline: others may use this primary as a source of pg_rewind.
+    /// Whether the control file has a checkpoint of the current timeline, so that others may use this primary as a source for pg_rewind.
     pub(super) fn checkpointed_after_promote(&self) -> bool {
         let current = self
             .sample
@@ -532,7 +532,7 @@ impl Instance {
         }
     }
 
-    /// Runs the checkpoint that a fresh primary owes, once per timeline, beside the loop.
+    /// Runs the checkpoint that a newly promoted primary needs, once per timeline, beside the loop.
     pub(super) fn checkpoint_after_promote(&mut self) {
         let Some(timeline) = self
             .sample
@@ -565,8 +565,8 @@ impl Instance {
         });
     }
 
-    /// Positions of the slots, for the status document: what a physical one keeps, what the consumer of a logical one has confirmed.
-    /// `None`: the server has not said.
+    /// Returns the slots' positions for the status document: `restart_lsn` for a physical slot, `confirmed_flush_lsn` for a logical one. Returns
+    /// `None` if the server has not reported its slots.
     pub(super) fn slot_positions(&self) -> Option<BTreeMap<String, Lsn>> {
         let slots = self.sample.as_ref()?.slots.as_ref()?;
         let position = |slot: &crate::postgres::observe::Slot| {
@@ -583,14 +583,14 @@ impl Instance {
         Some(positions.collect())
     }
 
-    /// Whether this node must tell its upstream what its slots need.
+    /// Sets whether `hot_standby_feedback` is forced on, so that the upstream keeps what this node's slots need.
     pub(super) fn set_feedback(&mut self, feedback: bool) {
         if self.plan.feedback != feedback {
             Arc::make_mut(&mut self.plan).feedback = feedback;
         }
     }
 
-    /// This member's slot on others is another one: a running standby is told anew whom to follow.
+    /// Changes the name of this member's slot on other members. A standby of a member forgets its upstream, so that the core sets it again.
     pub(super) fn set_slot(&mut self, slot: String) {
         Arc::make_mut(&mut self.plan).slot = slot;
         if matches!(self.follows, Some(Upstream::Member { .. })) {
@@ -598,12 +598,12 @@ impl Instance {
         }
     }
 
-    /// The kept session, for statements of the same turn.
+    /// The persistent session, for further statements in the same turn.
     pub(super) fn session(&self) -> Option<&crate::postgres::sql::Session> {
         self.observer.session()
     }
 
-    /// Runs the callback that is due after this, if one is configured.
+    /// Records an event with `happened`, and runs the callback that is due, if one is configured.
     pub(super) fn tell(&self, happened: impl FnOnce(&mut Known) -> Due) {
         self.caller.tell(&self.plan, happened);
     }
@@ -617,10 +617,10 @@ impl Instance {
         self.tell(|known| known.reloaded(observed));
     }
 
-    /// Points a running standby at `upstream` by rewriting its configuration and reloading; it does so as `role`.
+    /// Points a running standby at `upstream` by rewriting its configuration and reloading. `role` is passed to the callback.
     ///
     /// # Errors
-    /// A file cannot be written, or the server not be signalled.
+    /// Returns an error if a file cannot be written or the server cannot be signalled.
     pub(super) async fn follow(
         &mut self,
         upstream: &Upstream,
@@ -651,12 +651,12 @@ impl Instance {
         Ok(())
     }
 
-    /// The server's version if it runs, else the programs'.
+    /// The version of the running server, or else of the binaries.
     pub(super) fn version(&self) -> PgVersion {
         self.server_version().unwrap_or(self.binaries)
     }
 
-    /// A new plan. [`Instance::settle_plan`] brings it to a running server; a job that starts one writes it anyway.
+    /// Sets a new plan. [`Instance::settle_plan`] applies it to a running server, and a job that starts a server writes it anyway.
     pub(super) fn set_plan(&mut self, plan: Plan) {
         if plan == *self.plan {
             return;
@@ -667,30 +667,30 @@ impl Instance {
         self.plan = Arc::new(plan);
     }
 
-    /// What the server does not take is not written into its files.
+    /// Records the settings that PostgreSQL rejects, so that they are left out of its files.
     pub(super) fn refuse(&mut self, refused: Refusals) {
         if *self.plan.refused != refused {
             Arc::make_mut(&mut self.plan).refused = Arc::new(refused);
         }
     }
 
-    /// A running server reads its files again with the next [`Instance::settle_plan`], changed or not.
+    /// Makes the next [`Instance::settle_plan`] reload a running server, even if its files have not changed.
     pub(super) fn reload_anyway(&mut self) {
         self.reload_wanted = self.postmaster.is_some();
     }
 
-    /// A job has written the files by this plan; `None`: it is not certain what they say.
+    /// Records the plan from which a job has written the files. `None` means that their content is uncertain.
     pub(super) fn set_applied(&mut self, plan: Option<Arc<Plan>>) {
         self.applied = plan;
     }
 
-    /// Whether the running server has another configuration than the plan's.
+    /// Whether the running server's configuration may differ from the plan, or a reload was requested.
     pub(super) fn is_unsettled(&self) -> bool {
         self.sample.is_some() && (self.reload_wanted || self.applied.as_ref() != Some(&self.plan))
     }
 
-    /// Gives a running server what a reload can apply; the rest waits for a restart and is shown as pending. For a server found
-    /// running this is the attachment (spec/postgres-management.md §3.2).
+    /// Applies the plan to a running server as far as a reload can. The rest is shown as pending a restart. For a server that was found running, this
+    /// is how the agent attaches to it (spec/postgres-management.md §3.2).
     pub(super) async fn settle_plan(&mut self, now: Moment, limit: Duration) {
         if !self.is_unsettled() {
             return;
@@ -730,7 +730,7 @@ impl Instance {
         let way = match (&self.follows, standby) {
             (_, false) => StartAs::RunningPrimary,
             (Some(upstream), true) => StartAs::Standby(upstream),
-            // Whom it follows is not ours to guess: its recovery settings stay.
+            // The upstream is unknown, so leave the recovery settings as they are.
             (None, true) => StartAs::AnyStandby,
         };
         let previous = self
@@ -771,7 +771,7 @@ impl Instance {
         } else {
             tracing::info!("No PostgreSQL configuration items changed, nothing to reload.");
         }
-        // The comparison does not know what waits since an earlier change.
+        // Ask the server as well, because the comparison misses restarts that are pending from an earlier change.
         self.ask_pending_at = Some(now + PENDING_AFTER);
         let mut pending = comparison.pending;
         pending.extend(layout.raised);
@@ -784,14 +784,14 @@ impl Instance {
         self.ask_pending_at
     }
 
-    /// Replaces the pending-restart set by the server's own account: it also knows settings that were changed without us, and those that
-    /// are as before after all.
+    /// Replaces the pending-restart set with the server's own list. That list also covers settings that were changed outside the agent, and omits
+    /// those that were changed back.
     pub(super) async fn ask_pending(&mut self, now: Moment, limit: Duration) {
         if self.ask_pending_at.is_none_or(|at| at > now) {
             return;
         }
         let (Some(session), Some(sample)) = (self.session(), &self.sample) else {
-            // A start computes it anew; a server that is only silent is asked later.
+            // A start computes the set again. A server that runs but does not answer is asked later.
             self.ask_pending_at = self.postmaster.is_some().then_some(now + PENDING_AFTER);
             return;
         };
@@ -805,13 +805,14 @@ impl Instance {
         let asking = inquire::pending_restart(session.client(), settings);
         match tokio::time::timeout(limit, asking).await {
             Ok(Ok(mut pending)) => {
-                // Recovery settings of an earlier life as a standby mean nothing to a running primary. For a standby they count: before 14
-                // another restore_command waits for a restart.
+                // Recovery settings left from its time as a standby do not matter to a running primary. They do matter to a standby: before version
+                // 14, a changed restore_command needs a restart.
                 let is_standby = self.sample.as_ref().is_some_and(|it| it.in_recovery);
                 pending.retain(|name, _| {
                     is_standby || !crate::postgres::files::version_rules::is_recovery(name)
                 });
-                // The server's files have these as it runs with them: only the configuration asks for less.
+                // Add the limits that were raised to pg_control's values. The server cannot see them as pending, because its files have the raised
+                // values.
                 pending.extend(self.plan.layout(self.version(), &way, limits).raised);
                 self.set_pending(pending);
             }
@@ -821,7 +822,7 @@ impl Instance {
         self.ask_pending_at = None;
     }
 
-    /// The history document of this primary (spec/ha.md §19); `None`: the local history file is not there (yet).
+    /// Builds this primary's history document (spec/ha.md §19). Returns `None` if the local history file is missing or cannot be read.
     pub(super) async fn history(
         &self,
         me: &MemberName,
@@ -829,7 +830,7 @@ impl Instance {
         keep: usize,
     ) -> Option<History> {
         let timeline = self.sample.as_ref()?.primary_timeline?;
-        // PostgreSQL's own history begins after the last upgrade: members that were away for one find it here.
+        // PostgreSQL's own history begins after the last major upgrade. Keep the upgrades' entries for members that missed one.
         let known = cluster.history.iter().flat_map(|history| &history.entries);
         let mut upgrades: Vec<HistoryEntry> = known
             .filter(|entry| entry.predecessor().is_some())
@@ -915,12 +916,12 @@ pub(super) async fn setting_rows(
         .collect())
 }
 
-/// Owner and permissions of a volume are somebody else's to change, and can be changed while this node waits.
+/// Waits until the data directory is accessible. An operator can correct the volume's owner and permissions meanwhile.
 async fn await_access(data_dir: &Path) {
     let mut said = None;
     loop {
         if let Err(error) = directory::close_to_others(data_dir) {
-            // Not ours, most likely; the check says it better.
+            // Most likely another user owns the directory, which the check below reports more clearly.
             tracing::debug!("{error}");
         }
         let me = rustix::process::geteuid().as_raw();

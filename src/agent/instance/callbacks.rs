@@ -1,5 +1,5 @@
-//! When a callback is due, and with which role (spec/postgres-management.md §13, §6.3; spec/ha.md §5.14): each event once, whatever
-//! turns of the loop happen to see in between.
+//! Decides when a callback is due, and with which role (spec/postgres-management.md §13, §6.3; spec/ha.md §5.14). Each event is reported once,
+//! whichever intermediate states the loop observes.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,17 +10,17 @@ use crate::types::Role;
 
 use super::plan::Plan;
 
-/// One call that is due: the event, and the role to tell.
+/// The callback that is due, if any: the event and the role to pass to it.
 pub(in crate::agent) type Due = Option<(Event, Role)>;
 
-/// What callbacks have been told so far.
+/// What has been reported to the callbacks so far.
 #[derive(Debug)]
 pub(in crate::agent) struct Known {
-    /// One has been called: from then on a change of the role has a callback of its own.
+    /// A callback other than `on_reload` has been due. From then on, a change of role triggers `on_role_change`.
     called: bool,
-    /// The role they know; before the first call the role as observed.
+    /// The role that the callbacks know. Before the first call, it is the observed role.
     role: Role,
-    /// Due as soon as the server is seen running: it was found so, or its start was not awaited.
+    /// The event that is due once the server is seen running, because it was found running or its start was not awaited.
     pending: Option<Event>,
     /// A new cluster's first call waits until this node leads it (spec/postgres-management.md §7.5).
     is_new: bool,
@@ -49,39 +49,39 @@ impl Known {
         Some((event, self.role))
     }
 
-    /// A job takes the server into its hands; this is how it was before.
+    /// Records the role that the server had before a job began, unless a callback has already reported one.
     pub(in crate::agent) fn taken(&mut self, observed: Role) {
         if !self.called {
             self.role = observed;
         }
     }
 
-    /// A job starts the server, which is down: `event` is due when it is done, or whenever the server runs at last.
+    /// Records that a job is starting the stopped server. `event` is due when the job is done, or later when the server is seen running.
     pub(in crate::agent) fn starting(&mut self, event: Event) {
         self.pending = Some(event);
         self.is_new = false;
     }
 
-    /// A new cluster is made here.
+    /// Records that this member is creating a new cluster.
     pub(in crate::agent) fn created(&mut self) {
         self.pending = Some(Event::OnStart);
         self.is_new = true;
     }
 
-    /// The job that was to start the primary here has done so.
+    /// Records that a job has started the server as a primary.
     pub(in crate::agent) fn started_primary(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnStart, Role::Primary)
     }
 
-    /// The restart is done; the role is what it was.
+    /// Records that a restart is done. The role is unchanged.
     pub(in crate::agent) fn restarted(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnRestart, self.role)
     }
 
-    /// The server was told whom to follow, as `role`: `event` says how, unless its role is another one now. That is told even when its
-    /// start did not complete.
+    /// Records that the server was given an upstream, in `role`. A changed role triggers `on_role_change`, even if the start did not complete.
+    /// Otherwise `event` is due if `done` is set.
     pub(in crate::agent) fn followed(&mut self, role: Role, event: Event, done: bool) -> Due {
         if self.called && self.changes_to(role) {
             self.pending = None;
@@ -105,45 +105,45 @@ impl Known {
         }
     }
 
-    /// The server was told to leave recovery.
+    /// Records that the server was told to leave recovery.
     pub(in crate::agent) fn promoted(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnRoleChange, Role::Primary)
     }
 
-    /// The server was stopped by us.
+    /// Records that the agent has stopped the server.
     pub(in crate::agent) fn stopped(&mut self) -> Due {
         self.pending = None;
         self.call(Event::OnStop, self.role)
     }
 
-    /// The leader key went to somebody else while the server here was shutting down (spec/postgres-management.md §4.2).
+    /// Records that the leader key was given up while the server was shutting down (spec/postgres-management.md §4.2).
     pub(in crate::agent) fn gave_key_away(&mut self) {
         if self.role == Role::Primary {
             self.role = Role::Demoted;
         }
     }
 
-    /// The leader's server could not be started, and the key is given up (spec/ha.md §5.5).
+    /// Records that the leader's server could not be started and the key is given up (spec/ha.md §5.5).
     pub(in crate::agent) fn failed_to_lead(&mut self) -> Due {
         let led = matches!(self.role, Role::Primary | Role::StandbyLeader);
         (self.called && led).then_some(())?;
         self.call(Event::OnRoleChange, Role::Demoted)
     }
 
-    /// The data directory is another one now, and no role is left from the one before.
+    /// Records that the data directory was replaced, so the previous role does not apply.
     pub(in crate::agent) fn replaced(&mut self) {
         self.role = Role::Uninitialized;
         self.is_new = false;
     }
 
-    /// The configuration was reloaded.
+    /// Records that the configuration was reloaded.
     pub(in crate::agent) fn reloaded(&mut self, observed: Role) -> Due {
         self.taken(observed);
         self.call(Event::OnReload, self.role)
     }
 
-    /// The server runs in this role and nobody works on it.
+    /// Records that the server runs in the `observed` role and no job is running.
     pub(in crate::agent) fn runs_as(&mut self, observed: Role, leads: bool) -> Due {
         if let Some(event) = self.pending {
             if self.is_new && !leads {
@@ -164,7 +164,7 @@ impl Known {
     }
 }
 
-/// Calls what is due. Its clones are one: the loop and its jobs tell the same story.
+/// Runs the callbacks that are due. Clones share their state, so the loop and its jobs report consistently.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Caller {
     known: Arc<Mutex<Known>>,
@@ -172,7 +172,7 @@ pub(in crate::agent) struct Caller {
 }
 
 impl Caller {
-    /// Nothing is told yet. Needs a running tokio.
+    /// Creates a caller that has reported nothing yet. Needs a running tokio runtime.
     pub(in crate::agent) fn new() -> Self {
         Caller {
             known: Arc::new(Mutex::new(Known::new())),
@@ -180,7 +180,7 @@ impl Caller {
         }
     }
 
-    /// Takes in what happened, and runs the callback that is configured for it, if any.
+    /// Records an event with `happened`, and runs the callback that is due, if one is configured.
     pub(in crate::agent) fn tell(&self, plan: &Plan, happened: impl FnOnce(&mut Known) -> Due) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
@@ -199,7 +199,7 @@ impl Caller {
         }
     }
 
-    /// For what is no event by itself.
+    /// Locks the state, for changes that trigger no callback by themselves.
     pub(in crate::agent) fn known(&self) -> std::sync::MutexGuard<'_, Known> {
         lock(&self.known)
     }
@@ -220,7 +220,7 @@ mod tests {
     fn a_server_found_running_is_told_once() {
         let mut told = attached(Role::Replica);
         assert_eq!(told.runs_as(Role::Replica, false), None);
-        // A sample that shows the past, or a role that only a job can change.
+        // No callback for an outdated sample, or for a change of role that only a job can make.
         let mut told = attached(Role::Primary);
         assert_eq!(told.runs_as(Role::Replica, false), None);
     }
@@ -290,7 +290,7 @@ mod tests {
             Some((Event::OnRoleChange, Role::Demoted))
         );
         assert_eq!(told.failed_to_lead(), None);
-        // Its start as a standby does not complete either: its role has changed all the same, once.
+        // The start as a standby does not complete either. The change of role is still reported, once.
         told.starting(Event::OnStart);
         assert_eq!(
             told.followed(Role::Replica, Event::OnStart, false),
@@ -311,7 +311,7 @@ mod tests {
             Some((Event::OnRoleChange, Role::StandbyLeader))
         );
         assert_eq!(told.runs_as(Role::StandbyLeader, true), None);
-        // Nothing to follow anew: the role alone is another one.
+        // The upstream stays the same, and only the role changes.
         assert_eq!(
             told.runs_as(Role::Replica, false),
             Some((Event::OnRoleChange, Role::Replica))

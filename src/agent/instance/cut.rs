@@ -1,4 +1,4 @@
-//! Cuts the standby here off from its leader, and ends that (`ha::takeover`).
+//! Cuts the local standby off from its leader, and ends that cut-off (`ha::takeover`).
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::types::Revision;
 use super::Instance;
 use crate::agent::Agent;
 
-/// PostgreSQL ends its WAL receiver within some milliseconds, if the machine has the time.
+/// How often to check for the WAL receiver. PostgreSQL ends it within milliseconds unless the machine is overloaded.
 const LOOK_AGAIN: Duration = Duration::from_millis(3);
 const PATIENCE: Duration = Duration::from_secs(2);
 
 impl Instance {
-    /// What keeps the standby here from receiving.
+    /// Returns the standby's cut-off from its leader and whether it has taken effect, or `None` if there is none.
     pub(in crate::agent) fn cut(&self) -> Option<Cut> {
         let from = self.files.cut?;
         let told = self.follows == Some(Upstream::Nobody);
@@ -28,7 +28,7 @@ impl Instance {
         Some(Cut { from, done })
     }
 
-    /// By the list of processes: PostgreSQL's own view leaves out a WAL receiver that is still connecting.
+    /// Whether no WAL receiver runs. This uses the process list, because PostgreSQL's own view omits a receiver that is still connecting.
     fn receives_nothing(&self) -> bool {
         let postmaster = self.postmaster.as_ref();
         postmaster.is_some_and(|postmaster| promote::receivers(postmaster).is_empty())
@@ -36,14 +36,15 @@ impl Instance {
 }
 
 impl Agent {
-    /// First the mark, then the files, then the WAL receiver: whoever is told of it counts on all three.
+    /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the cut-off rely on all
+    /// three.
     pub(in crate::agent) async fn cut_off(&mut self, from: Revision, obs: &mut Observation) {
         let outcome = self.turn_away(from).await;
         if outcome != Outcome::Done {
             tracing::warn!("PostgreSQL may still receive WAL; trying again");
         }
         obs.tried.cut_off = Some(outcome);
-        // What the others said before was said of another moment.
+        // The other members' answers predate the cut-off, so they are out of date.
         obs.peers = None;
         obs.postgres = self.observe_postgres().await;
     }
@@ -64,7 +65,7 @@ impl Agent {
         let mut quiet = 0;
         while clock::now().since(began) < self.budget(PATIENCE) {
             tokio::time::sleep(LOOK_AGAIN).await;
-            // Seen gone twice: one that was already being started with the old settings appears in between.
+            // Require two checks in a row: a receiver that was already being started with the old settings appears between them.
             quiet = if self.instance.receives_nothing() {
                 quiet + 1
             } else {
@@ -77,7 +78,7 @@ impl Agent {
         Outcome::Unknown
     }
 
-    /// The mark goes; whom to receive from is decided anew.
+    /// Removes the cut-off's marker file. The core then chooses the upstream again.
     pub(in crate::agent) async fn end_cut(&mut self, obs: &mut Observation) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let limit = self.budget(PATIENCE);
@@ -91,7 +92,7 @@ impl Agent {
         obs.postgres = self.observe_postgres().await;
     }
 
-    /// Whoever asks this member learns at once that it hears its leader no more, or was cut off from it, and whose WAL it has.
+    /// Publishes at once, for other members, whether this member has lost contact with its leader or is cut off from it, and whose WAL it has.
     pub(in crate::agent) fn tell_tie(&self) {
         let (tie, suspects) = (self.memory.tie(), self.memory.suspects().cloned());
         let received = self.memory.received().cloned();

@@ -1,7 +1,7 @@
-//! Notices that nothing can be written where the data or the WAL lies, and ends PostgreSQL without waiting for the disk (`ha::disk`).
+//! Detects a hanging disk under the data or WAL directory, and kills PostgreSQL without waiting for that disk (`ha::disk`).
 //!
-//! Whoever writes to a disk that hangs waits uninterruptibly, and so does everybody for a moment who writes much. That is the sign for a trial:
-//! a small file, written and flushed. An idle node has nobody who waits, and its disk is left alone.
+//! A process that writes to a hanging disk sleeps uninterruptibly, but so does any heavy writer for a moment. Such a process triggers a trial: a
+//! small file is written and flushed. An idle node has no such process, so its disk is left alone.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -19,30 +19,30 @@ use super::callbacks::Known;
 use crate::agent::blocking_worker::BlockingWorker;
 use crate::agent::{Agent, FILES_LIMIT};
 
-/// The trial's file, in each place.
+/// The file that a trial writes in each directory.
 const TRIAL: &str = ".howdah-trial";
 
-/// What goes on at the disk beside the loop's own reads and writes.
+/// The workers for disk trials and for killing PostgreSQL, separate from the loop's own file access.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Disk {
     trial: BlockingWorker,
-    /// For looking at processes, whose working directory may be asked for.
+    /// The worker that finds and kills processes. It may have to read their working directories.
     pub(in crate::agent) killing: BlockingWorker,
     last_trial: Option<Moment>,
 }
 
-/// A busy disk has somebody who waits at any time.
+/// The shortest time between trials. On a busy disk some process is always waiting.
 const BETWEEN_TRIALS: Duration = Duration::from_secs(3);
 
 impl Disk {
-    /// Puts the next trial off for a promotion, which always waits for the disk and would have to share it.
+    /// Postpones the next trial for a promotion, which always waits for the disk and would have to share it.
     pub(in crate::agent) fn put_off_trial(&mut self) {
         self.last_trial = Some(clock::now());
     }
 }
 
 impl Agent {
-    /// Since when something that was written has not been flushed. Begins a trial where somebody waits for the disk.
+    /// Returns when the oldest unfinished file operation began. Also starts a trial if a process is waiting for the disk.
     pub(in crate::agent) fn disk_hangs_since(&mut self) -> Option<Moment> {
         self.settings.disk_timeout?;
         let now = clock::now();
@@ -63,7 +63,8 @@ impl Agent {
             .min()
     }
 
-    /// The data is this cluster's, and nobody replaces it now: what fills or rewinds a directory stumbles over files that come and go.
+    /// Whether a trial is safe: the data belongs to this cluster, and no job is filling or rewinding the directory. Such jobs fail on files that come
+    /// and go.
     fn may_try_disk(&self) -> bool {
         let cluster = self.last_cluster.as_ref();
         let is_ours = match (&self.instance.files.directory, cluster) {
@@ -93,7 +94,7 @@ impl Agent {
         is_ours && !is_replaced
     }
 
-    /// Every process of PostgreSQL gets SIGKILL, and nobody waits for their end.
+    /// Sends SIGKILL to every process of PostgreSQL, without waiting for them to exit.
     pub(in crate::agent) async fn kill_postgres(&mut self, obs: &mut Observation) {
         self.publish_not_leader();
         self.job.cancel();
@@ -111,7 +112,7 @@ impl Agent {
         obs.postgres = self.observe_postgres().await;
     }
 
-    /// Kills what there is of PostgreSQL; `true`: no process of it runs anything of its own any more.
+    /// Kills all remaining processes of PostgreSQL. Returns `true` if none of them can run its own code any more.
     pub(in crate::agent) async fn is_condemned(&self) -> bool {
         let settings = self.instance.plan().effective.settings.clone();
         let postmaster = self.instance.postmaster.clone();
@@ -124,7 +125,7 @@ impl Agent {
     }
 }
 
-/// Writes and flushes a little where the data lies, and where the WAL does. An error is an answer, too.
+/// Writes and flushes a small file in the data directory and in the WAL directory. An error also shows that the disk answers.
 fn try_out(data_dir: &Path) {
     let began = clock::now();
     let wal = ["pg_wal", "pg_xlog"].map(|name| data_dir.join(name));

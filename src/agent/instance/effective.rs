@@ -1,6 +1,6 @@
-//! What PostgreSQL gets: dynamic configuration with local settings laid over it (spec/configuration.md §2.4, §2.5).
+//! The effective PostgreSQL configuration: the dynamic configuration with the local settings laid over it (spec/configuration.md §2.4, §2.5).
 //!
-//! Pure. Which settings are checked against the server's version is `postgres::files::params`' business.
+//! This module does no I/O. `postgres::files::params` checks the settings against the server's version.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -43,7 +43,7 @@ pub(crate) struct Effective {
     pub(crate) remove_data_directory_on_rewind_failure: bool,
     /// Clone anew when histories have diverged.
     pub(crate) remove_data_directory_on_diverged_timelines: bool,
-    /// A data directory that is cloned anew is kept aside if it has no more bytes than this; `None`: never.
+    /// The largest data directory, in bytes, that is kept aside when the member is cloned again. With `None`, none is kept.
     pub(crate) keep_diverged: Option<u64>,
     /// The methods to try in order; the list is never empty.
     pub(crate) create_replica_methods: Vec<String>,
@@ -89,7 +89,7 @@ impl Effective {
     }
 }
 
-/// Dynamic section, then the local one over it.
+/// Lays the local section over the dynamic one.
 fn combined(dynamic: &Map<String, Value>, local: &Map<String, Value>) -> Map<String, Value> {
     let mut section: Map<String, Value> = dynamic
         .iter()
@@ -113,7 +113,7 @@ fn combined(dynamic: &Map<String, Value>, local: &Map<String, Value>) -> Map<Str
     section
 }
 
-/// Lays parameters over others, names in any case; controlled ones stay as they are and are reported.
+/// Lays parameters over others, ignoring the case of names. Controlled parameters stay as they are and are passed to `refused`.
 fn merge_parameters(
     target: &mut Map<String, Value>,
     over: &Map<String, Value>,
@@ -160,7 +160,7 @@ fn override_for(role: Role, section: &mut Map<String, Value>, warnings: &mut Vec
     }
 }
 
-/// Typed access to the section; what cannot be read falls to the default with a warning.
+/// Typed access to the section. An unreadable value falls back to the default, with a warning.
 struct Typed<'a> {
     section: &'a Map<String, Value>,
     warnings: &'a mut Vec<String>,
@@ -265,7 +265,7 @@ impl Typed<'_> {
         }
     }
 
-    /// Empty or 0 = 0; unreadable = 60 (§3.3).
+    /// Reads `pg_ctl_timeout`. An empty value or 0 means zero, and an unreadable one means 60 s (§3.3).
     fn pg_ctl_timeout(&mut self) -> Duration {
         const PRESET: Duration = Duration::from_secs(60);
         let Some(given) = self.section.get("pg_ctl_timeout") else {
@@ -406,10 +406,10 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
     }
 }
 
-/// How long a quiet server keeps its last commits from the archive.
+/// The default `archive_timeout`: how long the last commits of a quiet server may stay unarchived.
 const ARCHIVE_TIMEOUT: &str = "5min";
 
-/// What archiving takes, as far as the configuration leaves it open.
+/// Adds the settings that archiving needs if backups are configured, except those that the user has set.
 fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Parameters) {
     let Some(backup) = &config.backup else { return };
     let address = Address::of(backup, &config.postgresql.data_dir);
@@ -423,7 +423,7 @@ fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Par
     if parameters.get("archive_library").is_none_or(str::is_empty) {
         set_if_open(parameters, "archive_command", &address.archive_command());
     }
-    // Recovery settings among the parameters are the only ones that count.
+    // If `parameters` has any recovery setting, `recovery_conf` is ignored.
     let has_recovery = (parameters.iter()).any(|(name, _)| version_rules::is_recovery(name));
     let target = match has_recovery {
         true => parameters,
@@ -433,7 +433,7 @@ fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Par
     set_if_open(target, "restore_command", &command);
 }
 
-/// The users in the form of the code that connects.
+/// Converts a configured user to the type that the connecting code uses.
 fn plain(user: &Credentials) -> crate::postgres::Credentials {
     let option = |name: &str| user.options.get(name).cloned();
     crate::postgres::Credentials {

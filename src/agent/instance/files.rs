@@ -1,4 +1,4 @@
-//! What the files of the data directory say, in one look beside the loop.
+//! Reads the state of the data directory in one pass, beside the loop.
 
 use std::path::Path;
 
@@ -21,21 +21,21 @@ use super::server::Server;
 /// The data directory at one moment.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Files {
-    /// The disk has answered once.
+    /// The disk has answered at least once.
     pub(in crate::agent) seen: bool,
     pub(in crate::agent) directory: Directory,
     pub(in crate::agent) control: Option<ControlData>,
-    /// Of which major version the data are.
+    /// The major version of the data.
     pub(in crate::agent) major: Option<PgVersion>,
-    /// The identifier of those from which an upgrade has made them.
+    /// The system identifier that the data had before a major upgrade.
     pub(in crate::agent) succeeds: Option<SystemId>,
-    /// No server has been started on them since.
+    /// The data was upgraded, and no server has been started on it since.
     pub(in crate::agent) unused: bool,
-    /// The mark of a rewind that did not finish here.
+    /// The path of the marker file of an unfinished rewind.
     pub(in crate::agent) half_rewound: Option<String>,
-    /// The mark of a former primary that was started for reads.
+    /// The timeline on which this member was a primary, if it has since been started for reads only.
     pub(in crate::agent) was_primary_on: Option<Timeline>,
-    /// Which timeline was opened last in the history of the data, and by whom.
+    /// The last timeline that was opened in the data's history, and the member that opened it.
     pub(in crate::agent) opener: Option<(Timeline, MemberName)>,
     /// Recovery is configured.
     pub(in crate::agent) standby: bool,
@@ -45,12 +45,12 @@ pub(in crate::agent) struct Files {
     pub(in crate::agent) cut: Option<Revision>,
     /// The postmaster that runs in this directory.
     pub(in crate::agent) postmaster: Option<Postmaster>,
-    /// How far that one is; `None`: it is still starting.
+    /// The readiness of the postmaster, or `None` if it is still starting or there is none.
     pub(in crate::agent) readiness: Option<Readiness>,
 }
 
 impl Files {
-    /// Before the first look has been answered.
+    /// The state before the disk has answered for the first time.
     pub(in crate::agent) fn unseen() -> Files {
         Files {
             seen: false,
@@ -70,7 +70,7 @@ impl Files {
         }
     }
 
-    /// A base backup has yet to be recovered here.
+    /// Whether the directory holds a base backup that has yet to be recovered.
     pub(in crate::agent) fn has_backup_label(&self) -> bool {
         match &self.directory {
             Directory::Present { control, .. } => control.is_some_and(|it| it.backup_label),
@@ -78,7 +78,7 @@ impl Files {
         }
     }
 
-    /// Looks; on a thread that may wait for the disk.
+    /// Reads the data directory. Call it on a thread that may block on the disk.
     pub(in crate::agent) fn look(
         runtime: &Handle,
         settings: &Settings,

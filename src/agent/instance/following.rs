@@ -1,7 +1,7 @@
-//! A standby whose replication was changed by somebody else: by `ALTER SYSTEM`, or in the files.
+//! Detects that a standby's recovery settings were changed outside the agent, by `ALTER SYSTEM` or in the files.
 //!
-//! What runs is compared with what this agent has set, where that may matter: while nothing is received, or from somewhere else. When it
-//! differs, the agent forgets that it has set it, and the core points the server anew.
+//! The running settings are compared with the agent's only when it may matter: while the standby receives nothing, or receives from another server.
+//! If they differ, the agent forgets the upstream, and the core sets it again.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use super::plan::address_of;
 use super::{Instance, setting_rows};
 use crate::agent::Agent;
 
-/// What comes back after it was set anew comes from where this agent cannot write, such as the command line.
+/// The pause after the settings were restored. A value that returns comes from a place that the agent cannot write, such as the command line.
 const AGAIN: Duration = Duration::from_secs(600);
 
 impl Instance {
-    /// Whether the standby may have been turned elsewhere.
+    /// Whether the standby may have been pointed at another upstream.
     fn seems_astray(&self) -> bool {
         let (Some(sample), Some(address)) =
             (&self.sample, self.follows.as_ref().and_then(address_of))
@@ -34,12 +34,12 @@ impl Instance {
                         == port(Some(&address.port)).unwrap_or("5432".to_owned())
             })
         };
-        // Whoever may not see the connection knows nothing of it.
+        // An empty `conninfo` means that this user may not see the connection, so it proves nothing.
         let shown = |receiver: &&Receiver| !receiver.conninfo.is_empty();
         sample.in_recovery && !sample.receiver.as_ref().filter(shown).is_some_and(same)
     }
 
-    /// What the recovery settings of the running standby need to be as this agent has set them.
+    /// Returns whether the running standby needs a reload or a restart to get the recovery settings that this agent has set.
     async fn recovery_need(&self) -> anyhow::Result<Need> {
         let (Some(session), Some(follows)) = (self.session(), &self.follows) else {
             return Ok(Need::Nothing);
@@ -51,7 +51,7 @@ impl Instance {
         let running = RunningRecovery {
             has_signal: self.files.standby,
             rows: &rows,
-            // The settings are what can have been changed; the connection may be one of before.
+            // Compare only the settings, because the connection may predate a change to them.
             receiver: None,
             passwords_match: true,
             managed_file: &plan.effective.settings.config_file().display().to_string(),
@@ -65,7 +65,7 @@ impl Instance {
 }
 
 impl Agent {
-    /// Sees to it that a standby follows whom it was told to.
+    /// Makes sure that a standby still follows the upstream that it was given.
     pub(in crate::agent) async fn keep_following(&mut self, limit: Duration) {
         let now = clock::now();
         let since = |at: Option<Moment>| at.map(|at| now.since(at));
@@ -73,7 +73,7 @@ impl Agent {
             self.replication.settings_compared,
             self.replication.settings_restored,
         );
-        // Before 12 the settings are in a file of their own, which nobody can change in a running server.
+        // Before version 12 the settings are in recovery.conf, and cannot change while the server runs.
         let is_due = since(looked).is_none_or(|past| past >= self.settings.loop_wait)
             && since(restored).is_none_or(|past| past >= AGAIN)
             && self.instance.version().at_least(12)

@@ -1,8 +1,8 @@
 //! Replaces a replication connection that a NAT or a firewall has forgotten.
 //!
-//! Neither end is told when that happens: PostgreSQL notices after a minute (`wal_receiver_timeout`), and commits that wait for this standby
-//! stand still meanwhile. The members' agents speak over a connection of the same age. When that one falls silent and the leader answers on a
-//! new one, the standby's is replaced, too, unless something still arrives on it.
+//! Neither end is told when that happens. PostgreSQL notices after a minute (`wal_receiver_timeout`), and commits that wait for this standby are
+//! blocked meanwhile. The two agents share a connection of the same age. If that connection falls silent and the leader answers on a new one, the
+//! replication connection is replaced too, unless data still arrives on it.
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ use crate::postgres::promote::receivers;
 use crate::postgres::sql::{SqlError, Target};
 use crate::types::Moment;
 
-/// A leader that writes sends within this time.
+/// How long to watch for incoming messages. A leader that writes sends one within this time.
 const LOOK: Duration = Duration::from_millis(400);
-/// For the leader to let go of its end: it answers at once, or is not there.
+/// How long the leader may take to close its end of the connection. A reachable leader answers at once.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// A kept connection to a leader that lives has gone silent.
+/// Reports that a persistent connection to the leader has gone silent although the leader is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::agent) struct Forgotten {
     pub(in crate::agent) leader: Sought,
     pub(in crate::agent) api_url: String,
-    /// When that was noticed.
+    /// When the silence was noticed.
     pub(in crate::agent) at: Moment,
 }
 
@@ -35,12 +35,12 @@ pub(in crate::agent) struct Forgotten {
 pub(in crate::agent) struct Receiving<'a> {
     pub(in crate::agent) settings: &'a Settings,
     pub(in crate::agent) postmaster: &'a Postmaster,
-    /// The `application_name` under which it receives.
+    /// The standby's `application_name`.
     pub(in crate::agent) name: &'a str,
 }
 
 impl Receiving<'_> {
-    /// Ends both sides of the connection if nothing has arrived on it either; PostgreSQL opens another one.
+    /// Closes both ends of the replication connection if it is silent too. PostgreSQL then opens a new one.
     pub(in crate::agent) async fn replace(&self, client: &Client, forgotten: &Forgotten) {
         match self.receives().await {
             Ok(false) => {}
@@ -51,12 +51,12 @@ impl Receiving<'_> {
         tracing::info!(
             "the connections to {leader} have gone silent and new ones work: receiving WAL on a new one"
         );
-        // The leader lets go first: its end of the old connection holds the slot that the new one needs.
+        // The leader closes its end first, because that end holds the slot that the new connection needs.
         let client = client.only(forgotten.leader.clone());
         let body = json!({ "standby": self.name }).to_string();
         let url = &forgotten.api_url;
         let call = client.call(Method::DELETE, url, "replication", Some(&body), LIMIT);
-        // Then the new connection is refused until PostgreSQL gives the old one up.
+        // If the call fails, the new connection is refused until PostgreSQL gives up the old one.
         match call.await {
             Ok(answer) if answer.status == 200 => {}
             Ok(answer) => tracing::warn!(
@@ -71,7 +71,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// Whether something comes while this looks. An idle leader sends nothing either; it costs nothing to receive from it anew.
+    /// Whether a message arrives within `LOOK`. An idle leader sends nothing either, but reconnecting to it costs nothing.
     async fn receives(&self) -> Result<bool, SqlError> {
         let session = Target::local(self.settings).connect().await?;
         let last = "SELECT last_msg_receipt_time FROM pg_catalog.pg_stat_wal_receiver";

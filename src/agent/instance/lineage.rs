@@ -1,6 +1,6 @@
-//! Which timelines this member may follow without being led there: those that the cluster is known to have.
+//! Limits the timelines that this member may follow on its own to those that the cluster is known to have.
 //!
-//! A WAL archive may have history files of others (`postgres::files::newer_history`).
+//! A WAL archive may also hold history files of other clusters (`postgres::files::newer_history`).
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ use crate::types::{Lsn, Moment, Timeline};
 use super::plan::address_of;
 use crate::agent::{Agent, FILES_LIMIT};
 
-/// How long the remote server of a standby cluster may take to say on which timeline it is.
+/// How long the remote server of a standby cluster may take to report its timeline.
 const REMOTE_LIMIT: Duration = Duration::from_secs(3);
 
-/// What is known of the remote server of a standby cluster. Its timelines are no business of this cluster's store.
+/// What is known of the remote server of a standby cluster. This cluster's store does not record its timelines.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Remote {
-    /// `None`: it does not say, or there is none and the archive is all.
+    /// The remote server's timeline, or `None` if it does not answer or the cluster follows only an archive.
     timeline: Option<Timeline>,
     asking: Option<JoinHandle<Option<Timeline>>>,
     asked: Option<Moment>,
@@ -40,15 +40,15 @@ pub(in crate::agent) async fn remote_timeline(
     tokio::time::timeout(REMOTE_LIMIT, asking).await.ok()?.ok()
 }
 
-/// Where the data of this member stands.
+/// The timeline and WAL position of this member's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::agent) struct DataPosition {
     pub(in crate::agent) timeline: Timeline,
-    /// It has nothing beyond; `None`: not known, after a crash as a primary.
+    /// The position beyond which the data has no WAL, or `None` if that is unknown, as after a primary's crash.
     pub(in crate::agent) reached: Option<Lsn>,
 }
 
-/// The newest timeline that this member may follow by itself; `None`: any, as none is known yet. `led`: the timeline of whoever leads it.
+/// Returns the newest timeline that this member may follow on its own, or `None` for any if none is known yet. `led` is the leader's timeline.
 fn newest(
     led: Option<Timeline>,
     history: Option<&History>,
@@ -57,7 +57,7 @@ fn newest(
     let Some(here) = here else {
         return led;
     };
-    // Whoever has gone on alone where the cluster has left this timeline has no part in what came after.
+    // Data that went beyond the point where the cluster left its timeline has diverged, and cannot follow the later timelines.
     let belongs = |left: &&HistoryEntry| {
         left.timeline == here.timeline && here.reached.is_some_and(|reached| reached <= left.lsn)
     };
@@ -77,7 +77,7 @@ impl Agent {
         let leader = leader.filter(|leader| leader.name != self.me);
         let here = self.instance.place();
         if leader.is_none() && self.settings.standby_cluster.is_some() {
-            // Where the remote server does not say it, the archive alone knows where that cluster has gone.
+            // If the remote server's timeline is unknown, set no limit: only the archive shows which timeline that cluster is on.
             let remote = self.remote.timeline?;
             return Some(here.map_or(remote, |here| remote.max(here.timeline)));
         }
@@ -88,7 +88,7 @@ impl Agent {
         )
     }
 
-    /// While this server receives, it hears of the remote server's timeline; else that one is asked, beside the loop.
+    /// Updates the remote server's timeline: from the WAL receiver while it streams, otherwise by a query beside the loop.
     async fn look_at_the_remote(&mut self) {
         let remote = self.settings.standby_cluster.as_ref();
         let Some(remote) = remote.and_then(address_of) else {
@@ -122,7 +122,7 @@ impl Agent {
         }
     }
 
-    /// A running standby follows where the cluster goes, and nowhere else.
+    /// Limits the history files that a running standby may restore, so that it follows only the cluster's timelines.
     pub(in crate::agent) async fn limit_histories(&mut self) {
         if !self.instance.restores() {
             return;
@@ -140,7 +140,7 @@ impl Agent {
         }
     }
 
-    /// Writes down with the data who opened the timeline: this member may come back under another name, as a container that is made anew does.
+    /// Records in the data directory which member opened the timeline. This member may return under another name, as a recreated container does.
     pub(in crate::agent) async fn note_opener(&mut self, obs: &Observation) {
         let Some(Position::Primary { timeline, .. }) = obs.postgres.position else {
             return;

@@ -1,5 +1,5 @@
-//! Names that are long, or differ in a dot or in upper case only, make the same name of a replication slot, which one member alone can use
-//! at a time. Whoever comes later takes another one and says so in its document.
+//! Resolves collisions of slot names. Member names that are long, or differ only in a dot or in case, map to the same replication slot, which only
+//! one member can use at a time. The member that joins later takes another slot and publishes it in its document.
 
 use crate::cluster::Cluster;
 use crate::slots;
@@ -7,7 +7,7 @@ use crate::slots;
 use crate::agent::Agent;
 
 impl Agent {
-    /// Sees to it that this member's slot is its own. It keeps another one for as long as it is known to the cluster.
+    /// Makes sure that no other member uses this member's slot. It keeps an alternative slot for as long as the cluster knows the member.
     pub(in crate::agent) fn choose_slot(&mut self, cluster: &Cluster) {
         let has_just_come = self.last_cluster.is_none();
         let present = self.instance.plan().slot.clone();

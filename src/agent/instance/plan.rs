@@ -28,7 +28,7 @@ pub(super) const WAL_INIT_ZERO: &str = "wal_init_zero";
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::agent) struct Plan {
     pub(in crate::agent) me: MemberName,
-    /// Its replication slot on other members.
+    /// This member's replication slot on other members.
     pub(in crate::agent) slot: String,
     pub(in crate::agent) scope: String,
     pub(in crate::agent) effective: Effective,
@@ -36,11 +36,11 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) bootstrap: Bootstrap,
     /// The settings that the `postgres` program knows.
     pub(in crate::agent) known_names: Option<Arc<BTreeSet<String>>>,
-    /// What of the configuration the server does not take.
+    /// The configured settings that PostgreSQL rejects.
     pub(in crate::agent) refused: Arc<Refusals>,
     /// Synchronous mode is on.
     pub(in crate::agent) synchronous: bool,
-    /// What the core decided about `synchronous_standby_names`; `None`: nothing since the agent started.
+    /// The core's decision about `synchronous_standby_names`, or `None` if there has been none since the agent started.
     pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
     pub(in crate::agent) feedback: bool,
@@ -51,16 +51,16 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) backup: Option<Backup>,
 }
 
-/// What Citus asks of a server and of a new cluster.
+/// The Citus settings that a server and a new cluster need.
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::agent) struct Citus {
     pub(in crate::agent) database: String,
-    /// In the coordinator's group: where the workers reach this node.
+    /// The address at which the workers reach this node, if it is in the coordinator's group.
     pub(in crate::agent) coordinator: Option<(String, u16)>,
 }
 
 impl Citus {
-    /// `None`: not configured.
+    /// Returns `None` if Citus is not configured.
     pub(in crate::agent) fn of(config: &Config) -> Option<Citus> {
         let citus = config.citus.as_ref()?;
         let address = &config.postgresql.connect_address;
@@ -76,38 +76,38 @@ impl Citus {
 /// How the server is about to run.
 #[derive(Debug, Clone)]
 pub(in crate::agent) enum StartAs<'a> {
-    /// Out of recovery.
+    /// As a primary, without recovery settings.
     Primary,
     /// As a standby of this server.
     Standby(&'a Upstream),
-    /// As a primary that runs already: recovery settings it was started with stay on disk, because PostgreSQL reports them as
-    /// errors and as waiting for a restart when they go.
+    /// As a primary that is already running. The recovery settings that it was started with stay on disk, because PostgreSQL reports their removal as
+    /// an error and as pending a restart.
     RunningPrimary,
-    /// As a standby of whomever the recovery settings on disk name.
+    /// As a standby of the upstream that the recovery settings on disk name.
     AnyStandby,
-    /// To the end of the recovery that a custom bootstrap has prepared (spec/postgres-management.md §7.3).
+    /// In the recovery that a custom bootstrap has prepared, until it ends (spec/postgres-management.md §7.3).
     Restored(&'a Restored),
 }
 
 /// The recovery of a custom bootstrap.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Restored {
-    /// The section's own recovery settings, if it has any.
+    /// The `recovery_conf` of the bootstrap method's section, if it has one.
     pub(in crate::agent) recovery_conf: Option<Parameters>,
-    /// The method's recovery settings stay.
+    /// Keep the recovery settings that the method has written.
     pub(in crate::agent) keep: bool,
     /// What the local replication host resolves to.
     pub(in crate::agent) local_addresses: Vec<IpAddr>,
 }
 
 impl Restored {
-    /// Nobody may connect before the end of recovery.
+    /// Whether `hot_standby` is off, so that no client can connect before the recovery ends.
     pub(in crate::agent) fn without_hot_standby(&self, version: PgVersion) -> bool {
         params::bootstrap_without_hot_standby(self.keep, self.recovery_conf.as_ref(), version)
     }
 }
 
-/// The files to write and how to start with them.
+/// The files to write, and the arguments with which to start the server.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Layout {
     pub(in crate::agent) wanted: Wanted,
@@ -118,7 +118,7 @@ pub(in crate::agent) struct Layout {
 }
 
 impl Plan {
-    /// The files and arguments for this way of running. `limits`: what pg_control demands of a standby.
+    /// Returns the files and arguments for this way of running. `limits` are the minimum settings that pg_control demands of a standby.
     pub(in crate::agent) fn layout(
         &self,
         version: PgVersion,
@@ -220,7 +220,7 @@ impl Plan {
         )
     }
 
-    /// `synchronous_standby_names` as decided. Undecided, the mode alone does not make commits wait for anybody.
+    /// Returns `synchronous_standby_names` as the core has decided. Before its first decision, synchronous mode alone does not make commits wait.
     fn synchronous_names(&self) -> SynchronousNames<'_> {
         match &self.standby_names {
             Some(StandbyNames::Configured) => SynchronousNames::Configured,
@@ -289,7 +289,7 @@ impl Plan {
         (settings, passwords)
     }
 
-    /// The slot this node uses on that server.
+    /// The slot that this node uses on `upstream`.
     pub(in crate::agent) fn slot_on(&self, upstream: &Upstream) -> Option<String> {
         match upstream {
             Upstream::Member { .. } => self.effective.use_slots.then(|| self.slot.clone()),
@@ -299,7 +299,7 @@ impl Plan {
     }
 }
 
-/// Where a server is; `None`: nowhere to connect to.
+/// Returns the upstream's address, or `None` if there is no server to connect to.
 pub(in crate::agent) fn address_of(upstream: &Upstream) -> Option<conninfo::Upstream> {
     match upstream {
         Upstream::Member { conn_url, .. } => conninfo::Upstream::from_url(conn_url).ok(),

@@ -1,4 +1,4 @@
-//! Which programs serve the data here: those of the major version that made them, where this host has several.
+//! Selects the binaries that match the data's major version, on a host that has several.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,8 @@ use crate::types::PgVersion;
 
 use crate::agent::{Agent, FILES_LIMIT};
 
-/// Where the programs are that made the data here. `None`: the configured ones did, or there are no data, or no such programs.
+/// Returns the directory of the binaries for the data's major version. Returns `None` if the configured binaries match, there is no data, or no
+/// binaries match.
 pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
     let made_by = directory::major_version(&settings.data_dir)?;
     let configured = inquire::programs_version(settings).await.ok().flatten();
@@ -29,7 +30,7 @@ pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
 }
 
 impl Agent {
-    /// Data of another major version may have come: by an upgrade, or from a leader that has had one.
+    /// Switches to the binaries of the data's major version. An upgrade, or a copy of an upgraded leader, may have changed that version.
     pub(in crate::agent) async fn fit_programs(&mut self) {
         let Some(major) = self.instance.files.major else {
             return;
@@ -64,8 +65,8 @@ impl Agent {
         self.instance.take_programs(version.unwrap_or(major), known);
     }
 
-    /// An upgrade that was made here and has not become the cluster's (`ha::upgrade`) is undone before anybody looks at its data. `true`: they
-    /// are the old ones again.
+    /// Undoes a local upgrade that has not taken effect for the cluster (`ha::upgrade`), before the core sees its data. Returns `true` if the old
+    /// data is back in place.
     pub(in crate::agent) async fn undo_upgrade(&mut self, obs: &Observation) -> bool {
         let files = &self.instance.files;
         let StoreView::Fresh(cluster) = &obs.store else {

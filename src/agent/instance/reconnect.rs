@@ -1,8 +1,8 @@
-//! Connects a standby again as soon as its upstream takes connections.
+//! Reconnects a standby as soon as its upstream accepts connections.
 //!
-//! A standby that has lost its connection tries again every `wal_retrieve_retry_interval`, 5 s by default, and commits that have to be
-//! confirmed by it wait as long. A shorter interval would fill its log while the upstream is away. So the end of the WAL receiver is
-//! noticed here, the upstream is asked whether it accepts connections, and the startup process is woken when it does.
+//! A standby that has lost its connection retries every `wal_retrieve_retry_interval`, 5 s by default, and commits that wait for it are delayed as
+//! long. A shorter interval would fill its log while the upstream is down. Instead, this module notices the WAL receiver's exit, pings the upstream,
+//! and wakes the startup process once the upstream accepts connections.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use super::forgotten::{Forgotten, Receiving};
 use super::plan::address_of;
 use crate::agent::Agent;
 
-/// Between the first questions to the upstream.
+/// The shortest pause between pings of the upstream.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// For so long it is asked more often.
+/// How long the upstream is pinged more often after the connection was lost.
 const MOMENT: Duration = Duration::from_secs(1);
-/// Between questions to one that nobody answers for. They reach no log.
+/// The longest pause between pings of an upstream that does not respond. These pings reach no log.
 const SILENT_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Between questions to one that is starting, each of which is a line in its log: PostgreSQL itself tries as often.
+/// The longest pause between pings of an upstream that is starting, which logs each one. PostgreSQL itself retries this often.
 const STARTING_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long an upstream may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
@@ -37,11 +37,11 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 struct Standby {
     postmaster: Postmaster,
     upstream: Address,
-    /// A role that the upstream has: its log stays quiet when it is asked with that name.
+    /// A role that exists on the upstream, so that a ping with this name is not logged there.
     user: String,
-    /// The member from which it receives, if it is one.
+    /// The upstream's name, if it is a member.
     from: Option<MemberName>,
-    /// Its `application_name` there.
+    /// The standby's `application_name` on the upstream.
     name: String,
     settings: Settings,
 }
@@ -60,7 +60,7 @@ impl Standby {
     }
 }
 
-/// The watching task's handle; the task ends with it.
+/// The handle of the task that watches the WAL receiver. Dropping it ends the task.
 pub(in crate::agent) struct Reconnection(watch::Sender<Option<Standby>>);
 
 impl Reconnection {
@@ -84,7 +84,7 @@ impl Reconnection {
 }
 
 impl Agent {
-    /// Has the WAL receiver of a running standby watched.
+    /// Tells the reconnection task which running standby to watch, if any.
     pub(in crate::agent) fn watch_receiver(&self) {
         self.reconnection.attend(self.receiving_standby());
     }
@@ -99,7 +99,7 @@ impl Agent {
             postmaster: instance.postmaster.clone()?,
             upstream: Address::Tcp(
                 upstream.host,
-                // An upstream of several hosts has as many ports; PostgreSQL chooses among them by itself.
+                // An upstream with several hosts has a list of ports, which does not parse. PostgreSQL chooses among those hosts itself.
                 match upstream.port.as_str() {
                     "" => 5432,
                     port => port.parse().ok()?,
@@ -145,14 +145,14 @@ async fn watch_over(
     }
 }
 
-/// Returns when the standby itself has ended.
+/// Wakes the standby whenever it has lost its connection and the upstream is ready. Returns when the standby's postmaster has exited.
 async fn keep_connected(standby: &Standby) {
     let mut lost = clock::now();
     while standby.postmaster.is_alive() {
         if let Some(receiver) = receivers(&standby.postmaster).first() {
             let found = clock::now();
             receiver.exited().await;
-            // One that ends at once was refused: the pauses go on growing.
+            // A receiver that exits at once was refused, so the pauses keep growing.
             if clock::now().since(found) >= SILENT_PAUSE_MAX {
                 lost = clock::now();
             }
@@ -168,7 +168,7 @@ async fn keep_connected(standby: &Standby) {
             Ok(Ping::NoResponse) | Err(_) => SILENT_PAUSE_MAX,
         };
         let past = clock::now().since(lost);
-        // A server that has only crashed is back within a moment, and commits wait for this standby.
+        // Ping more often at first: a server that has only crashed is back quickly, and commits wait for this standby.
         let pause = if past < MOMENT { past / 8 } else { past / 4 };
         tokio::time::sleep(pause.clamp(FIRST_PAUSE, longest)).await;
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::postgres::files::params::Parameters;
 
-/// By name, in lower case.
+/// The rejected settings, by lower-case name.
 pub(in crate::agent) type Refusals = BTreeMap<String, Refusal>;
 
-/// A configured value that the server does not take.
+/// A configured value that PostgreSQL rejects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::agent) struct Refusal {
     /// The value as the configuration has it.
@@ -16,7 +16,7 @@ pub(in crate::agent) struct Refusal {
     pub(in crate::agent) why: String,
 }
 
-/// The settings that can be used, and a line for each of the others.
+/// Returns the usable settings, and a log line for each rejected one.
 pub(in crate::agent) fn without_refused(
     configured: &Parameters,
     refusals: &Refusals,

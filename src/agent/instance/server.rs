@@ -1,7 +1,7 @@
-//! The postmaster that runs here, whatever its lock file says.
+//! Tracks the postmaster that runs here, even if its lock file is missing.
 //!
-//! A server writes its lock file only a moment after its start, and has none any more once its directory was removed or moved away. It
-//! takes writes all the same, so whoever stops it must not depend on the file.
+//! A server writes its lock file only shortly after its start, and loses it if its directory is removed or moved. It still accepts writes, so the
+//! code that stops it must not depend on the file.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,23 +15,23 @@ use crate::postgres::process::pidfile::{self, Found};
 pub(in crate::agent) struct Server(Arc<Mutex<Option<Postmaster>>>);
 
 impl Server {
-    /// One that has just been started.
+    /// Records a postmaster that has just been started.
     pub(in crate::agent) fn started(&self, postmaster: &Postmaster) {
         *lock(&self.0) = Some(postmaster.clone());
     }
 
-    /// The last one that was started or found, running or not. Nobody but the jobs starts one here, so this needs no disk.
+    /// The last postmaster that was started or found, running or not. Only jobs start one here, so this needs no disk access.
     pub(in crate::agent) fn last(&self) -> Option<Postmaster> {
         let known = lock(&self.0);
         known.clone()
     }
 
-    /// Whether that one runs.
+    /// Whether the last known postmaster is running.
     pub(in crate::agent) fn runs(&self) -> bool {
         self.last().is_some_and(|last| last.is_alive())
     }
 
-    /// The one that the lock file names, else the last one known, if it still runs.
+    /// Returns the postmaster that the lock file names, or else the last known one if it still runs.
     pub(in crate::agent) fn find(&self, settings: &Settings) -> Option<Postmaster> {
         match pidfile::find(settings) {
             Found::Postmaster(postmaster) => {

@@ -1,8 +1,8 @@
-//! Settings of members that must agree in a cluster, where people write them for a server that stands alone: in its own files, by ALTER SYSTEM, or
-//! behind the image's name. PostgreSQL gets them on its command line, before which no file counts.
+//! Handles settings that must agree across a cluster, when users set them as for a standalone server: in its own files, by ALTER SYSTEM, or as
+//! arguments of the container. The agent passes these settings on PostgreSQL's command line, which overrides every file.
 //!
-//! A lone member that was asked for in the words of the image `postgres` takes them over when its server starts. Any other says that they are
-//! not used, and what to do instead.
+//! A lone member that is configured with the variables of the `postgres` image adopts them when its server starts. Any other member logs that they
+//! are not used, and what to do instead.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ const ELSEWHERE: [(&str, &str); 3] = [
 /// Files that the generated postgresql.conf names itself.
 const FILES: [&str; 2] = ["hba_file", "ident_file"];
 
-/// What was read, and what was said of it.
+/// The settings read from the server's own files, and the warnings logged about them.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
@@ -45,7 +45,7 @@ impl ServerFiles {
         }
     }
 
-    /// Lays what this member takes over for itself over its configuration.
+    /// Lays the settings that this member adopts over its effective configuration.
     pub(in crate::agent) fn lay_over(&self, effective: &mut Effective, bootstrap: &Bootstrap) {
         let parameters = &mut effective.parameters;
         if bootstrap.is_alone {
@@ -61,13 +61,13 @@ impl ServerFiles {
         }
     }
 
-    /// Scripts of a new cluster may write into the files.
+    /// Marks the files for another read, because the scripts of a new cluster may write to them.
     pub(in crate::agent) fn expect_changes(&mut self) {
         self.is_stale = true;
     }
 }
 
-/// The last statement of each setting that is the cluster's, or that the generated file sets in any case.
+/// Returns the last statement of each setting that the cluster controls, or that the generated file always sets.
 fn statements(settings: &Settings, custom_conf: Option<&str>) -> Vec<Statement> {
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
     let all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
@@ -83,7 +83,7 @@ fn statements(settings: &Settings, custom_conf: Option<&str>) -> Vec<Statement> 
     last
 }
 
-/// What every initdb writes says nothing.
+/// Whether this is a default that every initdb writes, and so not a user's choice.
 fn is_of_initdb(statement: &Statement, base: &str) -> bool {
     let file = statement.file.file_name().unwrap_or_default();
     let mut names = [format!("{base}.base.conf"), format!("{base}.conf")].into_iter();
@@ -106,14 +106,14 @@ fn is_same(written: &str, used: &str) -> bool {
 }
 
 impl Agent {
-    /// After a new cluster was made, see [`ServerFiles::expect_changes`].
+    /// Reads the files again after a new cluster was created. See [`ServerFiles::expect_changes`].
     pub(in crate::agent) async fn read_changed_server_files(&mut self) {
         if std::mem::take(&mut self.server_files.is_stale) {
             self.read_server_files().await;
         }
     }
 
-    /// Before a server starts: what people have written since the last start.
+    /// Reads the server's own files before a start, to pick up what users have written since the last one.
     pub(in crate::agent) async fn read_server_files(&mut self) {
         let effective = &self.instance.plan().effective;
         let (settings, custom) = (effective.settings.clone(), effective.custom_conf.clone());
@@ -137,7 +137,7 @@ impl Agent {
         self.name_unused();
     }
 
-    /// Names each setting in a file that the server does not go by.
+    /// Warns about each setting in a file that the server does not use.
     fn name_unused(&mut self) {
         let plan = self.instance.plan();
         let used = plan.layout(self.instance.version(), &StartAs::Primary, None);
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
     use crate::config::{Config, Dynamic, FakeEnvironment};
 
-    /// The values of `max_connections` and `wal_level`; the files say 77 and logical.
+    /// Returns the effective `max_connections` and `wal_level` when the files set 77 and `logical`.
     fn taken(variables: &[(&str, &str)], stored: &Value) -> (Option<String>, Option<String>) {
         let statement = |name: &str, value: &str| Statement {
             name: name.to_owned(),
@@ -233,7 +233,7 @@ mod tests {
             ("PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS", "300"),
             ("HOWDAH_SERVER_OPTIONS", "max_connections"),
         ];
-        // Where Patroni's words are used its rules hold, and so they do among several.
+        // Patroni's rules apply if only Patroni's variables are used, or if there are several members.
         assert_eq!(taken(&[], &stored), (some("150"), None));
         assert_eq!(taken(&options[1..], &stored), (some("150"), None));
         let several = [
@@ -243,7 +243,7 @@ mod tests {
         ];
         let several = [&options[..], &several].concat();
         assert_eq!(taken(&several, &stored), (some("150"), None));
-        // What stands behind the image's name counts before everything else.
+        // The container's arguments override everything else.
         assert_eq!(taken(&options, &stored), (some("300"), some("logical")));
     }
 

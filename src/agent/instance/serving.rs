@@ -1,7 +1,7 @@
-//! Looks, beside the loop, whether this node could serve as leader: free space, data directory, its own API (`ha::serving` decides
-//! what follows).
+//! Checks beside the loop whether this node could serve as leader: its free space, its data directory and its own API. `ha::serving` decides what
+//! follows.
 //!
-//! A file system that hangs must not hang the loop, so the looking is done elsewhere and only its last result is read here.
+//! A hanging file system must not block the loop, so a task runs the checks and the loop reads only the last result.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -19,26 +19,26 @@ use crate::types::Moment;
 
 use crate::agent::blocking_worker::BlockingWorker;
 
-/// Between two looks, while something is wrong.
+/// The time between checks while something is wrong.
 const PERIOD: Duration = Duration::from_secs(3);
 /// The longest time between checks while nothing is wrong. Each check wakes three threads, which is much of what an idle node does.
 const PERIOD_MAX: Duration = Duration::from_secs(10);
-/// How long a look at a file system may take.
+/// How long the check of the file systems may take.
 const FILES_LIMIT: Duration = Duration::from_secs(5);
-/// An API that has answered is asked again after this time: most of what a look costs is a new connection to oneself.
+/// How long an API that has answered is not checked again. The new connection to it is most of a check's cost.
 const API_PERIOD: Duration = Duration::from_secs(30);
-/// How long the own API may take to answer.
+/// How long this node's own API may take to answer.
 const API_LIMIT: Duration = Duration::from_secs(2);
-/// The API counts as silent after so many unanswered requests in a row.
+/// The API counts as silent after this many unanswered requests in a row.
 const API_MISSES: u32 = 3;
 
-/// What to look at.
+/// The settings of the checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::agent) struct Checks {
     on: bool,
     free_space: u64,
     data_dir: PathBuf,
-    /// Between two looks that find nothing.
+    /// The time between checks while nothing is wrong.
     period: Duration,
 }
 
@@ -53,14 +53,14 @@ impl Checks {
     }
 }
 
-/// The last result, and what the next look is for.
+/// The handle of the checking task: its settings and its last result.
 pub(in crate::agent) struct Serving {
     checks: watch::Sender<Checks>,
     ailment: watch::Receiver<Option<String>>,
 }
 
 impl Serving {
-    /// Starts looking; needs a `LocalSet`. `api`: the address this node's API listens on now.
+    /// Starts the checks. Needs a `LocalSet`. `api` holds the address on which this node's API currently listens.
     pub(in crate::agent) fn start(api: watch::Receiver<SocketAddr>, checks: Checks) -> Serving {
         let (checks, wanted) = watch::channel(checks);
         let (found, ailment) = watch::channel(None);
@@ -76,7 +76,7 @@ impl Serving {
         });
     }
 
-    /// What keeps this node from serving, in words.
+    /// Describes what keeps this node from serving as leader, if anything does.
     pub(in crate::agent) fn ailment(&self) -> Option<String> {
         self.ailment.borrow().clone()
     }
@@ -101,7 +101,7 @@ struct OwnApi {
 }
 
 impl OwnApi {
-    /// What is wrong with it. It is asked unless it has answered lately, at the same address.
+    /// Returns what is wrong with the API, if anything. Skips the request if the API has recently answered at the same address.
     async fn look(&mut self, listens: SocketAddr, now: Moment) -> Option<String> {
         let recently = |(at, when)| at == listens && now.since(when) < API_PERIOD;
         if !self.answered.is_some_and(recently) {
@@ -153,7 +153,7 @@ async fn look_again_and_again(
     }
 }
 
-/// Any answer counts. The request is in plain text: a listener that wants TLS answers it with an alert, and needs no certificate of ours.
+/// Whether the API gives any answer. The request is plain text: a TLS listener answers it with an alert, so no client certificate is needed.
 async fn answers(api: SocketAddr) -> bool {
     let exchange = async {
         let mut stream = TcpStream::connect(api).await?;
@@ -178,7 +178,7 @@ async fn files(checks: Checks, blocking_worker: &BlockingWorker) -> Option<Strin
     }
 }
 
-/// What is wrong with the directories; those that are not there yet are nobody's fault.
+/// Returns what is wrong with the data or WAL directory. A directory that does not exist yet is not a problem.
 fn wrong_with(checks: &Checks) -> Option<String> {
     let wal = ["pg_wal", "pg_xlog"].map(|name| checks.data_dir.join(name));
     let directories = std::iter::once(&checks.data_dir).chain(&wal);
@@ -280,7 +280,7 @@ mod tests {
             assert_eq!(asked.load(Ordering::Relaxed), times, "after {after} s");
         }
         serving.abort();
-        // The port is closed when this is over.
+        // The port is closed once the task has ended.
         let _ = serving.await;
         for after in [89, 90, 93] {
             assert_eq!(own_api.look(address, at(after)).await, None);

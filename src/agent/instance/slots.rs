@@ -1,5 +1,5 @@
-//! Replication slots: at the end of a turn the difference between wanted and present. The statements run in tasks beside the loop, each with a
-//! deadline: no turn waits for a slot (spec/ha.md §16).
+//! Reconciles the wanted and the present replication slots at the end of a turn. The statements run in tasks beside the loop, each with a deadline,
+//! so no turn waits for a slot (spec/ha.md §16).
 
 mod users;
 
@@ -32,34 +32,34 @@ use super::plan::address_of;
 use crate::agent::Agent;
 use crate::agent::blocking_worker::BlockingWorker;
 
-/// How long the statements about physical slots and drops of one turn may take together.
+/// The time limit for one turn's statements that change physical slots or drop slots.
 const STATEMENTS_LIMIT: Duration = Duration::from_secs(10);
-/// The time limit for logical slots: creating one waits for the transactions that run, moving one decodes WAL.
+/// The time limit for logical slots. Creating one waits for running transactions, and advancing one decodes WAL.
 const LOGICAL_LIMIT: Duration = Duration::from_secs(60);
 
-/// The work beside the loop, and what it has shown.
+/// The slot tasks that run beside the loop, and their results.
 #[derive(Default)]
 pub(in crate::agent) struct Slots {
     statements: Option<JoinHandle<Option<Session>>>,
-    /// Kept for the next turn's statements.
+    /// The session that is kept for the next turn's statements.
     session: Option<Session>,
     logical: Option<JoinHandle<Found>>,
-    /// A task ended just before this turn.
+    /// The task for statements ended just before this turn.
     statements_ended: bool,
     logical_ended: bool,
     readiness: Readiness,
-    /// Copies that have lost their WAL.
+    /// Copies of logical slots that have lost their WAL.
     broken: BTreeSet<String>,
-    /// The running server: what is known of slots holds for it alone.
+    /// The start time of the running server. What is known about slots applies to that server only.
     server: Option<PgTimestamp>,
     missing: Vec<String>,
-    /// WAL may have been fetched for a copy that nobody wants any more.
+    /// WAL may have been fetched for a slot copy, and must be discarded once no slot is missing.
     fetched: bool,
-    /// What was complained about last, so that it is said once.
+    /// The problems that were logged last, so that each is logged once.
     logged: BTreeSet<String>,
     /// The slots that the server has refused to create, so that each refusal is logged once.
     refusals: Rc<RefCell<BTreeSet<String>>>,
-    /// What went wrong with the last statements.
+    /// The errors of the last statements.
     failures: Rc<RefCell<BTreeSet<String>>>,
     users: users::UserSlots,
 }
@@ -68,27 +68,27 @@ pub(in crate::agent) struct Slots {
 #[derive(Debug, Default)]
 struct Found {
     broken: Vec<String>,
-    /// What slots on the leader hold back.
+    /// The `catalog_xmin` of each slot on the leader.
     horizons: Option<BTreeMap<String, Option<u32>>>,
     feedback_is_off: bool,
 }
 
-/// What a standby does for its copies in one turn.
+/// One turn's work on a standby's copies of logical slots.
 struct CopyWork {
     settings: Settings,
     version: PgVersion,
     behind: Vec<(String, String, Lsn)>,
-    /// Where to ask for horizons, and the slot that feedback should reach; only while a copy is not ready.
+    /// The leader to ask for `catalog_xmin`, and the slot there that feedback should reach. Set only while a copy is not ready.
     ask: Option<(conninfo::Upstream, String)>,
 }
 
 impl Slots {
-    /// Logical slots of the leader that this standby should have and has not.
+    /// The leader's logical slots that this standby should have but lacks.
     pub(in crate::agent) fn missing(&self) -> &[String] {
         &self.missing
     }
 
-    /// A job is about to change what the server is: nothing else works on slots then.
+    /// Aborts all work on slots before a job changes the server.
     pub(in crate::agent) fn make_way(&mut self, job: &Job) {
         if matches!(job, Job::CheckDivergence { .. }) {
             return;
@@ -124,7 +124,7 @@ impl Slots {
         }
     }
 
-    /// Says it once, and again when it has been otherwise.
+    /// Logs each problem once, and again if it returns after having gone away.
     fn complain(&mut self, logged: Vec<String>) {
         let logged: BTreeSet<String> = logged.into_iter().collect();
         for complaint in logged.difference(&self.logged) {
@@ -133,7 +133,7 @@ impl Slots {
         self.logged = logged;
     }
 
-    /// Takes the results of tasks that have ended. What was seen of the server before says nothing of what they did: the next turn plans anew.
+    /// Collects the results of finished tasks. The current sample may predate their changes, so their work is planned again only in the next turn.
     async fn collect(&mut self) -> Option<Found> {
         (self.statements_ended, self.logical_ended) = (false, false);
         if self
@@ -188,7 +188,7 @@ impl Agent {
             .collect()
     }
 
-    /// `mine`: the timeline of the server that has the slots.
+    /// Describes the members for slot planning. `mine` is the timeline of the server that has the slots.
     pub(in crate::agent) fn slot_members(
         &self,
         cluster: &Cluster,
@@ -222,12 +222,12 @@ impl Agent {
             .collect()
     }
 
-    /// Compares the slots of a running server with those it should have, and starts what the difference takes (spec/ha.md §16.2).
+    /// Compares a running server's slots with those that it should have, and starts the necessary changes (spec/ha.md §16.2).
     pub(in crate::agent) async fn keep_slots(&mut self, obs: &Observation) {
         let found = self.slots.collect().await;
         let missing_before = std::mem::take(&mut self.slots.missing);
         let word = self.failsafe.pledge.word(obs.now);
-        // In failsafe mode with what was last known (spec/ha.md §5.13); then nothing is dropped.
+        // In failsafe mode, use the last known snapshot (spec/ha.md §5.13). No slot is dropped then.
         let last = self.last_cluster.clone();
         let known = obs.cluster().or_else(|| {
             let agreed = self.failsafe.agreement.until.is_some() || word.is_some();
@@ -253,7 +253,7 @@ impl Agent {
         self.slots.on_server(sample.postmaster_start_time);
 
         let is_leader = self.lead.is_held();
-        // Until its history is known to be the leader's, this server may be on another timeline of the leader's number.
+        // Until the histories are known to agree, this server may be on a different timeline with the same number as the leader's.
         let proven = is_leader || crate::ha::shares_history(obs, &self.memory, cluster);
         let mine = position.timeline().filter(|_| proven);
         let members = self.slot_members(cluster, mine);
@@ -371,7 +371,7 @@ impl Agent {
         self.slots.carry_out(settings, version, actions, published);
     }
 
-    /// A slot that Citus made for itself, in its database.
+    /// Whether Citus created this slot for itself, in its database.
     fn is_of_citus(&self, slot: &PresentSlot) -> bool {
         let citus = self.loaded.config.citus.as_ref();
         citus.is_some_and(|citus| {
@@ -392,7 +392,7 @@ impl Agent {
 }
 
 impl Slots {
-    /// What the last task has found, and which copies there are.
+    /// Records which slot copies exist, and what the last task has found.
     fn take_in(
         &mut self,
         found: Option<Found>,
@@ -454,7 +454,7 @@ impl Slots {
         }));
     }
 
-    /// Runs the statements; what is not done in time is planned again.
+    /// Starts tasks that run the actions. Whatever is not done in time is planned again.
     fn carry_out(
         &mut self,
         settings: Settings,
@@ -551,7 +551,8 @@ async fn feedback_is_off(settings: &Settings) -> Result<bool, SqlError> {
         .is_some_and(|value| value == "off"))
 }
 
-/// Since the minor releases of August 2026 a server takes only the plugins in `output_plugin_libraries`; its hint says so.
+/// Creates logical slots. Since the minor releases of August 2026, a server accepts only the plugins in `output_plugin_libraries`, as its hint
+/// explains.
 async fn create_logical(
     settings: &Settings,
     actions: Vec<SlotAction>,
@@ -568,7 +569,8 @@ async fn create_logical(
             .statement_limit(None);
         let created = async {
             let session = target.connect().await?;
-            // Each turn tries again, and each refusal is an error in the server's log. From 19 on the setting does not matter.
+            // Check `wal_level` first, because every turn retries and each refusal is an error in the server's log. From version 19 it does not
+            // matter.
             let level = session.simple("SHOW wal_level").await?.concat();
             if !version.at_least(19) && level != [Some("logical".to_owned())] {
                 return Ok(false);
@@ -596,7 +598,7 @@ async fn create_logical(
     }
 }
 
-/// Carries the actions out on one session, which is kept.
+/// Runs the actions on one session, and returns the session for reuse.
 async fn statements(
     settings: &Settings,
     session: Option<Session>,
@@ -638,7 +640,7 @@ async fn statements(
     Some(session)
 }
 
-/// One line, however many slots there is no room for.
+/// Returns a single log line for all slots that exceed `max_replication_slots`.
 fn no_room_for(slots: &[&str]) -> Option<String> {
     const NAMED: usize = 5;
     let more = match slots.len().saturating_sub(NAMED) {
@@ -654,7 +656,7 @@ fn no_room_for(slots: &[&str]) -> Option<String> {
     })
 }
 
-/// Says what is new, and when all is in order again.
+/// Logs new failures, and logs once when all failures are gone.
 fn note_failures(known: &RefCell<BTreeSet<String>>, failures: BTreeSet<String>) {
     let mut known = known.borrow_mut();
     for failure in failures.difference(&known) {
@@ -666,7 +668,7 @@ fn note_failures(known: &RefCell<BTreeSet<String>>, failures: BTreeSet<String>) 
     *known = failures;
 }
 
-/// PostgreSQL says it only in the log of a server whose subscribers wait already.
+/// Returns the log line for an awaited slot that does not exist. PostgreSQL itself logs that only once subscribers are already waiting.
 fn of_awaited(slot: &str) -> String {
     format!(
         "logical replication waits: {} names the slot {slot:?}, which no member and no permanent slot has; take it out of the setting, or bring its member back",

@@ -1,7 +1,7 @@
 //! Saves a new leader's first commits the wait for a standby's zero-filled WAL segment.
 //!
-//! A new timeline starts with a new segment. A standby fills it with 16 MB of zeros and flushes them before it confirms anything, so
-//! `wal_init_zero` is turned off while its leader is being promoted. Filled segments are faster to flush, so it is turned on again.
+//! A new timeline starts with a new segment. A standby fills it with 16 MB of zeros and flushes them before it confirms anything, so `wal_init_zero`
+//! is turned off while its leader is being promoted. It is turned on again afterwards, because filled segments are faster to flush.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::clock;
 use crate::ha::observation::Upstream;
 use crate::types::Role;
 
-/// A promotion that takes longer than this gains nothing worth having.
+/// How long `wal_init_zero` stays off. For a slower promotion the gain is negligible.
 const LASTS: Duration = Duration::from_secs(2);
 
 impl Instance {
@@ -42,7 +42,7 @@ impl Agent {
         }
     }
 
-    /// Turns zero-filling on again when its time has come. No job may be running.
+    /// Turns zero-filling on again once `LASTS` has passed. No job may be running.
     pub(in crate::agent) async fn end_sparse_wal(&mut self) {
         let Some(until) = self.replication.sparse_wal_until else {
             return;
@@ -65,7 +65,7 @@ impl Agent {
                 return;
             }
         }
-        // The usual comparison with the running server does it, and reports what fails.
+        // Leave it to the regular comparison with the running server, which also reports failures.
         instance.set_applied(None);
     }
 }

@@ -1,4 +1,4 @@
-//! Asks whether PostgreSQL takes the configured settings, before they reach its files. What it refuses is in `refusals`.
+//! Checks that PostgreSQL accepts the configured settings before they reach its files. `refusals` holds those that it rejects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +30,13 @@ impl Plan {
             .or(delay.filter(|_| name.eq_ignore_ascii_case("recovery_min_apply_delay")))
     }
 
-    /// What somebody has configured of all that a server of this version would read.
+    /// Returns the configured settings among all those that a server of this version would read.
     pub(in crate::agent) fn settings_to_vet(&self, version: PgVersion) -> Parameters {
         let everything = Plan {
             refused: Arc::default(),
             ..self.clone()
         };
-        // A remote upstream has the settings of a standby cluster besides.
+        // Use a remote upstream, which adds the settings of a standby cluster.
         let upstream = Upstream::Remote {
             host: None,
             port: None,
@@ -56,7 +56,7 @@ impl Plan {
             .collect()
     }
 
-    /// Which of these settings the server's program refuses.
+    /// Returns those of the settings that the `postgres` program rejects.
     pub(in crate::agent) async fn vet(&self, settings: &Parameters) -> Result<Refusals, ToolError> {
         let refused = vet::refused(&self.effective.settings, settings).await?;
         let refusals = refused.into_iter().filter_map(|(name, why)| {
@@ -68,7 +68,7 @@ impl Plan {
 }
 
 impl Agent {
-    /// What PostgreSQL here would refuse of this dynamic configuration, a line for each; the caller may run it beside the loop.
+    /// Returns a line for each setting of this dynamic configuration that the local PostgreSQL would reject. The future can run beside the loop.
     pub(in crate::agent) fn objections(
         &self,
         document: &Map<String, Value>,
@@ -119,7 +119,7 @@ impl Agent {
 }
 
 impl super::Instance {
-    /// Has the server's program look at settings that it has not seen. What it refuses is left out of the files from then on.
+    /// Has the `postgres` program check the settings if they have changed. Those that it rejects are left out of the files from then on.
     pub(in crate::agent) async fn vet_settings(&mut self, limit: Duration) {
         let plan = self.plan();
         let settings = plan.settings_to_vet(self.version());

@@ -1,5 +1,5 @@
-//! Slots that users make: where the cluster keeps them, the leader makes the logical ones permanent; elsewhere the log says that they go, and
-//! which setting keeps them.
+//! Handles slots that users create. If the cluster keeps them, the leader makes the logical ones permanent. Otherwise the log reports their removal,
+//! and which setting would keep them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +13,18 @@ use crate::types::MemberName;
 
 use super::Agent;
 
-/// What is known of them.
+/// What is known about users' slots.
 #[derive(Default)]
 pub(super) struct UserSlots {
     own: OwnSlots,
-    /// The user slots that this leader has had, so that each is spoken of once.
+    /// The user slots that this leader has had, so that each is logged once.
     had: BTreeSet<String>,
     /// The user slots whose removal was announced.
     announced: BTreeSet<String>,
 }
 
 impl UserSlots {
-    /// Says once of each slot that goes without the cluster ever having wanted it what would keep it.
+    /// Warns once about each slot that is removed without the cluster ever having wanted it, and names the setting that would keep it.
     pub(super) fn announce(&mut self, actions: &[SlotAction], is_leader: bool) {
         let mut going = BTreeSet::new();
         for action in actions {
@@ -57,14 +57,14 @@ impl UserSlots {
 }
 
 impl Agent {
-    /// Whether slots that users make on the primary stay.
+    /// Whether slots that users create on the primary are kept.
     fn keeps_user_slots(&self) -> bool {
         let official = self.loaded.config.bootstrap.official;
         self.dynamic.keep_user_slots.unwrap_or(official)
     }
 
-    /// Divides the slots of this server into those that are the cluster's business and those of users, which are left alone. `members`: the
-    /// names that members need.
+    /// Divides this server's slots into those that the cluster manages and those of users, which are left alone. `members` holds the slots that
+    /// members need.
     pub(super) fn divide_slots(
         &mut self,
         present: Vec<PresentSlot>,
@@ -74,7 +74,7 @@ impl Agent {
     ) -> (Vec<PresentSlot>, Vec<PresentSlot>) {
         let wanted = members.keys().chain(self.dynamic.slots.keys());
         self.slots.users.own.note(wanted, &present);
-        // A primary that starts again is a standby of nobody until it leads.
+        // A restarting primary is a standby without an upstream until it leads again. That does not count as following.
         let follows = !self.lead.is_held() && leader.is_some_and(|leader| *leader != self.me);
         if follows || !self.keeps_user_slots() {
             self.slots.users.had.clear();
@@ -83,7 +83,7 @@ impl Agent {
         let of_users = (self.dynamic.slots.iter()).filter(|(_, slot)| slot.is_of_user);
         for (name, _) in of_users {
             self.slots.users.own.leave(name);
-            // Whoever made it may have dropped it.
+            // Do not create the slot again, because its user may have dropped it.
             logical.remove(name);
         }
         let own = &self.slots.users.own;
@@ -92,7 +92,7 @@ impl Agent {
             .partition(|slot| members.contains_key(&slot.name) || own.has(&slot.name))
     }
 
-    /// Makes the logical slots of users permanent, and those that are gone no longer.
+    /// Records users' logical slots as permanent in the dynamic configuration, and removes those that are gone.
     pub(super) async fn record_user_slots(
         &mut self,
         cluster: &Cluster,

@@ -1,8 +1,8 @@
-//! The one long job: start, progress, cancel, result. The loop goes on renewing the lease while it runs.
+//! Runs one long job at a time: its start, progress, cancellation and result. The loop keeps renewing the lease meanwhile.
 //!
-//! A job has a thread of its own: it works on files, and a disk that hangs must not stop the loop. Cancelling drops it between two awaits,
-//! for which every job is written (child processes are killed on drop with all that they started: `postgres::process::binaries`). What must not
-//! happen after that asks the [`Gate`] right before.
+//! A job has its own thread, because it works on files and a hanging disk must not block the loop. Cancelling drops the job at an await, and every
+//! job must be safe for that. Child processes are killed on drop, with all their descendants (`postgres::process::binaries`). An action that must not
+//! happen after a cancellation checks the [`Gate`] just before.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -26,25 +26,25 @@ use crate::types::{Lsn, Moment};
 /// What a running job reports.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Progress {
-    /// The stop's safe point: the shutdown checkpoint is written here.
+    /// The stop's safe point: the position at which the shutdown checkpoint has been written.
     pub(super) shut_down_at: Option<Lsn>,
-    /// One line for people ("base backup: 42 %").
+    /// A progress line for users ("base backup: 42 %").
     pub(super) text: Option<String>,
-    /// Bytes copied, and to be copied in all.
+    /// The bytes copied so far, and the total.
     pub(super) bytes: Option<(u64, u64)>,
 }
 
-/// How a job ended, and what it learned on the way that the next observation needs.
+/// How a job ended, with the findings that the next observation needs.
 #[derive(Debug)]
 pub(super) struct Ended {
     pub(super) end: JobEnd,
     /// Result of a comparison of histories.
     pub(super) divergence: Option<Divergence>,
-    /// What a running standby needs and its upstream has removed, as the comparison has found.
+    /// The WAL that a running standby needs and its upstream has removed, as found by the comparison of histories.
     pub(super) missing_wal: Option<Missing>,
-    /// Whom the configuration on disk follows now.
+    /// The upstream that the job has written into the configuration on disk.
     pub(super) follows: Option<Upstream>,
-    /// Settings that a start raised to pg_control's values: all that waits for a restart then. `None`: nothing was started.
+    /// The settings that a start raised to pg_control's values. Only these are then pending a restart. `None` if no server was started.
     pub(super) raised: Option<PendingRestart>,
 }
 
@@ -60,10 +60,10 @@ impl From<JobEnd> for Ended {
     }
 }
 
-/// Where a job reports to.
+/// The channel on which a job reports its progress.
 pub(super) type Reporter = watch::Sender<Progress>;
 
-/// Between a job and whoever cancels it: one of them comes first.
+/// Decides the race between a job's point of no return and its cancellation. Only the first of the two takes effect.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Gate(Arc<AtomicU8>);
 
@@ -77,7 +77,7 @@ impl Gate {
         self.0.compare_exchange(Gate::OPEN, to, set, seen).is_ok()
     }
 
-    /// The job comes to its point of no return; `false`: it was cancelled before.
+    /// Marks the job's point of no return. Returns `false` if the job was cancelled before.
     pub(super) fn pass(&self) -> bool {
         self.set(Gate::PASSED)
     }
@@ -92,7 +92,7 @@ impl Gate {
     }
 }
 
-/// At most one job, and the result of the last one until the turn that shows it has ended.
+/// Holds at most one running job, and the result of the last one for one turn.
 #[derive(Debug)]
 pub(super) struct JobSlot {
     running: Option<Running>,
@@ -105,23 +105,23 @@ struct Running {
     job: Job,
     since: Moment,
     gate: Gate,
-    /// Dropped, it cancels the job.
+    /// Dropping this sender cancels the job.
     leave: Option<oneshot::Sender<()>>,
     result: oneshot::Receiver<Ended>,
-    /// Closed when nothing of the job is left.
+    /// Closed when the job's thread has ended.
     thread: mpsc::Receiver<()>,
     progress: watch::Receiver<Progress>,
     cancelled: bool,
 }
 
-/// How long the end of a cancelled job is waited for: programs that it has started are killed first. One that waits for a disk is left alone.
+/// How long to wait for a cancelled job to kill its programs and end. A job that is blocked on the disk is abandoned.
 const LEAVING: Duration = Duration::from_millis(500);
 
 impl Drop for Running {
-    /// The agent ends, and what its job has started must not outlive it.
+    /// Cancels the job when the agent exits, so that the job's programs do not outlive the agent.
     fn drop(&mut self) {
         if self.leave.take().is_some() {
-            // An error is the end of the thread, too.
+            // Nothing is ever sent: the result is an error both when the thread has ended and on a timeout.
             let _ = self.thread.recv_timeout(LEAVING);
         }
     }
@@ -145,7 +145,7 @@ impl JobSlot {
         }
     }
 
-    /// Begins a job, on a thread of its own. The core never starts a second one but for a stop that cannot wait: then the first is cancelled.
+    /// Starts a job on its own thread. The core starts a second job only for an urgent stop, and the first one is then cancelled.
     pub(super) fn start<F>(
         &mut self,
         job: Job,
@@ -167,7 +167,7 @@ impl JobSlot {
         let (gone, thread) = mpsc::channel();
         let (runtime, wake) = (Handle::current(), AtEnd(Arc::clone(&self.wake)));
         let body = move || {
-            // In this order: the result is there when the loop wakes.
+            // Locals are dropped in reverse order, so the result channel is settled before the loop wakes.
             let (_wake, _gone) = (wake, gone);
             let tell = tell;
             if let Some(old) = before {
@@ -180,14 +180,14 @@ impl JobSlot {
                     ended = work(reporter) => ended,
                 }
             }));
-            // Nobody waits for it when the agent ends.
+            // The receiver is gone if the agent is exiting.
             let _ = tell.send(ended);
         };
-        // Its name is what a list of threads shows.
+        // The job's name appears in lists of threads.
         let thread_name = job.name().chars().take(15).collect();
         let spawned = std::thread::Builder::new().name(thread_name).spawn(body);
         if let Err(error) = spawned {
-            // Its result says that there is none.
+            // The result channel is closed, so `collect` reports the job as failed.
             tracing::error!("cannot start a thread for {}: {error}", job.name());
         }
         // Progress wakes the loop too: the safe point of a stop is an event.
@@ -238,7 +238,7 @@ impl JobSlot {
                     tracing::info!("{name}: done in {took} ms");
                 }
                 JobEnd::Cancelled => tracing::info!("{name}: cancelled"),
-                // The turn says what came of it; besides, every standby asks a leader that has just died.
+                // The turn logs the consequence. Besides, every standby's comparison fails when the leader has just died.
                 JobEnd::Failed(reason)
                     if matches!(running.job, Job::CheckDivergence { .. } | Job::Bootstrap) =>
                 {
@@ -252,20 +252,20 @@ impl JobSlot {
         }
     }
 
-    /// Cancels the running job; not a promotion that PostgreSQL has been told of since the core last looked: that goes on, and whoever
-    /// forgot it would take the server for a standby.
+    /// Cancels the running job. A promotion that has passed its point of no return continues and stays tracked, because otherwise the server would be
+    /// mistaken for a standby.
     pub(super) fn cancel(&mut self) {
         if let Some(running) = &mut self.running {
             running.cancelled = true;
             if running.gate.set(Gate::SHUT) {
                 running.leave = None;
             }
-            // Its end is an event; the promotion is seen by the next observation: make sure that a turn comes.
+            // Make sure that a turn follows. A cancelled job's end wakes the loop, but a promotion that continues must be observed too.
             self.wake.notify_one();
         }
     }
 
-    /// PostgreSQL was told to leave recovery, or is about to be, and the job is not done yet.
+    /// Whether the running job has told PostgreSQL to leave recovery, or is about to.
     pub(super) fn is_promoting(&self) -> bool {
         self.running
             .as_ref()
@@ -294,7 +294,7 @@ impl JobSlot {
         self.running.as_ref().map(|running| &running.job)
     }
 
-    /// How the last job ended, in the turn that shows it.
+    /// How the last job ended. It is available only in the turn that collected it.
     pub(super) fn ended(&self) -> Option<&(Job, Ended)> {
         self.finished.as_ref()
     }
@@ -309,7 +309,7 @@ impl JobSlot {
         })
     }
 
-    /// One line about the running job, for people.
+    /// The running job's progress line for users.
     pub(super) fn text(&self) -> Option<String> {
         self.running
             .as_ref()
@@ -317,13 +317,13 @@ impl JobSlot {
     }
 }
 
-/// What fails at once is not begun again at once, whoever wakes the loop: twice the time after each failure, up to a limit. A server that
-/// ends by itself soon after its start has failed, too. Stops and promotions never wait.
+/// The backoff for failed jobs, whichever event wakes the loop. The delay doubles after each failure, up to a limit. A server that exits soon after
+/// its start also counts as a failure. Stops and promotions never wait.
 #[derive(Debug, Default)]
 pub(super) struct RetryBackoff {
-    /// Each kind of job that has failed: until when it waits, and how long that is.
+    /// The backoff of each kind of job that has failed: until when it lasts, and how long it is.
     failed: HashMap<Discriminant<Job>, (Moment, Duration)>,
-    /// When a job last saw the server up, until that has ended.
+    /// When a job last started the server. Cleared when the server stops or crashes.
     started: Option<Moment>,
     /// The backoff for starting a server that keeps crashing: until when it lasts, and how long it is.
     ended: Option<(Moment, Duration)>,
@@ -331,7 +331,7 @@ pub(super) struct RetryBackoff {
 
 impl RetryBackoff {
     const FIRST: Duration = Duration::from_secs(1);
-    /// A crash may have been the only one, and nobody serves meanwhile.
+    /// The first delay after a crash. It is short because the crash may not recur, and clients are not served meanwhile.
     const FIRST_AFTER_CRASH: Duration = Duration::from_millis(100);
     const LONGEST: Duration = Duration::from_secs(10);
 
@@ -352,26 +352,26 @@ impl RetryBackoff {
         }
     }
 
-    /// The server has ended without having been asked to.
+    /// Records that the server has exited without having been asked to.
     pub(super) fn crashed(&mut self, now: Moment) {
         let Some(started) = self.started.take() else {
             return;
         };
         let before = self.ended.map_or(Duration::ZERO, |(_, wait)| wait);
         let next = (before * 2).clamp(Self::FIRST_AFTER_CRASH, Self::LONGEST);
-        // Next to a server that has served for long, a pause spares the machine nothing, and clients wait for it.
+        // Restart at once if the server ran for long compared with the delay. The delay would save little load, and clients would wait for it.
         let has_served = now.since(started) >= (next * 10).min(Self::LONGEST);
         let wait = if has_served { Duration::ZERO } else { next };
         self.ended = Some((now + wait, wait));
     }
 
-    /// What failed with the old leader, most of all because it was lost, may well succeed with the new one: the first commits of a new
-    /// primary can depend on a standby that is there at once.
+    /// Clears the backoff of failed jobs. A job that failed with the old leader, usually because that leader was lost, may succeed with the new one.
+    /// The first commits of a new primary can depend on a standby that connects at once.
     pub(super) fn leader_changed(&mut self) {
         self.failed.clear();
     }
 
-    /// Until when this job has to wait.
+    /// Returns until when this job has to wait, or `None` if it may start.
     pub(super) fn not_before(&self, job: &Job, now: Moment) -> Option<Moment> {
         if matches!(job, Job::Stop { .. } | Job::Promote) {
             return None;
@@ -469,7 +469,7 @@ mod tests {
         for wait in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
             patience.note(&start, false, at(now));
             patience.crashed(at(now + 50));
-            // However often it is looked at.
+            // A second report of the same crash changes nothing.
             patience.crashed(at(now + 60));
             now += 50 + wait;
             assert_eq!(patience.not_before(&start, at(now - 1)), Some(at(now)));
@@ -536,7 +536,7 @@ mod tests {
         let (tell, told) = oneshot::channel();
         slot.start(Job::CrashRecovery, gate, |_reporter| async move {
             began.send(()).unwrap();
-            // The whole thread waits, as in a write.
+            // Block the whole thread, as a hanging write does.
             disk.recv().unwrap();
             tell.send(late.pass()).unwrap();
             std::future::pending().await

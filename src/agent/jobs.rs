@@ -1,5 +1,5 @@
-//! The long jobs: what happens to the data directory and the postmaster, one module per kind. They run beside the loop, where they may wait
-//! for a disk, and may be dropped at any await; they never write to the store.
+//! The long jobs that work on the data directory and the postmaster, one module per kind. They run beside the loop, may block on the disk, and may be
+//! dropped at any await. They never write to the store.
 
 mod archiving;
 mod copy;
@@ -44,17 +44,17 @@ use super::tasks::citus::CoordinatorNotifier;
 /// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
 const STANDBY_START_LIMIT: Duration = Duration::from_secs(300);
 
-/// For the archive command to take what a primary left behind.
+/// How long the archive command may take for the WAL that a primary left behind.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(600);
 
-/// How the clients of a server that stops are parted from it.
+/// How client sessions are ended when the server stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sessions {
-    /// They may end their transactions first, for `drain_timeout` at most.
+    /// Sessions may finish their transactions first, for at most `drain_timeout`.
     Drained,
-    /// As `Drained`, and consumers of logical slots may catch up.
+    /// Like `Drained`, and consumers of logical slots may catch up.
     DrainedForUpgrade,
-    /// In the middle of whatever they do.
+    /// Sessions are ended at once, even within a transaction.
     CutOff,
 }
 
@@ -62,53 +62,53 @@ pub(super) enum Sessions {
 #[derive(Clone)]
 pub(super) struct Work {
     pub(super) plan: Arc<Plan>,
-    /// Calls back in the moments that are the jobs' own.
+    /// Runs the callbacks for events that happen within a job.
     pub(super) caller: Caller,
     pub(super) server: Server,
     pub(super) lock: DirectoryLock,
     pub(super) version: PgVersion,
     pub(super) authority: Authority,
-    /// What a command that prepares a promotion may take.
+    /// The time limit of the `pre_promote` command.
     pub(super) patience: Duration,
-    /// What clients get to end their transactions before a planned stop.
+    /// How long clients may take to finish their transactions before a planned stop.
     pub(super) drain_timeout: Duration,
-    /// What the API tells.
+    /// The view that the API answers from.
     pub(super) view: ViewSender,
-    /// It was begun under a lease: without one no primary may be started by then.
+    /// The job began under a lease, so it may start a primary only while that lease holds.
     pub(super) leased: bool,
     pub(super) guard: Guard,
     /// The standby has replayed all that it received, and runs with the settings of `plan`.
     pub(super) is_caught_up: bool,
-    /// Whom the configuration on disk follows: a restart keeps it.
+    /// The upstream in the configuration on disk, which a restart keeps.
     pub(super) restart_upstream: Option<Upstream>,
-    /// The newest timeline that a standby started here may follow by itself; `None`: any.
+    /// The newest timeline that a standby started here may follow on its own, or `None` for any.
     pub(super) newest_history: Option<Timeline>,
     /// The timeline on which the server was a primary, if that is not known to be part of the cluster's history.
     pub(super) was_primary_on: Option<Timeline>,
-    /// Who leads, for the log.
+    /// The leader's name, for the log.
     pub(super) leader: Option<MemberName>,
-    /// The identifier of the cluster's data, as the store has it.
+    /// The cluster's system identifier, according to the store.
     pub(super) system_id: Option<SystemId>,
     /// The permanent logical slots of the configuration.
     pub(super) logical_slots: BTreeMap<String, LogicalSlot>,
-    /// A worker's leader tells the coordinator what this job does.
+    /// Notifies the Citus coordinator of this job's phases, if this member leads a worker group.
     pub(super) citus: Option<CoordinatorNotifier>,
-    /// Whether it has been cancelled.
+    /// Shows whether the job was cancelled, and marks its point of no return.
     pub(super) gate: Gate,
-    /// Where the loop ends what a server has left behind.
+    /// The workers on which the loop kills a dead server's leftover processes.
     pub(super) blocking_workers: [BlockingWorker; 2],
 }
 
 impl Work {
-    /// Carries a job out.
+    /// Runs a job to its end.
     pub(super) async fn run(self, job: Job, reporter: Reporter) -> Ended {
         // A stop and a promotion act on a running server, which holds the directory's lock already.
         if !matches!(job, Job::Stop { .. } | Job::Promote) {
-            // A new server must not be taken for what was left of the last.
+            // Wait for the loop's clean-up, which could mistake a new server for the last one's leftover processes.
             for blocking_worker in &self.blocking_workers {
                 blocking_worker.settled().await;
             }
-            // One that was killed may be on its way out; PostgreSQL does not start beside it.
+            // A killed postmaster may still be exiting, and PostgreSQL does not start until it has.
             if let Some(last) = self.server.last().filter(Postmaster::is_doomed) {
                 last.exited().await;
             }
@@ -157,15 +157,15 @@ impl Work {
         self.server.find(self.settings())
     }
 
-    /// Whatever comes of it, the job goes on.
+    /// Notifies the Citus coordinator, if there is one to notify. The job continues whatever the outcome.
     pub(super) async fn tell_citus(&self, phase: Phase) {
         if let Some(notifier) = &self.citus {
             notifier.tell(phase).await;
         }
     }
 
-    /// What the stopped server here has for this setting; `None`: nothing, or an empty text. The configuration of this node is not all that
-    /// it reads: `custom_conf`, the original configuration file and `ALTER SYSTEM` have a say, too.
+    /// Returns the stopped server's value of a setting, or `None` if it is unset or empty. It asks PostgreSQL, because `custom_conf`, the original
+    /// configuration file and `ALTER SYSTEM` count as well as this node's configuration.
     async fn setting_of_server(&self, name: &str) -> Option<String> {
         let layout = self
             .plan

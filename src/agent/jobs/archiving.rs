@@ -21,8 +21,8 @@ impl Work {
         self.setting_of_server("archive_command").await
     }
 
-    /// Whoever continues from the archive of a cluster that has become a standby cluster needs its very last record too: with it no
-    /// rewind is needed here later (spec/postgres-management.md §4.4).
+    /// Archives the WAL up to the shutdown checkpoint when the cluster becomes a standby cluster. The cluster that continues from the archive needs
+    /// that last record too, so that no rewind is needed here later (spec/postgres-management.md §4.4).
     pub(super) async fn archive_the_end(&self) {
         let Some(command) = self.archive_command().await else {
             return;
@@ -39,7 +39,7 @@ impl Work {
                 return;
             }
         };
-        // An archive that stands still must not keep the cluster's only leader from coming back.
+        // A stalled archive must not keep the cluster's only leader from starting again.
         let late = tokio::time::sleep(ARCHIVE_LIMIT);
         let last = (file.as_str(), Last::Whole);
         match archive::archive_until(settings, self.version, &command, last, late).await {
@@ -51,8 +51,8 @@ impl Work {
         }
     }
 
-    /// Hands the archive what this server wrote and did not archive any more: a new primary archives its own WAL only, so what is lost here
-    /// is missing there for ever (spec/postgres-management.md §10.6).
+    /// Archives the WAL that this server wrote but did not archive. A new primary archives only its own WAL, so whatever is lost here would be
+    /// missing from the archive for ever (spec/postgres-management.md §10.6).
     pub(super) async fn archive_waiting(&self, limit: Duration) {
         let waiting = match archive::not_archived(self.settings(), self.version) {
             Ok(waiting) if waiting.is_empty() => return,
@@ -62,7 +62,7 @@ impl Work {
             }
         };
         let Some(command) = self.archive_command().await else {
-            // A library archives in a running server only.
+            // An `archive_library` works only in a running server.
             return tracing::warn!(
                 "{waiting} WAL segments were not archived and will not be: archive_mode is off, or there is no archive_command"
             );

@@ -46,13 +46,13 @@ impl Work {
             tracing::info!("trying to bootstrap from {source_name}");
         }
         let section = |name: &str| effective.section.0.get(name);
-        // Nobody has a backup of data that have just been upgraded.
+        // No backup exists yet of data that has just been upgraded.
         let is_from_leader = matches!(
             because,
             Some(ReplaceReason::RequestedFromLeader | ReplaceReason::Upgraded)
         );
         let names = match (&self.plan.standby_cluster, from) {
-            // None means a base backup.
+            // An empty list means a base backup.
             _ if is_from_leader => &Vec::new(),
             (Some(standby), Upstream::Remote { .. } | Upstream::Nobody)
                 if !standby.create_replica_methods.is_empty() =>
@@ -95,7 +95,7 @@ impl Work {
         if let Some(backup) = followed {
             methods = vec![backup];
         }
-        // Who has methods of their own has chosen.
+        // Try the last backup first only if the user has configured no other methods.
         if matches!(methods[..], [clone::Method::BaseBackup(_)])
             && !is_from_leader
             && let Some(backup) = self.backup_as_seed(from).await
@@ -135,7 +135,7 @@ impl Work {
         };
         tracing::info!("replica has been created using {method}");
         if follows_archive {
-            // Once it is promoted it would write into the place of the other.
+            // After a promotion, the copied commands would write into the source cluster's archive.
             archive::forget_commands(settings)?;
         }
         let layout = self
@@ -155,8 +155,8 @@ impl Work {
         })
     }
 
-    /// Whether the source of a copy lets this node in, and has this cluster's data: what is here is not given up for a copy that will never
-    /// begin, nor for another cluster's. One that does not answer is an obstacle only if it `must_answer`.
+    /// Checks that the source of a copy accepts this node and has this cluster's data. The local data must not be given up for a copy that never
+    /// begins, or for another cluster's data. A failed connection is an error only if `must_answer` is set.
     pub(super) async fn check_source(
         &self,
         source: &Upstream,
@@ -206,7 +206,7 @@ impl Work {
             .await?;
             self.caller.tell(&self.plan, Known::stopped);
         }
-        // What was not copied or rewound to its end has torn segments.
+        // An unfinished copy or rewind has torn WAL segments, which must not be archived.
         let data_dir = &self.settings().data_dir;
         if directory::incomplete(data_dir).is_none() && directory::half_rewound(data_dir).is_none()
         {

@@ -30,12 +30,12 @@ use super::Work;
 /// Where the data of a new cluster came from.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DataOrigin<'a> {
-    /// A method of the configuration.
+    /// A bootstrap method from the configuration.
     Method,
-    /// A backup. The recovery has to come to the `end` at least.
+    /// A backup. The recovery must reach at least `end`.
     Backup {
         end: Option<&'a Newest>,
-        /// The cluster takes the place of the one that made it.
+        /// The new cluster replaces the one that made the backup.
         replaces: bool,
     },
 }
@@ -124,7 +124,7 @@ impl Work {
             None => Vec::new(),
         };
         let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
-        // Who waits for the image `postgres` waits for the second start.
+        // Tools written for the `postgres` image wait for the server's second start.
         let bootstrap = &self.plan.bootstrap;
         let has_initial_contents =
             bootstrap.official || bootstrap.import.is_some() || !scripts.is_empty();
@@ -179,7 +179,7 @@ impl Work {
         access.lines(user.unwrap_or("all"), encryption)
     }
 
-    /// Everything that a client may count on, on a server that no client reaches yet; then that server is stopped.
+    /// Creates the initial contents on a temporary server that clients cannot reach, and then stops that server.
     async fn initialize_contents(
         &self,
         scripts: &[PathBuf],
@@ -191,7 +191,7 @@ impl Work {
         layout.output = Output::StandardOutput;
         self.launch(&layout, limit).await?;
         let bootstrap = &self.plan.bootstrap;
-        // First of all: what the configuration says of users and databases wins over what comes from elsewhere.
+        // Import first, so that the configured users and databases override the imported ones.
         if let Some(import) = &bootstrap.import {
             self.import(import, &closed.settings).await?;
         }
@@ -206,7 +206,7 @@ impl Work {
         if let Some(postmaster) = self.postmaster() {
             stop::stop(self.settings(), &postmaster, Mode::Fast, None, &mut ()).await?;
         }
-        // Word for word what tools wait for, where they look for it.
+        // Tools wait for exactly this line on standard output.
         let done = "\nPostgreSQL init process complete; ready for start up.\n";
         if let Err(error) = writeln!(std::io::stdout(), "{done}") {
             tracing::debug!(%error, "nobody reads the standard output");
@@ -214,8 +214,8 @@ impl Work {
         Ok(())
     }
 
-    /// The replication user after the scripts, which may make a role of that name without knowing of ours. A member that is alone needs none and
-    /// leaves theirs as it is.
+    /// Creates the replication user after the scripts, which may themselves create a role of that name. A lone member needs no replication user, and
+    /// leaves such a role as it is.
     async fn add_replication_users(&self, settings: &Settings) -> anyhow::Result<()> {
         let session = provision::session(settings, &settings.database)
             .await
@@ -235,8 +235,8 @@ impl Work {
         Ok(())
     }
 
-    /// Users, their databases and the hook (spec/postgres-management.md §7.4). `settings`: how the server is reached now. `replicates`: with the
-    /// replication user.
+    /// Creates the users and their databases, and runs the `post_bootstrap` hook (spec/postgres-management.md §7.4). `settings` describes how to
+    /// reach the server at this stage. With `replicates`, the replication user is created too.
     async fn populate(&self, settings: &Settings, replicates: bool) -> anyhow::Result<()> {
         let session = Target::local(settings)
             .named("Patroni")
@@ -261,7 +261,7 @@ impl Work {
         Ok(())
     }
 
-    /// What a custom method has brought is recovered, with access for this machine only, and then configured like any other primary.
+    /// Recovers the data that a custom method has supplied, with access from this machine only. Then configures the server like any other primary.
     pub(super) async fn finish_custom(
         &self,
         section: &serde_json::Map<String, Value>,
@@ -297,7 +297,7 @@ impl Work {
         let mut layout = self
             .plan
             .layout(self.version, &StartAs::Restored(&restored), None);
-        // What the original does to the world around it is in the data, too.
+        // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
         let is_copy = matches!(
             origin,
             DataOrigin::Backup {
@@ -308,10 +308,10 @@ impl Work {
         if is_copy {
             layout.arguments.extend(copies::quiet(self.version));
         }
-        // Without the parameters: the recovery replaces pg_hba.conf also where `hba_file` is set.
+        // Pass no parameters, because the recovery replaces pg_hba.conf even if `hba_file` is set.
         let custom_conf = layout.wanted.custom_conf.is_some();
         write::back_up(settings, &Parameters::new(), custom_conf)?;
-        // It may be long until it accepts even the first connection: everything since the backup comes from the archive.
+        // Wait without a time limit: the server may take long to accept a connection, because all WAL since the backup comes from the archive.
         let recovered = async {
             self.spawn_postmaster(&layout).await?;
             self.end_of_recovery().await?;
@@ -322,18 +322,19 @@ impl Work {
                 (DataOrigin::Method, Some(command)) => reached::probe(settings, command).await?,
                 (DataOrigin::Backup { end: None, .. }, _) | (DataOrigin::Method, None) => {}
             }
-            // Before the hook, which may enable them.
+            // Disable subscriptions and scheduled jobs before the hook, which may enable them.
             if is_copy {
                 copies::disable(settings).await?;
             }
             self.populate(settings, true).await
         };
         let recovered = recovered.await;
-        // After a failure, too: where `config_dir` is elsewhere, the next attempt finds the file.
+        // Restore pg_hba.conf after a failure too: if `config_dir` is outside the data directory, the next attempt would find the file.
         write::restore_hba(settings)?;
         recovered?;
 
-        // A primary does without `hot_standby`. Patroni restarts the server for it, and whoever has connected by then is thrown out.
+        // A primary does not need `hot_standby`. Patroni restarts the server to turn it on, which disconnects clients, so that restart is done only
+        // for a custom method.
         let is_for_method = matches!(origin, DataOrigin::Method);
         let restart = (is_for_method && restored.without_hot_standby(self.version))
             || is_copy
@@ -356,7 +357,7 @@ impl Work {
         Ok(raised)
     }
 
-    /// Waits as long as the recovery takes.
+    /// Waits for the recovery to end, without a time limit.
     async fn end_of_recovery(&self) -> anyhow::Result<()> {
         tracing::info!("waiting for end of recovery after bootstrap");
         loop {
@@ -378,7 +379,7 @@ impl Work {
     }
 }
 
-/// The `restore_command` of a custom bootstrap that is to recover everything there is.
+/// Returns the `restore_command` of a custom bootstrap, if it has no recovery target.
 fn command_to_the_end(section: &serde_json::Map<String, Value>) -> Option<&str> {
     let recovery = section.get("recovery_conf")?.as_object()?;
     let is_target = |name: &str| {
@@ -390,7 +391,7 @@ fn command_to_the_end(section: &serde_json::Map<String, Value>) -> Option<&str> 
     (is_endless && !command.trim().is_empty()).then_some(command)
 }
 
-/// What the local replication host resolves to; nothing if that is a socket.
+/// The addresses that the local replication host resolves to. Empty if that host is a socket.
 async fn local_addresses(settings: &Settings) -> Vec<std::net::IpAddr> {
     let LocalHost::Tcp(host) = settings.local_replication_host() else {
         return Vec::new();

@@ -1,7 +1,7 @@
-//! A new cluster that begins with the databases of a running server, of this major version or an older one: PostgreSQL's own dump of each
-//! (`pg_dump` in its directory format), and everybody's role.
+//! Fills a new cluster with the databases and roles of a running server of this or an older major version. Each database is copied with `pg_dump` in
+//! its directory format.
 //!
-//! What would otherwise fail after hours of copying is looked at first: versions, extensions, locales.
+//! Versions, extensions and locales are checked first, because they would otherwise fail after hours of copying.
 
 mod tables;
 
@@ -29,9 +29,9 @@ use super::Work;
 
 /// The database that every new cluster has.
 const FIRST: &str = "postgres";
-/// One that is there, too, and never copied: whoever replaces the first one is connected to it.
+/// A database that always exists and is never copied. pg_restore connects to it while it replaces the database `postgres`.
 const TEMPLATE: &str = "template1";
-/// Between the columns of an answer: in no name that people give.
+/// Separates the columns of a result. It is unlikely to occur in a name.
 const COLUMN: char = '\u{1f}';
 
 /// One database of the source.
@@ -45,7 +45,7 @@ struct Database {
 }
 
 impl Work {
-    /// Copies what the source has into the new server. `inside`: how that is reached.
+    /// Copies the source's roles and databases into the new server. `inside` describes how to reach the new server.
     pub(super) async fn import(&self, import: &Import, inside: &Settings) -> anyhow::Result<()> {
         let mut copy = Copy {
             from: &import.from,
@@ -67,7 +67,7 @@ impl Work {
             bytes >> 20,
             import.from
         );
-        // On the volume that has to have room for the data anyway, and gone with it after a failure.
+        // Keep the dumps on the volume that needs room for the data anyway. After a failure they are removed with the data directory.
         let dumps = inside.data_dir.join("import");
         let created = DirBuilder::new().mode(0o700).create(&dumps);
         created.with_context(|| format!("create {}", dumps.display()))?;
@@ -98,13 +98,13 @@ fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-/// From one server into another.
+/// An import from the source server into the new one.
 struct Copy<'a> {
     from: &'a Address,
-    /// It lets a session say at its begin which settings it wants. A pooler may refuse all that do.
+    /// The source accepts the connection parameter `options`. A pooler may refuse connections that use it.
     takes_options: bool,
     inside: &'a Settings,
-    /// Of the new server and its tools.
+    /// The version of the new server and its tools.
     version: PgVersion,
     /// A database that the source has.
     first: String,
@@ -112,7 +112,7 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// A tool that talks to the source.
+    /// Builds the command for a tool that connects to the source.
     fn outside(&self, tool: &str, database: &str) -> Command {
         let mut options = vec![("dbname", database), ("connect_timeout", "10")];
         options.extend(NOTICING_SILENCE);
@@ -129,13 +129,13 @@ impl Copy<'_> {
         command
     }
 
-    /// A tool that talks to the new server.
+    /// Builds the command for a tool that connects to the new server.
     fn inside(&self, tool: &str, database: &str) -> Command {
         self.inside.client("dbname", tool, database, self.version)
     }
 
-    /// Asks its version, and finds out whether it takes options. Where it does not, questions set within their transaction what counts, and
-    /// PostgreSQL's programs for dumps see to it themselves that they call no functions but its own.
+    /// Returns the source's version, and finds out whether it accepts `options`. If it does not, queries still set what matters within their
+    /// transaction, and PostgreSQL's dump programs themselves make sure that they call only built-in functions.
     async fn greet(&mut self) -> anyhow::Result<PgVersion> {
         match self.version_there().await {
             Ok(version) => Ok(version),
@@ -154,7 +154,7 @@ impl Copy<'_> {
         ))
     }
 
-    /// The databases to copy: all, or the `wanted` ones.
+    /// Checks the source and returns the databases to copy: the `wanted` ones, or all if that list is empty.
     async fn look(&mut self, wanted: &[String]) -> anyhow::Result<Vec<Database>> {
         let theirs = self.greet().await?;
         if theirs.0 / 10_000 > self.version.0 / 10_000 {
@@ -224,7 +224,7 @@ impl Copy<'_> {
         )
     }
 
-    /// Everybody but the new server's own superuser, with passwords and memberships.
+    /// Copies all roles except the new server's own superuser, with their passwords and memberships.
     async fn roles(&self, script: &Path) -> anyhow::Result<()> {
         let query = "SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user";
         let may_read = rows(self.outside("psql", &self.first), query).await? == [["t"]];
@@ -253,15 +253,15 @@ impl Copy<'_> {
         Ok(())
     }
 
-    /// Tablespaces are not copied: everything comes to lie in the data directory.
+    /// Copies one database. Tablespaces are not copied, so everything ends up in the data directory.
     async fn database(&self, database: &Database, dump: &Path) -> anyhow::Result<()> {
         let (name, jobs) = (&database.name, format!("--jobs={}", self.jobs));
         let mut save = self.outside("pg_dump", name);
-        // Its owner may have set another encoding for clients, which need not have all of its characters.
+        // The database's owner may have set a client encoding that lacks some of its characters.
         save.arg(format!("--encoding={}", database.encoding))
             .args(["--format=directory", "--no-tablespaces", &jobs, "--file"])
             .arg(dump);
-        // A table that is there in the dump may be gone after it, and one that is there after it may have been missing before.
+        // Read the owners before and after the dump, because a table in the dump may have been created or dropped in between.
         let mut owners = self.owners(name).await?;
         binaries::run_checked(save).await?;
         owners.extend(self.owners(name).await?);
@@ -282,7 +282,7 @@ impl Copy<'_> {
         Ok(())
     }
 
-    /// Without statistics the first queries would take their time.
+    /// Analyses all databases, because the first queries would be slow without statistics.
     async fn analyze(&self) -> anyhow::Result<()> {
         let (inside, version) = (self.inside, self.version);
         let mut analyze = inside.client("maintenance-db", "vacuumdb", FIRST, version);
@@ -305,7 +305,7 @@ impl Database {
     }
 }
 
-/// What a query answers, whatever the owner of the database has set for it. Names may have any character but NUL.
+/// Runs a query and returns its rows, unaffected by settings that the database's owner has made. Names may contain any character but NUL.
 async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>> {
     psql.args([
         "--no-psqlrc",
@@ -327,7 +327,7 @@ async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>
         .collect())
 }
 
-/// The script of `pg_dumpall` without the statements that make this role and set its attributes: it is there, with another password.
+/// Removes the statements that create this role and set its attributes from a `pg_dumpall` script. The role exists already, with another password.
 fn without_role(script: &str, role: &str) -> String {
     let quoted = quote_identifier(role);
     let is_of_role = |line: &str| {

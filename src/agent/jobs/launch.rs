@@ -47,14 +47,14 @@ impl Work {
         Ok(layout.raised)
     }
 
-    /// Starts the postmaster. One that is no standby takes writes as soon as it is up: between the look at the lease and the start there is
-    /// nothing that could take time. `Err`: the lease has been lost.
+    /// Starts the postmaster. A primary accepts writes as soon as it is up, so nothing slow may come between the lease check and the start. Returns
+    /// the outer `Err` if the lease is lost or the job was cancelled.
     fn begin(&self, layout: &Layout) -> anyhow::Result<Result<Postmaster, StartError>> {
         let standby = directory::is_standby(&self.settings().data_dir);
         if self.leased && !standby && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; not starting PostgreSQL as a primary");
         }
-        // A disk that hung may have kept it here since.
+        // The job may have been cancelled while a hanging disk blocked it.
         if self.gate.is_shut() {
             bail!("cancelled; not starting PostgreSQL");
         }
@@ -86,7 +86,7 @@ impl Work {
         }
     }
 
-    /// The files of a server that has started are good ones.
+    /// Backs up the configuration files, which are known to be good once the server has started.
     fn back_up(&self, layout: &Layout) -> Result<(), write::FileError> {
         let custom = layout.wanted.custom_conf.is_some();
         write::back_up(self.settings(), &layout.wanted.parameters, custom)
@@ -97,7 +97,7 @@ impl Work {
         let settings = self.settings();
         contents::resume(&settings.data_dir)?;
         directory::check_startable(&settings.data_dir)?;
-        // A tool may have made it anew.
+        // Take the lock again, because a tool may have recreated the directory.
         self.lock.take(settings).await?;
         for problem in &layout.problems {
             tracing::warn!("{problem}");
@@ -129,7 +129,7 @@ impl Work {
             false => None,
         };
         write::limit_histories(settings, newest)?;
-        // A rewind takes it away, and the volume may be all that is left of this container.
+        // Copy the generated passwords into the data directory: a rewind removes that copy, and the volume may be all that survives this container.
         if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
             tracing::warn!("the passwords that were made are not kept with the data: {error}");
         }
@@ -148,8 +148,8 @@ impl Work {
         Ok(postmaster)
     }
 
-    /// The newest timeline that the server may follow by itself. It chooses one when it starts, so a remote server that nobody has asked yet
-    /// is asked now.
+    /// The newest timeline that the server may follow on its own. The server chooses a timeline when it starts, so a remote server whose timeline is
+    /// still unknown is asked first.
     async fn newest_history(&self) -> Option<Timeline> {
         let standby = self.plan.standby_cluster.as_ref();
         match (self.newest_history, standby.and_then(|it| it.host.clone())) {
@@ -196,7 +196,8 @@ impl Work {
         })
     }
 
-    /// A member that is alone starts as a standby, too, before it leads again. Smaller limits than it had would wait for one more restart.
+    /// Lowers limits such as `max_connections` in the control file. Even a lone member starts as a standby before it leads again, so lower limits
+    /// would otherwise need one more restart.
     async fn lower_limits(&self, of: &Upstream) {
         let Ok(control) = control::read(self.settings()).await else {
             return;
@@ -236,7 +237,7 @@ impl Work {
         if let Some(postmaster) = self.postmaster() {
             self.checkpoint_before_stop().await;
             let sessions = match data {
-                // An older server's logical slots do not come along.
+                // An upgrade keeps logical slots only from version 17 on.
                 Data::Upgraded if self.version.at_least(17) => Sessions::DrainedForUpgrade,
                 Data::Present | Data::Restored | Data::Upgraded => Sessions::Drained,
             };
@@ -246,7 +247,7 @@ impl Work {
         let exchanged = match data {
             Data::Present => Ok(()),
             Data::Restored => self.take_restored_files(),
-            // The loop starts it, once the cluster knows whose successor these data are.
+            // The loop starts the upgraded server, once the cluster knows which data it succeeds.
             Data::Upgraded => match self.upgrade().await {
                 Ok(()) => {
                     self.caller.tell(&self.plan, Known::stopped);
@@ -261,7 +262,7 @@ impl Work {
             (None, true) => StartAs::AnyStandby,
         };
         self.caller.known().starting(Event::OnRestart);
-        // With the files that it had, if the others could not be put in their place.
+        // If the exchange failed, start with the old data and report the error afterwards.
         let raised = self.start(&way, limit).await?;
         exchanged?;
         Ok(Ended {

@@ -15,11 +15,11 @@ use crate::postgres::wal::slot_copy;
 
 use super::{STANDBY_START_LIMIT, Sessions, Work};
 
-/// How long the leader may take to hand out its slots.
+/// How long reading the leader's slots and replaying up to their positions may take.
 const COPY_LIMIT: Duration = Duration::from_secs(5);
 
 impl Work {
-    /// Reads the slots first: without them nothing is stopped (spec/postgres-management.md §11.6).
+    /// Copies the slots, which needs a restart. They are read first, so the server is not stopped if that fails (spec/postgres-management.md §11.6).
     pub(super) async fn copy_slots(
         &self,
         from: &Upstream,

@@ -23,7 +23,7 @@ use crate::postgres::{files::write, process::hooks};
 
 use super::Work;
 
-/// For the archive to hand out a few small files after a promotion.
+/// How long the archive may take to supply a few small history files after a promotion.
 const HISTORIES_LIMIT: Duration = Duration::from_secs(10);
 /// How long a promotion with nothing to replay runs before the agent looks for sessions in its way. Looking costs processor time.
 const UNBLOCKED_PROMOTION: Duration = Duration::from_millis(300);
@@ -34,7 +34,7 @@ impl Work {
         let postmaster = self
             .postmaster()
             .ok_or_else(|| anyhow!("PostgreSQL is not running"))?;
-        // It has run when an earlier agent has told PostgreSQL already.
+        // If an earlier agent has already requested the promotion, `pre_promote` has run.
         let is_told = promotion::is_pending(&settings.data_dir);
         if let Some(command) = self.plan.effective.pre_promote.as_ref()
             && !is_told
@@ -59,7 +59,7 @@ impl Work {
         };
         let (cut, ()) = tokio::join!(cutting, self.tell_citus(Phase::BeforePromote));
         cut?;
-        // The number of its timeline must be one that the archive does not have yet.
+        // Allow all history files, because the new timeline needs a number that the archive does not have yet.
         write::limit_histories(settings, None)?;
         // The point of no return. Nothing may come between these checks and the signal.
         if !self.gate.pass() {
@@ -70,7 +70,7 @@ impl Work {
         }
         promote::promote(settings, &postmaster).await?;
         self.caller.tell(&self.plan, Known::promoted);
-        // The loop looks again.
+        // Wake the loop, so that it observes the promotion.
         reporter.send_modify(|_| {});
         let ending_blockers = async {
             if is_at_end {
@@ -90,7 +90,7 @@ impl Work {
         let mut layout = self
             .plan
             .layout(self.version, &StartAs::RunningPrimary, None);
-        // A primary's files must not name an upstream. Before 13 taking that away asks for a restart.
+        // A primary's files must not name an upstream. Before version 13, removing it would require a restart.
         if self.version.at_least(13) {
             let major = self.version.first_of_major();
             let (recovery, _) = self.plan.recovery(major, &Upstream::Nobody);
@@ -105,7 +105,7 @@ impl Work {
         })
     }
 
-    /// The other standbys may ask for the history of timelines that are not this cluster's.
+    /// Fetches the history files of skipped timelines from the archive. The standbys ask for them although they are not this cluster's.
     async fn supply_histories(&self) {
         let (recovery, _) = self
             .plan
@@ -126,7 +126,7 @@ impl Work {
         }
     }
 
-    /// A standby that is promoted must not wait for its receiver to notice it (13+).
+    /// Stops the WAL receiver first, so that the promotion does not wait for it. This needs version 13 or later.
     async fn cut_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
         if !self.version.at_least(13) {
             return Ok(());

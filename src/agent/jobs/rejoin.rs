@@ -60,7 +60,8 @@ impl Work {
         })
     }
 
-    /// Histories are compared while a standby does not stream. That it never will is the one reason that only the server's log has.
+    /// Checks whether the upstream has removed the WAL that this standby needs next. Histories are compared while a standby does not stream, and
+    /// PostgreSQL reports this permanent cause only in its log.
     async fn missing_wal(&self, leader: &Upstream) -> Option<Missing> {
         let source = self.restart_upstream.as_ref().unwrap_or(leader);
         let address = address_of(source)?;
@@ -75,13 +76,13 @@ impl Work {
         }
     }
 
-    /// The command that brings WAL back from the archive. From 13 on pg_rewind runs it itself and takes it from the files of the server
-    /// that it rewinds, where a former primary has none of those that a standby is given.
+    /// Returns the `restore_command` for a rewind. From version 13, pg_rewind runs it itself and reads it from the target's files. A former primary's
+    /// files lack a standby's recovery settings, so the command is written there.
     async fn restore_command_for_rewind(&self, from: &Upstream) -> anyhow::Result<Option<String>> {
         let (recovery, _) = self.plan.recovery(self.version.first_of_major(), from);
         let command = recovery.parameters.get("restore_command");
         let Some(command) = command.filter(|command| !command.is_empty()) else {
-            // Before 12 it is no setting of the server.
+            // Before version 12, `restore_command` is not a server setting.
             return Ok(match self.version.at_least(12) {
                 true => self.setting_of_server("restore_command").await,
                 false => None,
@@ -145,7 +146,7 @@ impl Work {
                     ..JobEnd::Done.into()
                 })
             }
-            // It did not run: that says nothing about the directory.
+            // pg_rewind did not run, so these errors do not show whether the directory can be rewound.
             Err(
                 error @ (RewindError::NoRoom { .. }
                 | RewindError::OtherSystem { .. }

@@ -1,5 +1,4 @@
-//! A new cluster that is made from a backup: the files come from pgBackRest, everything after that is a custom bootstrap
-//! (spec/postgres-management.md §7.3).
+//! Creates a new cluster from a backup. pgBackRest supplies the files, and the rest is a custom bootstrap (spec/postgres-management.md §7.3).
 
 use std::fs;
 use std::io::ErrorKind;
@@ -29,10 +28,10 @@ use super::Work;
 use super::create::DataOrigin;
 
 impl Work {
-    /// The files that were restored beside the data directory take its place, with the settings of today: a member that starts without its
-    /// store goes by them.
+    /// Replaces the data directory with the files that were restored beside it. The current dynamic configuration is copied over, because a member
+    /// that starts without its store relies on it.
     pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
-        // Whoever leads by then goes on with everything, and this member has to follow with what it has.
+        // Without the lease, another leader continues with the full history, and this member must follow it with its present data.
         if self.leased && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
@@ -46,7 +45,7 @@ impl Work {
         Ok(())
     }
 
-    /// Makes the cluster from the backup that suits the target. What is known to be out of reach is refused before anything is copied.
+    /// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.
     pub(super) async fn restore_cluster(
         &self,
         restore: &Restore,
@@ -60,7 +59,7 @@ impl Work {
         let memory = Memory::of(restore, data_dir, &found.backup);
         memory.check()?;
         check_room(data_dir, &source, &found.backup).await?;
-        // What was before a major upgrade is restored with the programs of that time.
+        // A backup from before a major upgrade is restored with the binaries of its own version.
         let fitting = match found.major {
             Some(major) if major.first_of_major() != self.version.first_of_major() => {
                 Some(self.served_by(major, "the backup").await?)
@@ -97,7 +96,7 @@ impl Work {
         let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope, never);
         if let Err(error) = copying.await {
             let reason = causes::line(&error.into());
-            // What pgBackRest advises would be to write over whatever is there.
+            // Replace pgBackRest's hint, because following it would overwrite existing files.
             bail!(match reason.split_once("HINT: try using --delta") {
                 Some((reason, _)) => format!(
                     "{}; its tablespaces come back to the paths that they had, or below PGBACKREST_TABLESPACE_MAP_ALL=/another/directory",
@@ -106,10 +105,10 @@ impl Work {
                 None => reason,
             });
         }
-        // What the source archives with would write into its place.
+        // The source's archive settings would write into the source's archive.
         archive::forget_commands(settings)?;
         write::bring_to_config_dir(settings)?;
-        // Who names a target has PostgreSQL look for it.
+        // PostgreSQL itself checks that an explicit target is reached, so only a restore to the end needs a check here.
         let end = found.newest.as_ref();
         let end = end.filter(|_| found.restore.target == Target::End);
         let replaces = restore.replaces;
@@ -123,7 +122,7 @@ impl Work {
                 Ok(raised)
             }
             Err(error) if restore.target != Target::End && self.postmaster().is_none() => {
-                // PostgreSQL knows that a time has passed by the first commit after it.
+                // PostgreSQL recognises a target time only by the first commit after it.
                 let advice = match restore.target {
                     Target::Time(_) => {
                         "; if nothing was committed after that time, leave the target out"
@@ -146,7 +145,8 @@ impl Work {
     }
 }
 
-/// Refuses a backup that is larger than the disk, which copying would show only at its end. Where tablespaces are elsewhere, nobody knows.
+/// Refuses a backup that is larger than the free space, which copying would reveal only at its end. A backup with tablespaces is let through, because
+/// they may be on other disks.
 async fn check_room(data_dir: &Path, source: &Address, backup: &Made) -> anyhow::Result<()> {
     let place = data_dir.to_owned();
     let free = spawn_blocking(move || directory::free_space(&place)).await;
@@ -162,7 +162,7 @@ async fn check_room(data_dir: &Path, source: &Address, backup: &Made) -> anyhow:
     )
 }
 
-/// What a file would say of such a bootstrap (`bootstrap.<method>`).
+/// Builds the `bootstrap.<method>` section that a configuration file would have for this restore.
 fn section(
     restore: &Restore,
     source: &Address,
@@ -182,7 +182,7 @@ fn section(
     section
 }
 
-/// Remembers over restarts that a target was not reached: nobody needs hours of copying again and again to learn the same.
+/// Remembers across restarts that a target was not reached, so that hours of copying are not repeated for the same result.
 struct Memory {
     path: PathBuf,
     /// The restore target that was tried.
@@ -190,7 +190,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// `backup`: with which it begins. Once that has expired, another one may lead to the target.
+    /// `backup` is the backup from which the restore starts. It is part of the key, because once it has expired another one may reach the target.
     fn of(restore: &Restore, data_dir: &Path, backup: &Made) -> Memory {
         Memory {
             path: Home::of(data_dir).dir().join("restore.failed"),
@@ -206,7 +206,7 @@ impl Memory {
         }
     }
 
-    /// Refuses what has failed before.
+    /// Returns an error if the same restore has failed before.
     fn check(&self) -> anyhow::Result<()> {
         let kept = match fs::read_to_string(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -229,7 +229,7 @@ impl Memory {
     }
 
     fn forget(&self) {
-        // It is mostly not there.
+        // The file usually does not exist.
         let _ = fs::remove_file(&self.path);
     }
 }

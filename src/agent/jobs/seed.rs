@@ -1,4 +1,4 @@
-//! A replica that begins with the last backup: the repository hands out the data and the WAL since then, and the leader only what is newer.
+//! Seeds a replica from the last backup. The repository supplies the data and the archived WAL, and the leader only what is newer.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::postgres::sql::Target;
 
 use super::Work;
 
-/// How long the leader may take to say where it is.
+/// How long the leader may take to report its position.
 const LIMIT: Duration = Duration::from_secs(5);
 
 impl Work {
-    /// The way to begin with the last backup, where that is cheaper than a copy of the leader.
+    /// Returns the method that restores the last backup, if that is cheaper than copying the leader.
     ///
-    /// Not in the synchronous modes: until it has caught up such a member lacks commits that it has confirmed before it lost its data, and
-    /// could be elected for them.
+    /// Returns `None` in the synchronous modes. Until it has caught up, such a member lacks commits that it confirmed before it lost its data, and
+    /// could be elected as if it had them.
     pub(super) async fn backup_as_seed(&self, source: &Upstream) -> Option<Method> {
         let backup = self.plan.backup.as_ref()?;
         if backup.replica_wal == 0 || self.plan.synchronous {
@@ -55,7 +55,7 @@ impl Work {
         Some(method(own.restore(last, &settings.data_dir)))
     }
 
-    /// The last backup of the cluster whose archive this one follows; `None`: it follows none.
+    /// Returns the method that restores the last backup of the cluster whose archive this one follows, or `None` if it follows no archive.
     pub(super) async fn followed_backup(
         &self,
         upstream: &Upstream,

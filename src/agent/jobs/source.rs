@@ -1,4 +1,4 @@
-//! A copy is made by programs of its source's major version, which need not be the one that this member has served so far.
+//! Selects the binaries for a copy. They must have the source's major version, which may differ from the one that this member has run so far.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::types::PgVersion;
 use super::Work;
 
 impl Work {
-    /// A copy of this `Work` with the programs that suit the source. `None`: the present ones do, or the source does not say, and the copy will
-    /// tell why.
+    /// Returns a copy of this `Work` with the binaries that match the source. Returns `None` if the present ones match, or if the source does not
+    /// report its version, in which case the copy itself reports the error.
     pub(super) async fn with_programs_of(&self, from: &Upstream) -> anyhow::Result<Option<Work>> {
         let Some(address) = address_of(from) else {
             return Ok(None);
@@ -35,7 +35,7 @@ impl Work {
         Ok(Some(fitting))
     }
 
-    /// A copy of this `Work` with the programs of this major version. `whose` names the data that need them.
+    /// Returns a copy of this `Work` with the binaries of this major version. `whose` names the data's origin in the error message.
     pub(super) async fn served_by(&self, version: PgVersion, whose: &str) -> anyhow::Result<Work> {
         let programs = majors::of(self.settings(), version).await.ok_or_else(|| {
             anyhow!(

@@ -1,4 +1,4 @@
-//! Stopping the server: what is done while its clients are still served, how they are parted from it, and where its history ends.
+//! Stops the server: the preparations while clients are still served, the end of their sessions, and the final WAL position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::agent::instance::callbacks::Known;
 use crate::agent::job::{Ended, Reporter};
 
 impl Work {
-    /// A stop is as long as its checkpoint; most of that can be done while clients are still served.
+    /// Runs a checkpoint while clients are still served. That shortens the shutdown checkpoint, which takes most of a stop's time.
     pub(super) async fn checkpoint_before_stop(&self) {
         let checkpoint = async {
             Target::local(self.settings())
@@ -41,7 +41,7 @@ impl Work {
         }
     }
 
-    /// The job of a stop alone.
+    /// Runs a stop job, as opposed to a stop within another job.
     pub(super) async fn stop(
         &self,
         mode: StopMode,
@@ -86,8 +86,8 @@ impl Work {
         Ok(self.stopped(positions).await)
     }
 
-    /// Stops a running server; before that the operator's script has its time (spec/postgres-management.md §4.1), whatever it stops for,
-    /// within the `bound` of the whole. Not in an immediate stop, where Patroni runs it, too: whoever lost the key stops at once.
+    /// Stops a running server. The `before_stop` script runs first (spec/postgres-management.md §4.1), whatever the reason for the stop, and counts
+    /// towards `bound`. Unlike in Patroni, an immediate stop skips it, because a member that has lost the key must stop at once.
     pub(super) async fn stop_server(
         &self,
         postmaster: &Postmaster,
@@ -97,7 +97,7 @@ impl Work {
         moments: &mut impl Hooks,
     ) -> anyhow::Result<stop::Stopped> {
         let began = clock::now();
-        // An immediate stop is for a server that must take no write any more: it waits for nobody.
+        // An immediate stop is for a server that must accept no more writes, so it waits for nothing.
         if mode == Mode::Immediate {
             return Ok(stop::stop(self.settings(), postmaster, mode, bound, moments).await?);
         }
@@ -117,7 +117,7 @@ impl Work {
                 tracing::warn!("{error}");
             }
         }
-        // Then, and not before the script: the traffic that waits can wait only so long (spec/ha.md §7.2).
+        // Notify Citus only after the script, because the paused traffic can wait only for a limited time (spec/ha.md §7.2).
         self.tell_citus(Phase::BeforeDemote).await;
         let bound = bound.map(|bound| bound.saturating_sub(clock::now().since(began)));
         let mut drained = Drained {
@@ -155,8 +155,8 @@ impl Work {
     }
 }
 
-/// What consumers of logical slots get to confirm everything. `None`: nobody asks who they are, as the lease is about to end, and a server that
-/// hangs could take until then to answer.
+/// Returns how long consumers of logical slots get to confirm all WAL. Returns `None` if they are not even looked up: the lease is about to end, and
+/// a hanging server could take until then to answer.
 fn time_for_consumers(sessions: Sessions, bound: Option<Duration>) -> Option<Duration> {
     match (sessions, bound) {
         (Sessions::DrainedForUpgrade, _) => Some(consumers::BEFORE_UPGRADE),
@@ -175,10 +175,10 @@ struct Drained<'a, Inner> {
 
 #[async_trait(?Send)]
 impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
-    /// A server that cannot be asked is stopped all the same.
+    /// Finds the consumers of logical slots and drains the sessions. A server that does not answer is stopped all the same.
     async fn before_signal(&mut self) -> Consumers {
         let (work, limit) = (self.work, self.limit);
-        // Before the sessions end: nothing may come between their end and the signal.
+        // Find the consumers first, because nothing may come between the end of the sessions and the signal.
         let consumers = match self.consumers {
             Some(patience) => Consumers::find(work.settings(), patience).await,
             None => Consumers::default(),
@@ -186,7 +186,7 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
         if limit.is_zero() {
             return consumers;
         }
-        // Routers send nobody here from this moment on; the end of the job takes it back.
+        // From here on, routers send no clients to this member. The flag is cleared when the job ends.
         work.view
             .send_modify(|view| Arc::make_mut(view).draining = true);
         match drain::drain(work.settings(), limit).await {
@@ -247,7 +247,7 @@ mod tests {
         for sessions in [Sessions::Drained, Sessions::DrainedForUpgrade] {
             assert!(time_for_consumers(sessions, left).is_some());
         }
-        // Without a limit it would wait for a consumer for ever.
+        // A stop without a limit would otherwise wait for a consumer for ever.
         assert!(time_for_consumers(Sessions::CutOff, None).is_some());
     }
 }

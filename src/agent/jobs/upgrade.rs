@@ -1,4 +1,4 @@
-//! The data get another major version, while no server runs on them: those of the leader by `pg_upgrade`, the others' by a copy.
+//! Upgrades the data to another major version while the server is stopped: the leader's with `pg_upgrade`, the other members' by a copy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,12 +18,13 @@ use crate::{causes, clock};
 
 use super::{Ended, Reporter, Sessions, Work};
 
-/// For the archive to take another segment of the last WAL before the upgrade: nobody can write meanwhile. It had all before.
+/// How long the archive may take to accept at least one more segment before the upgrade. Writes are down meanwhile, and the archive was up to date
+/// before.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(20);
-/// For a standby to stop that is of no use any more.
+/// How long a standby with data from before the upgrade may take to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// Why there can be no second copy beside the data; `None`: there can.
+/// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
 fn no_place_beside(data_dir: &Path) -> Option<String> {
     if let Err(error) = Occasion::Upgrade.begin(data_dir) {
         return Some(error.to_string());
@@ -43,7 +44,7 @@ fn no_place_beside(data_dir: &Path) -> Option<String> {
     ))
 }
 
-/// The present data have their name back when the job ends without having replaced them, also where it is dropped.
+/// Restores the name of the old data's control file if the job ends, or is dropped, without having replaced the data.
 struct Reversible<'a>(&'a Work);
 
 impl Drop for Reversible<'_> {
@@ -56,7 +57,7 @@ impl Drop for Reversible<'_> {
 }
 
 impl Work {
-    /// Makes the prepared directory of the present one, and puts it in its place.
+    /// Upgrades the present data into the prepared directory, which then replaces the data directory.
     pub(super) async fn upgrade(&self) -> anyhow::Result<()> {
         let done = self.replace_by_upgraded().await;
         if let Err(error) = &done {
@@ -70,13 +71,13 @@ impl Work {
         let data_dir = &settings.data_dir;
         let prepared = Prepared::read(data_dir)?;
         let before = control::read(settings).await?.system_id;
-        // Nobody asks this directory for it any more, unless the upgrade fails.
+        // Archive all WAL first, because this directory is not used again unless the upgrade fails.
         let archives = self.archive_everything().await?;
         let _reversible = Reversible(self);
         for gone in prepared.link(settings).await? {
             tracing::warn!("not known any more, and left out: {gone}");
         }
-        // Whoever leads by then goes on with the data of before, and so does this member.
+        // Without the lease, another leader continues with the old data, so this member must keep it too.
         if self.leased && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; the data stay as they were");
         }
@@ -93,8 +94,8 @@ impl Work {
         Ok(())
     }
 
-    /// Hands the archive what the server has written until it stopped, for as long as it takes some. What it does not take would be gone with the old
-    /// data. Whether there is an archive.
+    /// Archives the WAL that the server wrote before it stopped, for as long as the archive makes progress. Unarchived WAL would be lost with the old
+    /// data. Returns whether there is an archive.
     ///
     /// The last segment stays out, because the server goes on writing in it if the upgrade fails. It holds only the shutdown checkpoint:
     /// a server that archives switches to a new segment before it writes that record.
@@ -116,8 +117,8 @@ impl Work {
         }
     }
 
-    /// Copies the upgraded data of the leader. Until that is done only the leader has them, so what is here stays where there is room for both:
-    /// if the leader is lost meanwhile, the cluster can go on with that.
+    /// Copies the leader's upgraded data. Until that is done only the leader has it, so the old data is kept if there is room for both. If the leader
+    /// is lost meanwhile, the cluster can continue with the old data.
     pub(super) async fn follow_upgrade(
         &self,
         from: &Upstream,
@@ -131,7 +132,7 @@ impl Work {
             tracing::warn!("the data from before the upgrade are given up first: {reason}");
             return self.replace(from, because, reporter).await;
         }
-        // Nobody shall read what was true before the upgrade.
+        // Stop the standby, so that clients do not read stale data from before the upgrade.
         if let Some(postmaster) = self.postmaster() {
             let limit = Some(STOP_LIMIT);
             let sessions = Sessions::Drained;
@@ -146,7 +147,7 @@ impl Work {
         }
         place.data_dir = Occasion::Upgrade.grows(data_dir);
         let copied = beside.copy_from(from, Some(because), reporter).await?;
-        // The leader may still have had there what its own upgrade has replaced.
+        // The copy may include the old data that the leader kept from its own upgrade.
         Occasion::Upgrade.clear_copy(&beside.settings().data_dir)?;
         let before = Occasion::Upgrade.exchange(data_dir)?;
         if let Err(error) = directory::remove(&before, directory::Removal::ReplacedByUpgrade) {

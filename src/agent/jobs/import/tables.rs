@@ -1,5 +1,5 @@
-//! The rows of an imported database and its constraints, each table's with the rights of its owner: what constraints, domains and generated columns
-//! call for a row is then called by nobody who may do more.
+//! Restores the rows and constraints of an imported database, each table with the rights of its owner. Functions that constraints, domains and
+//! generated columns call then never run with more rights than that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,11 +13,11 @@ use crate::postgres::process::binaries;
 
 use super::{Copy, rows};
 
-/// Who owns the tables of a database and its constraints: role by catalog and OID, as the dump's list has them.
+/// The owner of each table and check constraint of a database, by catalog and OID as the dump's list has them.
 pub(super) type Owners = BTreeMap<(u32, u32), String>;
 
 impl Copy<'_> {
-    /// As the source says.
+    /// Reads the owners of a database's tables and check constraints from the source.
     pub(super) async fn owners(&self, database: &str) -> anyhow::Result<Owners> {
         let query = "SELECT 0::pg_catalog.oid, oid, pg_catalog.pg_get_userbyid(relowner) FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p') \
                      UNION ALL SELECT c.tableoid, c.oid, pg_catalog.pg_get_userbyid(COALESCE(t.relowner, d.typowner)) \
@@ -31,7 +31,7 @@ impl Copy<'_> {
         Ok(found.into_iter().filter_map(owner).collect())
     }
 
-    /// Restores this section of the dump into the tables that are there.
+    /// Restores this section of the dump into the existing tables.
     pub(super) async fn restore(
         &self,
         section: &str,
@@ -50,7 +50,7 @@ impl Copy<'_> {
         let superusers: BTreeSet<String> = superusers.into_iter().flatten().collect();
 
         let shares = shares(&String::from_utf8_lossy(&listed), owners, &superusers)?;
-        // The superuser is the last: what he restores may belong to a constraint, as a comment does.
+        // The superuser goes last, because its entries, such as comments, may depend on a constraint.
         for (owner, entries) in shares.into_iter().rev() {
             fs::write(&chosen, entries).with_context(|| format!("write {}", chosen.display()))?;
             let Some(owner) = owner else {
@@ -90,8 +90,8 @@ impl Copy<'_> {
     }
 }
 
-/// The numbers of the entries that each role restores, one on a line. `None` is the superuser, who restores what evaluates nobody's expressions,
-/// such as large objects, and the tables of superusers.
+/// Returns the numbers of the entries that each role restores, one per line. The key `None` is the superuser. It restores the tables of superusers,
+/// and entries that evaluate no user's expressions, such as large objects.
 fn shares<'a>(
     list: &str,
     owners: &'a Owners,

@@ -51,7 +51,7 @@ pub use start::start;
 pub enum End {
     /// It was told to stop, and PostgreSQL is stopped (or left alone in pause).
     Clean,
-    /// It gave up; the log says why.
+    /// The agent gave up, and has logged the reason.
     Failure,
 }
 
@@ -64,7 +64,7 @@ pub struct Agent {
     dynamic: config::dynamic::Dynamic,
     applied: AppliedConfig,
     settings: ha::observation::Settings,
-    /// Where the loop tells systemd how it is.
+    /// Reports the loop's state to systemd.
     systemd: crate::systemd::Notifier,
 
     store: Store,
@@ -101,7 +101,7 @@ pub struct Agent {
 
     outage: Outage,
     timer: LoopTimer,
-    /// `None`: no Citus here.
+    /// The Citus task, or `None` if Citus is not configured.
     citus: Option<tasks::citus::Citus>,
     slots: instance::slots::Slots,
     retention: crate::slots::Retention,
@@ -109,7 +109,7 @@ pub struct Agent {
     counters: Counters,
 }
 
-/// The background connections through which this member hears that others are alive.
+/// The background connections that show whether the other members are alive.
 struct Monitors {
     peers: leadership::peer_heartbeat::PeerHeartbeat,
     leader: leadership::leader_monitor::LeaderMonitor,
@@ -119,16 +119,16 @@ struct Monitors {
 
 /// The promises of failsafe mode, in both directions.
 struct Failsafe {
-    /// The word given to a leader in failsafe mode.
+    /// This member's promise to a leader not to take the leader key.
     pledge: leadership::failsafe::Pledge,
-    /// The members' word given to this leader.
+    /// The promises that the other members have made to this leader.
     agreement: leadership::failsafe::Agreement,
 }
 
 /// When replication to or from this member was last seen to work, or was checked.
 #[derive(Default)]
 struct ReplicationTimes {
-    /// When a standby's WAL receiver was last seen to have said something.
+    /// When this server was last seen to receive a message from a standby's WAL receiver.
     standbys_heard: Option<Moment>,
     /// When this standby was last seen to have received WAL.
     received_at: Option<Moment>,
@@ -152,9 +152,9 @@ struct Inbox {
 /// When the present interruption of writes began, if there is one.
 #[derive(Default)]
 struct Outage {
-    /// Since when the leader's PostgreSQL goes down.
+    /// When the leader was first seen to report its PostgreSQL as stopping or stopped.
     leader_stops_since: Option<Moment>,
-    /// Since when this node saw that nobody leads, or had the key without taking writes.
+    /// When the failover began: the leader fell silent, the key was seen free, or this node held the key and did not yet accept writes.
     leaderless_since: Option<Moment>,
 }
 
@@ -168,14 +168,14 @@ struct Logged {
     sample_error: Option<String>,
 }
 
-/// When the store last answered, and what is wrong with it now.
+/// When the store last answered, and its current error.
 struct StoreHealth {
     heard: Option<Moment>,
     heard_wall: WallTime,
-    /// When the store last answered a question that no cache can answer: when it was asked.
+    /// When the last successful request was sent that the store itself, not a cache, had to answer.
     answered: Option<Moment>,
     error: Option<String>,
-    /// It answers, and lets this member read nothing: what a watch has told before says nothing of that.
+    /// The store answers but denies this member read access. A snapshot cached from a watch would hide that.
     refuses: bool,
 }
 
@@ -183,7 +183,7 @@ struct StoreHealth {
 struct AppliedConfig {
     revision: Option<crate::types::Revision>,
     compared_initial_settings: bool,
-    /// The role for which the settings in force were put together.
+    /// The role for which the current settings were built.
     role: Option<Role>,
     cached_document: Option<serde_json::Map<String, serde_json::Value>>,
 }
@@ -192,7 +192,7 @@ struct AppliedConfig {
 struct TaskSettings {
     postgres: watch::Sender<crate::postgres::Settings>,
     api: watch::Sender<Arc<crate::api::Settings>>,
-    /// What whoever makes the backups goes by.
+    /// The configuration of the backup task.
     backup: watch::Sender<Option<Arc<config::Backup>>>,
     /// The password with which poolers look users up.
     pooler: watch::Sender<Option<config::Secret>>,
@@ -202,11 +202,11 @@ struct TaskSettings {
 struct LoopTimer {
     next_turn: Moment,
     wake_at: Option<Moment>,
-    /// Nothing but the timer woke the loop since the code was last given back.
+    /// The code pages have been released from memory, and only the timer or the store has woken the loop since.
     rests: bool,
 }
 
-/// Where others find this node.
+/// The addresses at which other members and clients reach this node.
 struct Addresses {
     conn_url: String,
     api_url: String,
@@ -224,7 +224,7 @@ impl Addresses {
 }
 
 impl Agent {
-    /// A turn no later than this.
+    /// Schedules the next turn for `at` at the latest.
     fn wake_by(&mut self, at: Moment) {
         self.timer.wake_at = Some(self.timer.wake_at.map_or(at, |sooner| sooner.min(at)));
     }
@@ -264,7 +264,7 @@ impl Signals {
         }
     }
 
-    /// Resolves when told to stop; a reload meanwhile has nothing to reload yet.
+    /// Resolves on a signal to stop. Ignores a reload signal, because there is nothing to reload during start-up.
     async fn stop(&mut self) {
         while self.next().await != SignalRequest::Stop {}
     }

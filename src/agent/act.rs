@@ -1,4 +1,4 @@
-//! Carries out one step that the core has decided. What it learns goes back into the observation.
+//! Carries out one step that the core has decided, and records the result in the observation.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) enum Next {
 }
 
 impl Agent {
-    /// Carries one step out.
+    /// Carries out one step.
     pub(super) async fn act(&mut self, step: Step, why: &Why, obs: &mut Observation) -> Next {
         match step {
             Step::Rest => {}
@@ -68,7 +68,7 @@ impl Agent {
                 if obs.postgres.process == (Process::Down { crashed: true }) {
                     self.backoff.crashed(clock::now());
                 }
-                // Whoever has asked for a start waits for it, and not for the pause after earlier ones.
+                // A start that was requested through the API skips the backoff, because the client is waiting.
                 let is_asked = self.inbox.restarting.is_some();
                 if let Some(at) = self.backoff.not_before(&job, clock::now())
                     && !is_asked
@@ -113,7 +113,7 @@ impl Agent {
         Next::Again
     }
 
-    /// Awaits a store call for no longer than the lease allows; past that its outcome is unknown.
+    /// Awaits a store call for no longer than the lease allows. After a timeout, the outcome is unknown.
     async fn bounded<T, F>(&self, call: F) -> dcs::Write<T>
     where
         F: Future<Output = dcs::Write<T>> + Send,
@@ -197,12 +197,12 @@ impl Agent {
         }
     }
 
-    /// How long what the store has just granted counts.
+    /// How long this member relies on a lease that the store has just granted.
     fn lease_term(&self) -> Duration {
         crate::ha::lease_term(&self.settings, self.store.keeps_leases())
     }
 
-    /// The store holds for us again what the members have kept.
+    /// Ends the members' failsafe agreement, because the store has confirmed the lease again.
     fn end_agreement(&mut self, obs: &mut Observation) {
         if self.failsafe.agreement.until.is_some() {
             tracing::info!("failsafe mode ends: the store has confirmed the lease");
@@ -211,13 +211,13 @@ impl Agent {
         obs.failsafe.agreed_until = None;
     }
 
-    /// Tells everyone who depends on the lease how long it holds: the promotion job, init's guard, the API.
+    /// Passes the lease's deadline on to the promotion job and to init's guard.
     pub(super) fn confirm_lease(&mut self) {
         self.lead.confirm(self.settings.ttl, self.settings.pause);
     }
 
-    /// Init guards PostgreSQL as long as it is, or may become, a primary: with or without a lease. The last promise stands until
-    /// the opposite is proven, also when the lease is gone.
+    /// Keeps init's guard armed while PostgreSQL is or may become a primary, even after the lease is gone. The last deadline stays in force until
+    /// PostgreSQL provably cannot accept writes, or the cluster is paused.
     pub(super) fn tend_guard(&mut self, obs: &Observation) {
         if self.settings.pause || !crate::ha::may_write(obs) {
             self.disarm();
@@ -267,7 +267,7 @@ impl Agent {
         obs.lease = self.lead.view();
     }
 
-    /// Our record of the lease ends; nobody may act on it any more.
+    /// Drops the local record of the lease, so that nothing can act on it any more.
     fn forget_lease(&mut self, why: &Why) {
         if self.lead.end().is_some() {
             tracing::warn!("the leader key is not ours any more: {why}");
@@ -304,7 +304,7 @@ impl Agent {
         obs.lease = None;
     }
 
-    /// Callbacks of a server that is still shutting down learn that it leads no more.
+    /// Records that the leader key is gone while the server is still shutting down, so that its callbacks get the role `demoted`.
     fn key_is_given_away(&self) {
         if matches!(self.job.running(), Some(Job::Stop { .. })) {
             self.instance.caller.known().gave_key_away();
@@ -391,7 +391,7 @@ impl Agent {
                 let replaced = (cluster.unreadable.iter())
                     .find(|document| document.key == Document::Config.key());
                 if let Some(replaced) = replaced.filter(|_| reply == Outcome::Done) {
-                    // Somebody's work, of which this line is now the only copy.
+                    // This log line is the only remaining copy of what the user wrote.
                     tracing::warn!(
                         "the config key could not be understood and has the last known configuration again; it was: {}",
                         replaced.text
@@ -468,7 +468,7 @@ impl Agent {
         obs.store = self.load(Freshness::Latest).await;
     }
 
-    /// Writes `synchronous_standby_names` and waits a moment until a running server has it in force.
+    /// Writes `synchronous_standby_names` and waits briefly for a running server to apply it.
     async fn set_synchronous_names(&mut self, names: StandbyNames) -> Outcome {
         let limit = self.budget(FILES_LIMIT);
         let text = self.instance.set_standby_names(names, limit).await;
@@ -510,14 +510,14 @@ impl Agent {
         outcome(&reply)
     }
 
-    /// The way to the other members, as this cluster's.
+    /// Returns a client for the other members, restricted to this cluster's scope and system identifiers.
     pub(super) fn members(&self) -> Members {
         let cluster = self.last_cluster.as_deref();
         let system_ids = cluster.map(Cluster::system_ids).unwrap_or_default();
         self.peers.of(&self.loaded.config.scope, system_ids)
     }
 
-    /// Asks members for their status, each no longer than its own patience and none longer than the lease allows.
+    /// Asks members for their status. Each has its own timeout, which is shortened to what the lease allows.
     async fn ask_peers(&mut self, whom: &[Asked]) -> Vec<Peer> {
         let longest = self.budget(Duration::from_secs(2));
         let members = self.members();
@@ -529,7 +529,7 @@ impl Agent {
     }
 }
 
-/// What the log says of a leader key that was got for this reason, where nothing else is said of it.
+/// Returns the log line for a leader key that was acquired for this reason, or `None` if the reason needs no line of its own.
 fn said_of_a_key(why: &Why) -> Option<String> {
     match why {
         Why::PrimaryTakesFreeKey => Some("acquired session lock as a leader".to_owned()),
@@ -538,7 +538,7 @@ fn said_of_a_key(why: &Why) -> Option<String> {
     }
 }
 
-/// The ways to come by the lease.
+/// The ways to obtain the lease.
 #[derive(Debug, Clone, Copy)]
 enum Grant {
     Acquire,
@@ -547,8 +547,8 @@ enum Grant {
     Take,
 }
 
-/// What the answer to a renewal says of the lease. A store that rejects the request (a token that ran out, rights that were taken) has
-/// not said that the key is somebody else's: the lease goes on to its end, and no error of a store ends it sooner.
+/// Interprets the reply to a renewal. A rejected request (an expired token, revoked rights) does not show that another member holds the key, so it
+/// counts as unknown. The lease then runs to its end: no store error shortens it.
 fn renewal(reply: &dcs::Write) -> Outcome {
     match reply {
         dcs::Write::Refused(dcs::Refusal::Rejected(_)) => Outcome::Unknown,

@@ -1,6 +1,6 @@
-//! Work on files beside the loop, with a limit: a disk that hangs lets nobody go who has asked it for something, not even to be killed.
+//! Runs file operations beside the loop, with a time limit. A hanging disk blocks its caller, which then cannot even be killed.
 //!
-//! One worker handles its requests in order, even those that nobody waits for any more: an older write never follows a newer one.
+//! A worker handles its requests in order, including those whose caller has timed out, so an older write never follows a newer one.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -10,14 +10,14 @@ use crate::clock;
 use crate::mutex::lock;
 use crate::types::Moment;
 
-/// One thread at a time, and none while there is nothing to do.
+/// Runs blocking operations one at a time. It uses no thread while it is idle.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BlockingWorker {
     turn: Arc<tokio::sync::Mutex<()>>,
     began: Arc<Mutex<Option<Moment>>>,
 }
 
-/// Tells when it is over, whatever ends it.
+/// Marks the worker as busy until it is dropped, which also happens on a panic.
 struct AtWork(Arc<Mutex<Option<Moment>>>);
 
 impl AtWork {
@@ -34,10 +34,11 @@ impl Drop for AtWork {
 }
 
 impl BlockingWorker {
-    /// Does it and waits for the result.
+    /// Runs `work` and waits for the result.
     ///
     /// # Errors
-    /// [`io::ErrorKind::TimedOut`]: not within `limit`. If it has begun it is done as soon as the disk answers.
+    /// Returns [`io::ErrorKind::TimedOut`] if `work` has not finished within `limit`. Work that has begun still completes once the disk answers.
+    /// Returns another error if `work` panics.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -47,7 +48,7 @@ impl BlockingWorker {
             let text = format!("the disk has not answered within {} ms", limit.as_millis());
             io::Error::new(io::ErrorKind::TimedOut, text)
         };
-        // Somebody has waited for it already.
+        // Fail at once if the running operation has already hung for `limit`.
         let hangs = |since| clock::now().since(since) >= limit;
         if self.at_work_since().is_some_and(hangs) {
             return Err(late());
@@ -66,7 +67,7 @@ impl BlockingWorker {
             .unwrap_or_else(|_| Err(late()))
     }
 
-    /// Begins it, unless something is at work; nobody waits for it.
+    /// Starts `work` without waiting for it. Does nothing if the worker is busy.
     pub(super) fn begin(&self, work: impl FnOnce() + Send + 'static) {
         let Ok(turn) = Arc::clone(&self.turn).try_lock_owned() else {
             return;
@@ -78,12 +79,12 @@ impl BlockingWorker {
         });
     }
 
-    /// Waits until what was begun before is done.
+    /// Waits until all earlier work is done.
     pub(super) async fn settled(&self) {
         let _turn = self.turn.lock().await;
     }
 
-    /// Since when what is at work has been; `None`: nothing is.
+    /// Returns when the running operation began, or `None` if the worker is idle.
     pub(super) fn at_work_since(&self) -> Option<Moment> {
         *lock(&self.began)
     }

@@ -1,4 +1,4 @@
-//! What people ask of this node through the API: queued for the core, answered when it has decided or the work is done.
+//! Commands from the API. Requests are queued for the core, and answered once it has decided or the work is done.
 
 use std::time::Duration;
 
@@ -29,14 +29,14 @@ enum Reply {
     Reinitialize(oneshot::Sender<ReinitializeOutcome>),
 }
 
-/// Sends an answer; the asker may have gone away, which is its business.
+/// Sends an answer. It is not an error if the client has gone away.
 fn send<T>(reply: oneshot::Sender<T>, answer: T) {
     if reply.send(answer).is_err() {
         tracing::debug!("nobody waits for the answer any more");
     }
 }
 
-/// What ends a restart; a server that was down has nothing to be stopped.
+/// Whether the end of this job completes a restart request. Plain starts count, because a server that is down needs no stop.
 fn is_start(job: &Job) -> bool {
     match job {
         Job::Restart { .. } | Job::StartPrimary { .. } | Job::StartStandby { .. } => true,
@@ -53,7 +53,7 @@ fn is_start(job: &Job) -> bool {
     }
 }
 
-/// A restart of the server with the data that it has.
+/// Whether the request is a restart that keeps the current data.
 fn is_plain(request: &Request) -> bool {
     matches!(
         request,
@@ -65,7 +65,7 @@ fn is_plain(request: &Request) -> bool {
 }
 
 impl Agent {
-    /// A restart that was accepted and did not begin in the same turn is not going to.
+    /// Reports a restart as failed if it was accepted but did not begin in the same turn, because it never will.
     pub(super) fn settle_requests(&mut self) {
         if self.job.running().is_none()
             && !self.memory.has_accepted()
@@ -75,7 +75,7 @@ impl Agent {
         }
     }
 
-    /// Takes a command in; `true` = a turn is due.
+    /// Handles or queues a command. Returns `true` if a turn is due.
     pub(super) fn accept(&mut self, command: Command) -> bool {
         match command {
             Command::Wake => true,
@@ -180,7 +180,7 @@ impl Agent {
                 send(reply, lifelines.filter(|_| mine == Some(&session)));
                 false
             }
-            // The responder task has answered it already (`failsafe`).
+            // The responder task in `failsafe` answers these before they reach the loop.
             Command::FailsafePing { reply, .. } => {
                 send(reply, FailsafeOutcome::NotEnabled);
                 false
@@ -199,7 +199,7 @@ impl Agent {
         }
     }
 
-    /// A comparison of histories only reads: what people ask for goes first, and it is made again.
+    /// Cancels a running comparison of histories in favour of an operator's request. The comparison only reads, and is repeated later.
     fn make_way(&mut self) {
         if matches!(self.job.running(), Some(Job::CheckDivergence { .. })) {
             self.job.cancel();
@@ -212,8 +212,8 @@ impl Agent {
             .filter(|job| !matches!(job, Job::CheckDivergence { .. }))
     }
 
-    /// A restart is under way that nobody waits for, as when a standby needs the primary's higher `max_connections`. Who asks for one
-    /// meanwhile gets that one: it is what `patronictl restart` of a whole cluster meets after such a change.
+    /// Whether a restart is running that no client waits for, as when a standby needs the primary's higher `max_connections`. A restart request that
+    /// arrives meanwhile joins it. `patronictl restart` of a whole cluster meets this case after such a change.
     fn restarts_by_itself(&self) -> bool {
         matches!(self.job.running(), Some(Job::Restart { .. })) && self.inbox.restarting.is_none()
     }
@@ -241,18 +241,18 @@ impl Agent {
         });
     }
 
-    /// A due scheduled restart becomes a request (spec/ha.md §10.2): never while paused or without a leader; a postmaster that
-    /// was restarted since cancels it; more than 1.5 loop_wait late is stale.
+    /// Turns a scheduled restart into a request when it is due (spec/ha.md §10.2), but not while the cluster is paused or has no leader. The restart
+    /// is dropped if the postmaster has been restarted since, or if it is more than 1.5 `loop_wait` late.
     pub(super) fn scheduled_restart_due(&mut self) {
         let started = self.instance.postmaster_start_time();
         let Some(restart) = &mut self.inbox.scheduled_restart else {
             return;
         };
-        // It was asked for while the server was starting: the one that runs then is meant.
+        // The restart was scheduled while the server was starting, so it applies to the postmaster that comes up.
         if restart.postmaster_start_time.is_none() {
             restart.postmaster_start_time = started;
         }
-        // A server that does not answer in this turn has not been restarted for that.
+        // A server that does not answer in this turn does not count as restarted.
         if let (Some(then), Some(now)) = (restart.postmaster_start_time, started)
             && then != now
         {
@@ -268,7 +268,7 @@ impl Agent {
             .is_some_and(|cluster| !cluster.is_unlocked());
         let late_ms = clock::wall().0 - restart.at.0;
         if late_ms < 0 {
-            // On time, not with the next regular turn.
+            // Wake at the scheduled time instead of waiting for the next regular turn.
             let left = Duration::from_millis(late_ms.unsigned_abs());
             self.wake_by(clock::now() + left);
             return;
@@ -293,7 +293,7 @@ impl Agent {
         }
     }
 
-    /// The core's verdict on the oldest request.
+    /// Applies the core's decision to the oldest pending request.
     pub(super) fn answer(&mut self, result: Result<(), Refused>, why: &Why) {
         let Some(pending) = self.inbox.pending.pop_front() else {
             return;
@@ -344,7 +344,7 @@ impl Agent {
         }
     }
 
-    /// A restart makes way for another job: whoever waits for it learns that it will not end.
+    /// Reports failure to the client that waits for a restart, because another job is about to replace that restart.
     pub(super) fn give_up_restart(&mut self) {
         if self.job.running().is_some_and(is_start)
             && let Some(reply) = self.inbox.restarting.take()
@@ -353,7 +353,7 @@ impl Agent {
         }
     }
 
-    /// Answers whoever waits for the restart that has just ended.
+    /// Answers the client that waits for the restart that has just ended.
     pub(super) fn settle_restart(&mut self) {
         if let Some((job, ended)) = self.job.ended()
             && is_start(job)

@@ -21,7 +21,7 @@ impl LogDedup {
         true
     }
 
-    /// The problem is over, so its next occurrence is logged again.
+    /// Marks the problem as over, so that its next occurrence is logged again.
     pub(super) fn forget(&mut self) {
         self.0.clear();
     }
@@ -42,7 +42,7 @@ pub(super) struct LoggedProblems {
     pub(super) turn: LogDedup,
     /// Commits wait for a standby.
     pub(super) standbys: LogDedup,
-    /// Nothing here can serve the data.
+    /// No binaries match the data directory's major version.
     pub(super) programs: LogDedup,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn without_times(line: &str) -> String {
     kept + rest
 }
 
-/// What follows a unit of time; `None`: there is none.
+/// Returns the text after a leading unit of time, or `None` if it does not begin with one.
 fn without_unit(text: &str) -> Option<&str> {
     let text = text.strip_prefix(' ').unwrap_or(text);
     ["ms", "µs", "s"].iter().find_map(|unit| {

@@ -1,4 +1,4 @@
-//! What the loop measures of itself, for `/metrics`.
+//! The loop's measurements of itself, for `/metrics`.
 
 use crate::ha::observation::{Observation, Position};
 use crate::types::Moment;
@@ -6,8 +6,8 @@ use crate::types::Moment;
 use super::Agent;
 
 impl Agent {
-    /// Times a take-over: from the last sign of life of a leader that fell silent, else from the turn in which nobody led, or the key was ours
-    /// and PostgreSQL still a standby; until it takes writes.
+    /// Measures how long a failover takes, up to the moment this node accepts writes. It counts from the last sign of life of a leader that fell
+    /// silent. Otherwise it counts from the first turn in which the key was free, or this node held it and was still a standby.
     pub(super) fn time_failover(&mut self, began: Moment, now: Moment, obs: &Observation) {
         let unlocked = obs.cluster().is_some_and(|cluster| cluster.is_unlocked());
         let leads = self.lead.is_held();
@@ -27,7 +27,7 @@ impl Agent {
                 self.outage.leaderless_since = silence.map(|silence| silence.since);
             }
             Some(Position::Standby { .. }) if leads || unlocked => {
-                // A standby leader stays one for as long as its cluster does.
+                // A standby leader is not promoted while its cluster is a standby cluster, so there is nothing to measure.
                 if self.settings.standby_cluster.is_none() {
                     self.outage.leaderless_since.get_or_insert(began);
                 }

@@ -1,4 +1,4 @@
-//! Builds the local half of the observation, and looks after what a job's end changed.
+//! Builds the local half of the observation, starts jobs, and records their results.
 
 use std::time::Duration;
 
@@ -20,17 +20,17 @@ use super::jobs::Work;
 use super::publish::state_during;
 use super::{Agent, FILES_LIMIT};
 
-/// How long one status query may hold up a turn, at most; with a short lease a quarter of it.
+/// How long one status query may delay a turn. The limit is a quarter of `ttl` if that is shorter.
 const SAMPLE_LIMIT: Duration = Duration::from_secs(3);
-/// How often a standby looks at its own position while its leader stops.
+/// How often a standby checks its own WAL position while its leader is stopping.
 const WHILE_LEADER_STOPS: Duration = Duration::from_millis(100);
-/// After that it is no hand-over any more, and the timer will do.
+/// How long a standby checks more often while its leader stops. A longer stop is not a switchover, so the regular timer is enough.
 const LEADER_STOPS_FOR: Duration = Duration::from_secs(10);
-/// How long the statements at the end of a turn may hold it up.
+/// How long each operation at the end of a turn may delay it.
 const UPKEEP_LIMIT: Duration = Duration::from_secs(2);
 
 impl Agent {
-    /// What the local PostgreSQL is doing now.
+    /// Observes the current state of the local PostgreSQL.
     pub(super) async fn observe_postgres(&mut self) -> Local {
         self.take_addresses().await;
         self.instance.bootstrapping = matches!(self.job.running(), Some(Job::Bootstrap));
@@ -53,7 +53,7 @@ impl Agent {
         let standby_configured = self.instance.files.standby;
         let role = self.observe_role(&directory, process, position.as_ref(), standby_configured);
         let seen = state_of(process, self.instance.start_failed);
-        // One that an operator has paused has all the room it needs.
+        // PostgreSQL pauses replay when a limit such as `max_connections` is too low. A pause by an operator does not count here.
         let room = self.instance.sample.as_ref().and_then(|it| it.limits);
         let needed = self.instance.control.as_ref().map(|it| it.limits);
         let replay_paused = needed
@@ -135,7 +135,7 @@ impl Agent {
             }
             Some(Readiness::Accepting) => {
                 self.instance.starting_since = None;
-                // The job that gave it up may have ended before.
+                // The start job may have given up on this server before it became ready.
                 self.instance.start_failed = false;
                 let limit = self.budget(SAMPLE_LIMIT.min(self.settings.ttl / 4));
                 let before = self.instance.sample.clone();
@@ -163,11 +163,11 @@ impl Agent {
         }
     }
 
-    /// No postmaster. What one has left behind may still take writes until it is ended, or at least has no choice any more: while it waits for
-    /// a disk it does not end.
+    /// Returns the process state when there is no postmaster. Its leftover processes may still write, so the server counts as up until they have
+    /// exited or have been killed. A killed process cannot exit while it waits for the disk.
     async fn down(&mut self) -> Process {
         if !self.instance.files.seen {
-            // A server that an earlier agent has left may run.
+            // The disk has not answered yet, so a server left by an earlier agent may be running.
             return Process::Up;
         }
         let limit = self.budget(FILES_LIMIT);
@@ -180,7 +180,7 @@ impl Agent {
         }
     }
 
-    /// A standby that has confirmed more since the last look, or just reported, was heard after that look.
+    /// Records the time of the previous sample in `standbys_heard` if a standby has sent a message since that sample.
     fn hear_standbys(&mut self, before: Option<&Sample>) {
         let (Some(before), Some(now)) = (before, &self.instance.sample) else {
             return;
@@ -196,7 +196,7 @@ impl Agent {
         }
     }
 
-    /// A standby that has received more since the last look has received it after that look.
+    /// Records the time of the previous sample in `received_at` if this standby has received WAL since that sample.
     fn hear_leader(&mut self, before: Option<&Sample>) {
         if let (Some(before), Some(now)) = (before, &self.instance.sample)
             && now.in_recovery
@@ -223,7 +223,7 @@ impl Agent {
                 Role::Promoted
             }
             (_, Process::Up, Some(Position::Standby { .. })) => self.standby_role(),
-            // It runs and does not let this agent in: its files say what it is.
+            // The server runs but rejects this agent, so its files determine the role.
             (_, Process::Up, None) if self.instance.refusal.is_some() => {
                 if standby_configured {
                     self.standby_role()
@@ -231,7 +231,7 @@ impl Agent {
                     Role::Primary
                 }
             }
-            // It runs and does not answer: it is what it was.
+            // The server runs but does not answer, so it keeps its last role.
             (_, Process::Up, None) if self.role != Role::Uninitialized => self.role,
             (_, _, _) if standby_configured => Role::Replica,
             (_, _, _) => Role::Demoted,
@@ -243,7 +243,7 @@ impl Agent {
         role
     }
 
-    /// What a standby here is to the cluster.
+    /// The role that this member has when its server is a standby.
     pub(super) fn standby_role(&self) -> Role {
         if self.lead.is_held() && self.settings.standby_cluster.is_some() {
             Role::StandbyLeader
@@ -252,7 +252,7 @@ impl Agent {
         }
     }
 
-    /// The settings that a server which this job starts will have.
+    /// Prepares the settings for the server that this job starts.
     pub(super) async fn prepare_settings(&mut self, job: &Job) {
         if let Job::StartPrimary { .. } | Job::StartStandby { .. } | Job::Restart { .. } = job {
             self.recognise_superuser().await;
@@ -305,7 +305,7 @@ impl Agent {
             Job::Promote | Job::StartPrimary { .. } | Job::Restart { .. }
         ) && self.lead.is_held()
         {
-            // The guard stands before PostgreSQL can accept its first write.
+            // Arm init's guard before PostgreSQL can accept its first write.
             self.confirm_lease();
         }
         match &job {
@@ -329,7 +329,7 @@ impl Agent {
                     "a promotion was decided without the leader key; the job will refuse it"
                 );
             }
-            // Whoever guards a primary here must not take this server for one.
+            // Disarm the guards, so that they do not take this standby for a primary.
             Job::StartStandby { .. } => self.tend_guard(obs),
             Job::Bootstrap
             | Job::Clone { .. }
@@ -366,7 +366,7 @@ impl Agent {
             patience: self.settings.start_patience(),
             drain_timeout: self.dynamic.drain_timeout,
             view: self.view.clone(),
-            // In a pause a running primary needs no lease; one that is started because somebody asks for it does.
+            // In a paused cluster a running primary needs no lease, but one that is started on request does.
             leased: self.lead.is_held()
                 && (!self.settings.pause || matches!(job, Job::StartPrimary { .. })),
             guard: self.lead.guard().clone(),
@@ -392,8 +392,8 @@ impl Agent {
             .start(job, gate, |reporter| work.run(task, reporter));
     }
 
-    /// Which callback follows the job that begins, if its start of the server is not seen to its end. Those that stop a server first
-    /// say so themselves, once it is down: until then it may all come to nothing.
+    /// Records which callback is due after this job, in case the job ends before the server is up. A job that first stops the server records its
+    /// callback itself once the server is down, because until then the job may come to nothing.
     fn expect_callback(&self, job: &Job) {
         let mut known = self.instance.caller.known();
         known.taken(self.role);
@@ -413,7 +413,7 @@ impl Agent {
         }
     }
 
-    /// What the end of a job changes in what this node knows of itself.
+    /// Updates the agent's state with the result of the job that has just ended.
     pub(super) async fn settle_job(&mut self) {
         let standby_role = self.standby_role();
         let Some((job, ended)) = self.job.ended() else {
@@ -508,7 +508,7 @@ impl Agent {
         self.settle_restart();
     }
 
-    /// Points a running standby elsewhere.
+    /// Points a running standby at another upstream.
     pub(super) async fn follow(&mut self, upstream: &Upstream) {
         self.begin_sparse_wal(upstream);
         let role = self.standby_role();
@@ -519,7 +519,7 @@ impl Agent {
         }
     }
 
-    /// Another member leads, and its PostgreSQL went down just now or is about to.
+    /// Whether another member leads and has recently begun to report its PostgreSQL as stopping or stopped.
     pub(super) fn leader_stops(&mut self, now: Moment) -> bool {
         let leader = self.last_cluster.as_ref().and_then(|cluster| {
             let leader = cluster.leader.as_ref().filter(|it| it.name != self.me)?;
@@ -536,7 +536,7 @@ impl Agent {
         now.since(since) < LEADER_STOPS_FOR
     }
 
-    /// What a turn does besides decisions: slots, the checkpoint after a promotion, the cached configuration.
+    /// Does the work of a turn that needs no decision, such as slots, the checkpoint after a promotion, and the cached configuration.
     pub(super) async fn upkeep(&mut self, obs: &mut Observation) {
         self.scheduled_restart_due();
         self.watch_receiver();
@@ -564,7 +564,7 @@ impl Agent {
             self.keep_following(limit).await;
         }
         if self.leader_stops(clock::now()) {
-            // Its successor is who is seen to have received everything; nothing tells this node when the last of it has come.
+            // The leader picks a successor that it sees has all WAL. No event signals the arrival of the last WAL, so poll for it.
             self.wake_by(clock::now() + WHILE_LEADER_STOPS);
         }
         if matches!(obs.postgres.position, Some(Position::Primary { .. }))
@@ -588,7 +588,7 @@ impl Agent {
     }
 }
 
-/// A server that ended while it was being started has not been asked to either: what counts then is that it cannot be started as it was.
+/// Returns the PostgreSQL state for a process state. A server that exits during its start counts as a failed start, not as a crash.
 fn state_of(process: Process, start_failed: bool) -> PgState {
     match process {
         Process::Up => PgState::Running,
@@ -599,7 +599,7 @@ fn state_of(process: Process, start_failed: bool) -> PgState {
     }
 }
 
-/// How a leader is stopped, in upstream's words; `None`: it is none, or goes on leading.
+/// Returns Patroni's name for this kind of demotion, or `None` if the member is not the leader or remains the leader.
 fn demotion(role: Role, purpose: StopPurpose) -> Option<&'static str> {
     match role {
         Role::Primary | Role::Promoted | Role::StandbyLeader => {}

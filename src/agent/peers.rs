@@ -1,4 +1,4 @@
-//! Asks other members for their status, each no longer than the core's patience with it. The seam for a live channel between peers.
+//! Sends requests to other members, each with the timeout that the core has set. A live channel between members would attach here.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::ha::observation::Peer;
 use crate::peers::{Client, Disagreement, Identity, Members, Namesake};
 use crate::types::{Lsn, MemberName, SystemId};
 
-/// The way to the other members.
+/// The client for the other members.
 pub(super) struct Peers {
     client: Client,
 }
@@ -21,13 +21,13 @@ impl Peers {
         Peers { client }
     }
 
-    /// The members of this cluster.
+    /// Returns a client for the members of the cluster with this scope and these system identifiers.
     pub(super) fn of(&self, scope: &str, system_ids: Vec<SystemId>) -> Members {
         Members::new(self.client.clone(), scope, system_ids)
     }
 
-    /// Asks members in failsafe mode whether they agree, all in parallel, each a second time if the first attempt brings no answer
-    /// (spec/ha.md §14). A yes may tell the member's position.
+    /// Asks the members in parallel to agree to failsafe mode, and retries once if a member is unreachable (spec/ha.md §14). A member that agrees may
+    /// report its WAL position.
     pub(super) async fn agree(
         members: &Members,
         whom: &[Asked],
@@ -67,7 +67,7 @@ impl Peers {
         answers
     }
 
-    /// Tells these members, all in parallel, that a leader needs their word no more. Whoever does not hear of it is bound a little longer.
+    /// Releases these members from their failsafe promise, in parallel. A member that misses the request stays bound until its promise expires.
     pub(super) async fn release(
         members: &Members,
         whom: impl IntoIterator<Item = (MemberName, String)>,
@@ -89,7 +89,7 @@ impl Peers {
         while calls.join_next().await.is_some() {}
     }
 
-    /// Whether another process answers there under this one's name.
+    /// Returns the other process that answers at `api_url` under this member's name, if there is one.
     pub(super) async fn namesake(
         &self,
         api_url: &str,
@@ -100,7 +100,7 @@ impl Peers {
         self.client.namesake(api_url, me, system_ids, limit).await
     }
 
-    /// One answer per asked member, in the order asked. A member that stays silent for its patience counts as unreachable.
+    /// Returns one answer per member, in the order of `whom`. A member that does not answer within its timeout counts as unreachable.
     pub(super) async fn ask(members: &Members, whom: &[Asked], longest: Duration) -> Vec<Peer> {
         let mut answers: Vec<Peer> = whom
             .iter()
@@ -114,7 +114,7 @@ impl Peers {
         let mut replies = members.poll(wanted, longest);
         loop {
             let waited = clock::now().since(began);
-            // The longest patience among those who have not answered yet decides how long to go on.
+            // Wait for the longest timeout among the members that have not answered yet.
             let patience = whom
                 .iter()
                 .zip(&open)

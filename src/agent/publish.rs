@@ -1,4 +1,4 @@
-//! The end of a turn: what others see of this node. The member document, the status document, the view for the API, one log line.
+//! Publishes this node's state at the end of a turn: the member document, the status document, the view for the API, and one log line.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::types::{Lsn, Moment, PgState, Role};
 use super::Agent;
 use super::log_dedup::without_times;
 
-/// A member key that could not be written is not left until the next regular turn: it may have been renewed two turns ago.
+/// How soon a failed write of the member key is retried. The next regular turn may be too late if the last renewal was two turns ago.
 const WRITE_AGAIN: Duration = Duration::from_secs(2);
 
 impl Agent {
@@ -57,21 +57,21 @@ impl Agent {
             self.log_turn(obs, why);
         }
         crate::telemetry::settle();
-        // The API first: it must not wait for the store.
+        // Publish the view first, because the API must not wait for the store.
         self.publish_view(obs, why);
         if matches!(obs.store, StoreView::Fresh(_)) && !self.namesakes.gives_way() {
             self.touch_member(obs).await;
         }
-        // Some stores tell only with a session how long it lasts: until the next turn the others think that this member takes no part in an
-        // early failover.
+        // Some stores reveal how long a session lasts only once there is one. Run the next turn at once, because until then the other members assume
+        // that this member takes no part in a fast failover.
         let takes_part = self.settings.silence_limit.is_some() && self.store.keeps_leases();
         if takes_part && obs.settings.silence_limit.is_none() {
             self.timer.next_turn = soonest;
         }
     }
 
-    /// One line per decision. The same one again is a heartbeat: for debugging only, or every `loop_wait` where
-    /// `deduplicate_heartbeat_logs` is off. That a job goes on is for debugging, too: its beginning and its end have lines.
+    /// Logs the reason for the turn's decision. A repeated line is a heartbeat: it is logged at debug level, or once per `loop_wait` if
+    /// `deduplicate_heartbeat_logs` is off. A running job is also logged at debug level, because its start and end have their own lines.
     fn log_turn(&mut self, obs: &Observation, why: &Why) {
         let line = why.to_string();
         if matches!(why, Why::Busy { .. } | Why::BusyLeading { .. }) {
@@ -86,7 +86,7 @@ impl Agent {
             self.logged.last_line = Some((line, now));
             return;
         }
-        // One that has just connected may not count yet.
+        // Allow the warning again only once a standby streams, because one that has just connected may not count yet.
         if has_standby(obs) {
             self.logged.problems.standbys.forget();
         }
@@ -96,7 +96,7 @@ impl Agent {
             tracing::debug!("{line}");
             return;
         }
-        // Whoever wants a line every `loop_wait` gets it.
+        // The `heartbeat` field lets the line through to users who want it every `loop_wait`.
         tracing::info!(heartbeat = every.is_some(), "{line}");
         self.logged.last_line = Some((line, now));
     }
@@ -106,7 +106,7 @@ impl Agent {
         role_during(self.job.running(), seen, self.standby_role())
     }
 
-    /// The member document of this moment.
+    /// Builds the current member document.
     fn member(&self, obs: &Observation) -> Member {
         let local = &obs.postgres;
         let role = self.published_role(local.role);
@@ -152,7 +152,7 @@ impl Agent {
         }
     }
 
-    /// What I show to the member with which I make a backup.
+    /// The certificate that this member presents to the member with which it makes a backup.
     fn certificate(&self) -> Option<String> {
         let tls_identity = self
             .view
@@ -165,7 +165,7 @@ impl Agent {
         Some(tls_identity.certificate.clone())
     }
 
-    /// My tags; a standby that wants to be released from synchronous duty says so (spec/ha.md §12.8).
+    /// This member's tags. A standby that wants to stop being synchronous adds `nosync` (spec/ha.md §12.8).
     fn member_tags(&self) -> Tags {
         let mut tags = self.tags.clone();
         if self.memory.leaves_synchronous_duty() {
@@ -210,7 +210,7 @@ impl Agent {
         self.wake_by(clock::now() + WRITE_AGAIN);
     }
 
-    /// Publishes the leader's position (and slots); only if it changed. A failure is no reason to step down (spec/dcs.md §4.2).
+    /// Publishes the leader's position and slots if they have changed. A failure is no reason to demote (spec/dcs.md §4.2).
     pub(super) async fn publish_status(&mut self, obs: &Observation, at: Option<Lsn>) -> Outcome {
         let optime = at.or_else(|| obs.postgres.position.as_ref().map(Position::lsn));
         let Some(optime) = optime.and_then(Lsn::known) else {
@@ -268,7 +268,7 @@ impl Agent {
         }
     }
 
-    /// Slots of absent members that must survive (spec/dcs.md §2.5).
+    /// Returns the slots that must be retained even if their members are absent (spec/dcs.md §2.5).
     fn retained_slots(&mut self, obs: &Observation, known: &[String]) -> Vec<String> {
         let ttl = self.dynamic.member_slots_ttl;
         if ttl.is_zero() {
@@ -292,7 +292,7 @@ impl Agent {
         kept
     }
 
-    /// The view after a change of the snapshot alone.
+    /// Updates the published view when only the store's snapshot has changed.
     pub(super) fn publish_snapshot(&mut self) {
         let snapshot = self.snapshot();
         let seen = self.store_health.heard_wall;
@@ -327,7 +327,7 @@ impl Agent {
             self.job.running(),
             Some(crate::ha::decision::Job::Stop { .. })
         );
-        // From then on PostgreSQL is being stopped, by init if this process cannot.
+        // From that moment PostgreSQL is being stopped, by init if the agent cannot do it.
         let leader_until = self
             .lead
             .held()
@@ -381,7 +381,7 @@ impl Agent {
         self.view.send_replace(Arc::new(next));
     }
 
-    /// The view right after the lease is gone or PostgreSQL is being stopped: health checks must not wait for the end of the turn.
+    /// Publishes at once that the lease is gone or PostgreSQL is being stopped. Health checks must not wait for the end of the turn.
     pub(super) fn publish_not_leader(&mut self) {
         self.view.send_modify(|view| {
             let mut next = (**view).clone();
@@ -411,20 +411,20 @@ impl Agent {
     }
 }
 
-/// Whether a reason is news, or its heartbeat is due where there are heartbeats.
+/// Whether to log this line: it differs from the last one, or heartbeats are on and one is due.
 fn is_to_be_said(
     line: &str,
     last: Option<&(String, Moment)>,
     now: Moment,
     every: Option<Duration>,
 ) -> bool {
-    // The timer of a turn and of a heartbeat may differ by a moment.
+    // Allow for a small drift between the timers of the turn and of the heartbeat.
     let is_due =
         |at| every.is_some_and(|every| now.since(at) + Duration::from_millis(100) >= every);
     last.is_none_or(|(last, at)| without_times(last) != without_times(line) || is_due(*at))
 }
 
-/// Another member receives what this primary writes.
+/// Whether another member streams from this server.
 fn has_standby(obs: &Observation) -> bool {
     let (Some(cluster), Some(replication)) = (obs.cluster(), &obs.postgres.replication) else {
         return false;
@@ -433,7 +433,7 @@ fn has_standby(obs: &Observation) -> bool {
     (replication.standbys.iter()).any(|standby| standby.streaming && is_member(&standby.name))
 }
 
-/// The state that others see. In a pause nobody brings a server back that is down, so how it ended is of no interest (spec/ha.md §11).
+/// The state that others see. In a paused cluster a server that is down is not restarted, so it shows as stopped however it ended (spec/ha.md §11).
 fn published_state(obs: &Observation) -> PgState {
     let down = matches!(obs.postgres.process, Process::Down { .. });
     match obs.postgres.state {
@@ -442,7 +442,7 @@ fn published_state(obs: &Observation) -> PgState {
     }
 }
 
-/// The published state while a job runs that the process table cannot show.
+/// Returns the state to publish while a job runs, which the processes alone do not show.
 pub(super) fn state_during(job: Option<&crate::ha::decision::Job>, seen: PgState) -> PgState {
     use crate::ha::decision::Job;
     match job {
@@ -470,8 +470,8 @@ pub(super) fn state_during(job: Option<&crate::ha::decision::Job>, seen: PgState
     }
 }
 
-/// The published role while a restart runs: a server that is down for it has lost none, and `demoted` is for demotions (spec/ha.md §1.1).
-/// `standby`: what a standby here is to the cluster.
+/// Returns the role to publish while a job runs. A server that is down for a restart keeps its role, because `demoted` is for demotions
+/// (spec/ha.md §1.1). `standby` is the role that this member has as a standby.
 fn role_during(job: Option<&crate::ha::decision::Job>, seen: Role, standby: Role) -> Role {
     use crate::ha::decision::Job;
     match (job, seen) {

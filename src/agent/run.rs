@@ -17,13 +17,13 @@ use crate::types::Moment;
 use super::act::Next;
 use super::{Agent, End};
 
-/// A turn that has not come to rest after this many steps is a bug in the core; it ends, says so, and the next turn starts afresh.
+/// The most steps in one turn. More indicate a bug in the core: the turn logs an error and ends, and the next one starts afresh.
 const STEPS_MAX: u32 = 24;
 
-/// How much longer a call of the store is waited for when every other member is silent.
+/// How much longer the loop waits for a call once all other members are silent.
 const WHEN_ALONE: Duration = Duration::from_millis(500);
 
-/// What woke the loop. Closed: everything that can start a turn is in this list.
+/// What woke the loop. The list is complete: nothing else can start a turn.
 #[derive(Debug)]
 enum Wake {
     /// The regular turn, or a moment the core asked for.
@@ -40,14 +40,14 @@ enum Wake {
     Reload,
     /// SIGTERM, SIGINT or SIGQUIT asks the agent to shut down.
     Stop,
-    /// No other member answers any more.
+    /// None of the other members answers any more.
     Silence,
-    /// The leader has fallen silent or speaks again, or something is known of its container or of the members' lease.
+    /// The leader has fallen silent or answers again, or the state of its container or of the members' lease has changed.
     Alarm,
 }
 
 impl Agent {
-    /// Runs until told to stop or until going on would be wrong.
+    /// Runs the loop until the agent is told to stop or cannot safely continue.
     pub async fn run(mut self) -> End {
         self.systemd.tell(Notice::Ready);
         loop {
@@ -64,7 +64,7 @@ impl Agent {
         }
     }
 
-    /// After a wait in which nothing happened, the code of what happened before it need not stay in memory.
+    /// Releases the program's code pages from memory after an uneventful wait, because an idle agent needs few of them.
     fn rest(&mut self, wake: &Wake) {
         match wake {
             Wake::Timer if self.job.running().is_none() => {
@@ -118,7 +118,7 @@ impl Agent {
         }
     }
 
-    /// Takes the event in; `true` = a turn is due.
+    /// Handles the event. Returns `true` if a turn is due.
     async fn absorb(&mut self, wake: Wake) -> bool {
         match wake {
             Wake::Timer | Wake::Job | Wake::Silence | Wake::Alarm => true,
@@ -146,12 +146,12 @@ impl Agent {
         }
     }
 
-    /// Positions and timestamps change all the time; a turn is due only for what a decision can depend on.
+    /// Whether the store has changed in a way that can affect a decision. Positions and timestamps change all the time and need no turn.
     async fn store_change_matters(&mut self) -> bool {
         let budget = self.budget(self.settings.retry_timeout);
         match tokio::time::timeout(budget, self.store.load(Freshness::Recent)).await {
             Ok(Ok(cluster)) => {
-                // A leader that stops publishes its position right before the hand-over, which a turn for that would delay.
+                // A stopping leader publishes its position just before it hands the key over. A turn for that change would delay the switchover.
                 let ignores_status = self.lead.is_held() || self.leader_stops(clock::now());
                 let matters = self.last_cluster.as_deref().is_none_or(|last| {
                     news::is_news_between(Some(&self.me), ignores_status, last, &cluster)
@@ -166,7 +166,7 @@ impl Agent {
         }
     }
 
-    /// The longest time an await may take now: `wanted`, less if PostgreSQL must be stopped earlier.
+    /// Returns how long an await may take: `wanted`, or less if PostgreSQL must be stopped sooner.
     pub(super) fn budget(&self, wanted: Duration) -> Duration {
         let Some(held) = self.lead.held() else {
             return wanted;
@@ -180,7 +180,7 @@ impl Agent {
         }
     }
 
-    /// Like [`Agent::budget`], for one call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
+    /// Like [`Agent::budget`], for one store call. A leader that may need failsafe mode reserves two thirds of its time for asking the members.
     pub(super) fn store_budget(&self) -> Duration {
         let wanted = self.settings.retry_timeout;
         match self.lead.held() {
@@ -193,8 +193,8 @@ impl Agent {
         }
     }
 
-    /// Awaits the store or the other members within `budget`; only a moment longer once every other member has fallen silent: then this
-    /// leader may be alone, and its commits are at stake. `Err`: the time waited.
+    /// Awaits the store or the other members for at most `budget`. Gives up shortly after all other members have fallen silent, because this leader
+    /// may then be isolated and its commits at risk. On a timeout, `Err` holds the time waited.
     pub(super) async fn patiently<F: Future>(
         &self,
         budget: Duration,
@@ -221,7 +221,7 @@ impl Agent {
             Ok(Ok(cluster)) => {
                 if freshness == Freshness::Latest {
                     self.heard_store(asked);
-                    // A recent copy may be at hand without asking anybody.
+                    // Only these reads are timed, because `Freshness::Recent` may be served from a cache.
                     self.counters.dcs_times.observe(clock::now().since(asked));
                 }
                 self.answers_again();
@@ -250,7 +250,7 @@ impl Agent {
         }
     }
 
-    /// The store itself answered what it was asked then.
+    /// Records that the store itself, not a cache, answered a request sent at `asked`.
     pub(super) fn heard_store(&mut self, asked: Moment) {
         self.store_health.answered = self.store_health.answered.max(Some(asked));
     }
@@ -263,7 +263,7 @@ impl Agent {
         }
     }
 
-    /// What the store has just said.
+    /// Records a snapshot that has just been read from the store.
     pub(super) fn remember(&mut self, cluster: Cluster) -> StoreView {
         let other = |cluster: &Cluster| {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.clone());
@@ -281,7 +281,7 @@ impl Agent {
         StoreView::Fresh(cluster)
     }
 
-    /// One pass of the loop. `Some` = the end.
+    /// Runs one pass of the loop. Returns `Some` if the agent must exit.
     async fn turn(&mut self) -> Option<End> {
         let began = clock::now();
         self.counters.turns += 1;
@@ -293,7 +293,7 @@ impl Agent {
             .last_cluster
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
-        // What a take-over rests on, and what ends a cut, is what the store says at this moment.
+        // Taking the key over early, or ending a standby's cut-off, must be based on the store's latest state.
         let alarmed = self.monitors.leader.silence().is_some()
             || self.instance.cut().is_some()
             || self.monitors.members_lease.is_frozen()
@@ -331,7 +331,7 @@ impl Agent {
             obs.silence = self.monitors.leader.silence();
             obs.death = self.monitors.lifeline.death();
             self.monitors.members_lease.observe(&mut obs);
-            // Not only at the end: a turn may wait long for a store that does not answer.
+            // Update the monitors before every decision, because a turn may wait long for a store that does not answer.
             let members = self.members();
             let heartbeat_peers = ha::heartbeat_peers(&obs).into_iter();
             let heartbeat_peers =
@@ -350,7 +350,7 @@ impl Agent {
                 .members_lease
                 .close(self.memory.closed_edition());
             why = decision.why;
-            // Only the last word counts: a renewal that was due has been made by then.
+            // Only the last decision's wake-up time counts, because a renewal that was due has been made by then.
             wake_at = decision.wake_at;
             if decision.step == Step::Rest {
                 break;
@@ -387,11 +387,11 @@ impl Agent {
         end
     }
 
-    /// Builds the observation of this moment.
+    /// Builds a fresh observation.
     async fn observation(&mut self, store: StoreView) -> Observation {
         let postgres = self.observe_postgres().await;
         let mut settings = self.settings.clone();
-        // A key that ends before its time could be free while the lease of its first holder is not over.
+        // No fast failover on a store that may end a lease early: the key could be free while its first holder's lease still runs.
         settings.silence_limit = settings.silence_limit.filter(|_| self.store.keeps_leases());
         Observation {
             me: self.me.clone(),
@@ -425,7 +425,7 @@ impl Agent {
         }
     }
 
-    /// The container of the leader, as last heard of, has ended.
+    /// Whether the container of the last known leader has ended.
     fn knows_of_death(&self) -> bool {
         let cluster = self.last_cluster.as_deref();
         let leader = cluster.and_then(|cluster| cluster.leader.as_ref());

@@ -1,5 +1,5 @@
-//! Configuration as it changes at run time: the store's dynamic document, the local files on SIGHUP, and what follows for the core and
-//! for PostgreSQL.
+//! Applies configuration changes at run time to the core and to PostgreSQL. They come from the store's dynamic document, or from the local files on
+//! SIGHUP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::instance::plan::Plan;
 use super::instance::serving::Checks;
 use super::{Addresses, Agent, FILES_LIMIT};
 
-/// Where the cached dynamic configuration lies in the data directory (spec/configuration.md §2.3).
+/// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
 pub(super) const DYNAMIC_CACHE: &str = "patroni.dynamic.json";
 
 pub(super) fn core_settings(
@@ -125,8 +125,8 @@ impl Agent {
         }
     }
 
-    /// SIGHUP, `POST /reload`: reads the local files again; faults leave the old configuration in force. What the configuration names
-    /// may have changed without it (certificates, included files, addresses behind names): everything is applied anew in any case.
+    /// Reads the local files again, on SIGHUP or `POST /reload`. An invalid configuration leaves the old one in force. Everything is applied again in
+    /// any case, because certificates, included files and the addresses behind host names may have changed.
     pub(super) fn reload_local(&mut self) {
         self.inbox.reload_requested = false;
         match self.loaded.reload() {
@@ -188,7 +188,7 @@ impl Agent {
         }
     }
 
-    /// Before a server starts: its data may have come from elsewhere since they were last looked at, and they say who their superuser is.
+    /// Reads the superuser's name from the data before a server starts. The data may have been replaced since it was last read.
     pub(super) async fn recognise_superuser(&mut self) {
         let mut config = self.loaded.config.clone();
         if config.bootstrap.superuser.is_none() {
@@ -216,8 +216,8 @@ impl Agent {
         }
     }
 
-    /// Others hear of a new address of the server only when it listens there, after its restart: a standby that went by it earlier would
-    /// lose its primary.
+    /// Adopts the configured addresses. A new PostgreSQL address is published only once the server listens there, after its restart. A standby that
+    /// used it earlier would lose its primary.
     pub(super) async fn take_addresses(&mut self) {
         let mut new = Addresses::of(&self.loaded.config);
         if new.conn_url != self.addresses.conn_url {
@@ -234,12 +234,12 @@ impl Agent {
         self.addresses = new;
     }
 
-    /// What follows from the configuration in force: the core's settings, the store's timings, PostgreSQL's files.
+    /// Applies the current configuration to the core's settings, the store's timings and the plan for PostgreSQL's files.
     pub(super) fn apply_configuration(&mut self) {
         self.configure_for(self.known_role());
     }
 
-    /// Applies the configuration for a server that is about to be started in this role; that it is down says nothing of what it will be.
+    /// Applies the configuration for a server that is about to start in this role. The observed role of a stopped server does not predict it.
     pub(super) fn prepare_role(&mut self, role: Role) {
         if self.applied.role != Some(role) {
             self.configure_for(Some(role));
@@ -292,14 +292,14 @@ impl Agent {
         (self.role != Role::Uninitialized).then_some(self.role)
     }
 
-    /// Settings may depend on the role (`parameters_primary` and the like): another role, another configuration.
+    /// Applies the configuration again if the role has changed, because settings such as `parameters_primary` depend on it.
     pub(super) fn follow_role(&mut self) {
         if self.known_role() != self.applied.role {
             self.apply_configuration();
         }
     }
 
-    /// Whether pg_rewind is usable is known only once the control file is; keeps the core's setting true to it.
+    /// Updates the core's `may_rewind`. Whether pg_rewind is usable is known only once the control file has been read.
     pub(super) fn refresh_rewind(&mut self) {
         self.settings.may_rewind =
             self.instance.plan().effective.use_pg_rewind && self.instance.rewindable();
@@ -307,8 +307,8 @@ impl Agent {
 }
 
 impl Agent {
-    /// The dynamic configuration for people who change it while the store has none. One that neither the store nor the copy beside the
-    /// data has told is only how a new cluster would begin: written to the store, it could end a standby cluster.
+    /// Returns the dynamic configuration that users edit when the store has none. Returns `None` if it has neither come from the store nor been
+    /// cached in the data directory. It is then only a new cluster's initial configuration, and writing it to the store could end a standby cluster.
     pub(super) fn configuration_in_force(
         &self,
         published: Option<Arc<Map<String, Value>>>,
@@ -323,7 +323,7 @@ impl Agent {
         })
     }
 
-    /// Keeps the accepted dynamic configuration beside the data, for a start without the store's copy (spec/configuration.md §2.3).
+    /// Caches the accepted dynamic configuration in the data directory, for a start without the store's copy (spec/configuration.md §2.3).
     pub(super) async fn cache_configuration(&mut self) {
         if self.role == Role::Uninitialized
             || self.applied.cached_document.as_ref() == Some(&self.dynamic.document)

@@ -1,6 +1,6 @@
-//! From a checked configuration to a running agent: API, passwords, store, PostgreSQL, in that order.
+//! Starts the agent from a checked configuration: the API, the passwords, the store and PostgreSQL, in that order.
 //!
-//! The API port opens before the store is reachable, and says so. What may go away by itself is waited for (`obstacle`).
+//! The API port opens before the store is reachable, and reports that state. Start-up waits out problems that may pass (`obstacle`).
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -45,7 +45,8 @@ use super::{instance, leadership, tasks};
 /// Runs one node until its end. Must be called inside a `tokio::task::LocalSet`.
 ///
 /// # Errors
-/// What keeps it from starting: passwords, port, certificate, store settings, a name that is taken.
+/// Returns an error if the agent cannot start, for example because of the passwords, the port, a certificate or the store's settings, or because the
+/// member's name is taken.
 pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let data_dir = loaded.config.postgresql.data_dir.clone();
     if let Err(error) = guard.data_dir(&data_dir) {
@@ -56,7 +57,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         tracing::warn!("{error}");
     }
 
-    // From here on to the end: a signal must not fall between two listeners.
+    // One listener lasts until the agent exits, so that no signal is lost between two listeners.
     let mut signals = super::Signals::new().context("listen for signals")?;
     let now = clock::now();
     let mut view = NodeView::starting(loaded.config.name.clone(), &loaded.config.scope, now);
@@ -78,13 +79,13 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let (own_api, client) = (bound.address(), bound.client());
     tokio::spawn(bound.serve());
 
-    // Before anything is written to the volume.
+    // Take the directory lock before anything is written to the volume.
     let lock = DirectoryLock::default();
     let (as_configured, _) = Effective::build(&loaded.config, &Dynamic::default(), None);
     let alone = outlast(|| {
         let (lock, settings) = (lock.clone(), as_configured.settings.clone());
         let runtime = Handle::current();
-        // On a thread of its own: the volume may not answer, and the API must.
+        // Use a separate thread, so that the API keeps answering if the volume hangs.
         let taking = spawn_blocking(move || runtime.block_on(alone(&lock, &settings)));
         async { Ok(taking.await??) }
     });
@@ -147,7 +148,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let gives_its_word =
         dynamic.failsafe_mode && leftover.as_ref().is_some_and(|it| !it.runs_a_primary());
     if gives_its_word {
-        // A leader that has lost the store, too, cannot wait for this one to find it.
+        // Answer failsafe requests already: a leader that has also lost the store cannot wait until this member reaches it.
         view.send_modify(|view| {
             let mut next = (**view).clone();
             next.settings.failsafe_mode = true;
@@ -342,12 +343,12 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     Ok(end)
 }
 
-/// Makes the data directory this agent's; what an earlier one was doing there is over then.
+/// Locks the data directory for this agent, and finishes or abandons what an earlier agent left half done.
 async fn alone(lock: &DirectoryLock, settings: &Settings) -> std::io::Result<()> {
     lock.take(settings).await?;
     let me = rustix::process::geteuid().as_raw();
     let access = directory::check_access(&settings.data_dir, me);
-    // Whose it is gets said where the data are looked at.
+    // A wrong owner is reported later, when the data directory is checked.
     if !matches!(access, Err(DirectoryError::WrongOwner { .. })) {
         contents::resume(&settings.data_dir).map_err(std::io::Error::other)?;
     }
@@ -357,7 +358,7 @@ async fn alone(lock: &DirectoryLock, settings: &Settings) -> std::io::Result<()>
     Ok(())
 }
 
-/// The passwords, once the place for the data can be written to: the file that keeps generated ones lies beside it.
+/// Completes the passwords. First checks that the data directory's location is writable, because generated passwords are stored beside it.
 fn passwords(config: &mut Config) -> anyhow::Result<config::secrets::Origin> {
     let place = &config.postgresql;
     if !place.data_dir.exists() {

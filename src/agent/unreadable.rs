@@ -1,19 +1,19 @@
-//! Documents in the store that cannot be understood: the cluster goes on without them, and the log says which.
+//! Logs documents in the store that cannot be parsed. The cluster carries on without them.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::{Cluster, Unreadable};
 use crate::types::Revision;
 
-/// As much of a document as a line has room for.
+/// How many characters of a document are logged.
 const SHOWN: usize = 100;
 
-/// What has been said already, by key.
+/// The revision of each unreadable document that has been logged, by key.
 #[derive(Debug, Default)]
 pub(super) struct Named(BTreeMap<String, Revision>);
 
 impl Named {
-    /// Says which documents of this snapshot cannot be understood, each once until it changes.
+    /// Logs the documents of this snapshot that cannot be parsed, each once per revision.
     pub(super) fn look_at(&mut self, cluster: &Cluster) {
         for document in self.news(cluster) {
             let beginning: String = document.text.chars().take(SHOWN).collect();

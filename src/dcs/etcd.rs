@@ -1,8 +1,8 @@
-//! etcd through its old v2 API (spec/dcs.md §5.2): every key has a time to live of its own, there are no sessions.
+//! The store for etcd's old v2 API (spec/dcs.md §5.2). There are no sessions: every key has its own time to live.
 //!
-//! etcd has had this API switched off since 3.4 (`--enable-v2=true` brings it back) and without since 3.6; new clusters want `etcd3`.
-//! A key is mine when it holds my name, and how long it holds is not left to the servers alone ([`tenure`]). No client library is used:
-//! the only one is no longer kept.
+//! etcd disables this API by default since 3.4 (`--enable-v2=true` enables it) and removed it in 3.6. New clusters should use `etcd3`. A member owns
+//! the leader key if the key holds its name. The servers alone do not decide how long the key is valid ([`tenure`]). No client library is used,
+//! because the only one is unmaintained.
 
 mod pool;
 mod tenure;
@@ -33,10 +33,10 @@ use crate::types::{MemberName, Moment, Revision};
 
 pub use super::etcd_hosts::settings::Settings;
 
-/// Opens the store. Nothing is sent yet: an unreachable store shows with the first call. Needs a running tokio runtime.
+/// Opens the store without sending anything, so an unreachable store is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work: no host, a host that is no address, an unreadable certificate.
+/// Fails if the settings can never work: no host, an invalid address, or an unreadable certificate.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Etcd>> {
     let (srv, urls, tls) = (settings.srv(), settings.urls()?, settings.tls()?);
     let credentials = settings.username.clone().zip(settings.password.clone());
@@ -73,20 +73,20 @@ pub struct Etcd {
     watching: Watching,
 }
 
-/// What came after a change of the leader key.
+/// What happened to the leader key after a given change.
 enum Next {
     Written {
         name: String,
         index: u64,
     },
-    /// A server's clock has ended it.
+    /// The key expired by a server's clock.
     RanOut,
     Deleted,
-    /// Nothing, or nobody has said so in time.
+    /// Nothing happened, or the server did not report it in time.
     Untold,
 }
 
-/// What is left for the steps of one call (spec/dcs.md §4.3: a later step wants at least half a second).
+/// The minimum time for a later step of one call (spec/dcs.md §4.3).
 const LEAST_STEP: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
@@ -109,7 +109,7 @@ fn form(fields: &[(&str, String)]) -> String {
     fields.join("&")
 }
 
-/// Value and modification index of the node in an answer.
+/// The value and modification index of the etcd node (key) in an answer.
 fn node(document: &Value) -> Option<(String, u64)> {
     let node = &document["node"];
     let value = node["value"].as_str().unwrap_or_default();
@@ -125,7 +125,7 @@ fn lease(index: u64) -> Lease {
     }
 }
 
-/// Everything below a folder of an answer, by relative key.
+/// Adds all keys below a directory of an answer to `contents`, by relative key.
 fn collect(keys: &Keys, node: &Value, contents: &mut Contents) {
     if let Some(children) = node["nodes"].as_array() {
         for child in children {
@@ -144,12 +144,12 @@ fn collect(keys: &Keys, node: &Value, contents: &mut Contents) {
     }
 }
 
-/// The folder of the cluster.
+/// The cluster's directory in etcd.
 fn folder(keys: &Keys) -> &str {
     keys.prefix().trim_end_matches('/')
 }
 
-/// Reads everything, newer than any write before, and keeps it as the copy.
+/// Reads all keys with a quorum read and updates the copy.
 async fn read_all(
     pool: &Pool,
     copy: &Copy,
@@ -162,12 +162,12 @@ async fn read_all(
     let leader = contents.get(keys::LEADER).map(|leader| leader.revision);
     tenure.found(leader, clock::now(), pool.timings().ttl);
     let cluster = copy::assemble(&contents);
-    // Nodes that are behind answer from their leader.
+    // The read is consistent even on a node that lags, because that node answers through etcd's leader.
     copy.replace(contents, index, Some(begun));
     Ok((cluster, index))
 }
 
-/// Everything below a path, newer than any write before, and the count it is complete up to.
+/// Reads all keys below a path with a quorum read. Returns them with the index up to which they are complete.
 async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u64), Failure> {
     let target = format!("{}/?recursive=true&quorum=true", path(folder(keys)));
     let known = pool
@@ -207,11 +207,11 @@ impl Watcher {
         }
     }
 
-    /// From a first read to the first failure, or until requests go elsewhere.
+    /// Reads all keys and then applies the watch's events, until the watch fails or requests move to another node.
     async fn follow(&self, restarted: bool) -> Result<(), Failure> {
         let mut departure = self.pool.departure();
-        // Before the read, so that nothing happens in between. (Asked for what has happened since some change, etcd tells of one and then
-        // of nothing.)
+        // Start the watch before the read, so that no change is missed in between. (If a watch starts from a past index, etcd reports one change and
+        // then no more.)
         let target = format!(
             "{}/?wait=true&recursive=true&stream=true",
             path(folder(&self.keys))
@@ -242,7 +242,7 @@ impl Watcher {
         read.await.map(|_| ())
     }
 
-    /// Notes what has happened to one key. What has happened to a folder, and to all keys in it, a read tells.
+    /// Applies an event for one key to the copy. An event for a directory can affect all keys in it, so it causes a full read.
     async fn take_in(&self, event: &[u8]) -> Result<(), Failure> {
         let event: Value = serde_json::from_slice(event).unwrap_or_default();
         let (about, action) = (&event["node"], event["action"].as_str());
@@ -306,7 +306,7 @@ impl Etcd {
         if let Reply::Yes(document) = &known.told
             && let Some((_, index)) = node(document)
         {
-            // A majority has agreed to it: whoever has heard of it has heard of everything before.
+            // A majority has committed this write, so a copy that has reached its index also has every earlier change.
             self.copy.confirm(index, asked);
         }
         Ok(known)
@@ -319,7 +319,7 @@ impl Etcd {
             .await
     }
 
-    /// Value and index of one key as of now.
+    /// Reads the current value and index of one key.
     async fn get(&self, deadline: Moment, key: &str) -> Result<Option<(String, u64)>, Failure> {
         let target = format!("{}?quorum=true", path(key));
         let known = self
@@ -339,7 +339,7 @@ impl Etcd {
         self.get(deadline, key).await.ok()
     }
 
-    /// Notes an own write in the copy.
+    /// Records this node's own write in the copy.
     fn note(&self, relative: &str, value: &str, index: u64) {
         let stored = Stored {
             value: value.to_owned(),
@@ -349,19 +349,19 @@ impl Etcd {
         self.copy.wrote(relative, Some(stored), index);
     }
 
-    /// After a deletion: its index is in the answer.
+    /// Records this node's own deletion in the copy, with the index from the answer `document`.
     fn forget(&self, relative: &str, document: &Value) {
         if let Some((_, index)) = node(document) {
             self.copy.wrote(relative, None, index);
         }
     }
 
-    /// Writes `name` with a time to live into the leader key, under a condition; the index of the write.
+    /// Writes `name` into the leader key with a time to live, if `condition` holds. Returns the index of the write.
     async fn claim(&self, name: &MemberName, condition: Option<(&str, String)>) -> Write<u64> {
         let deadline = self.pool.deadline();
         let key = self.keys.leader();
         let before = match (&condition, self.copy.index()) {
-            // Only then can a read tell an own creation from an older key of the same name.
+            // Only for a creation can reading back distinguish this node's write from an older key with the same member name.
             (Some((name, _)), index) if *name == "prevExist" => Some(index),
             _ => None,
         };
@@ -390,14 +390,14 @@ impl Etcd {
         }
     }
 
-    /// What has become of the leader key after this change.
+    /// Asks etcd what happened to the leader key next after index `since`.
     async fn next_change(&self, since: u64) -> Result<Next, Failure> {
         let target = format!(
             "{}?wait=true&waitIndex={}",
             path(&self.keys.leader()),
             since + 1
         );
-        // What has happened is told at once, unless the server is slow or behind.
+        // etcd reports a past event at once, unless the server is slow or lags.
         let next = self.pool.wait(clock::now() + LEAST_STEP, &target).await?;
         Ok(match next.map(|known| known.told) {
             Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
@@ -406,24 +406,24 @@ impl Etcd {
                 (_, Some((name, index))) => Next::Written { name, index },
                 (_, None) => Next::Untold,
             },
-            // So much has happened that it is forgotten.
+            // So much has happened since that etcd has dropped the event from its history.
             Some(Reply::Cleared) => Next::RanOut,
             Some(Reply::Absent | Reply::Conflict) | None => Next::Untold,
         })
     }
 
-    /// Waits for the moment up to which another holder, whose key a server's clock has ended early, may believe that it leads; or says
-    /// that this is too long for one call.
+    /// Waits until the previous holder can no longer believe that it leads, in case a server's clock expired its key early. Returns a refusal if that
+    /// wait is too long for one call.
     async fn outlast(&self) -> Result<(), Write<Lease>> {
         while let Some((index, left)) = self.tenure.believed(false, clock::now()) {
             match self.next_change(index).await {
-                // It was renewed once more before it ended, nobody knows when.
+                // The key was renewed once more before it ended, at an unknown time.
                 Ok(Next::Written { index, .. }) => {
                     let ttl = self.pool.timings().ttl;
                     self.tenure.found(Some(index), clock::now(), ttl);
                 }
                 Ok(Next::Deleted) => return Ok(()),
-                // If nothing has happened the key is still there, and cannot be acquired either.
+                // If nothing has happened, the key still exists and cannot be acquired either.
                 Ok(Next::RanOut | Next::Untold) if left > LEAST_STEP => {
                     let copy = Arc::clone(&self.copy);
                     tokio::spawn(async move {
@@ -442,11 +442,11 @@ impl Etcd {
         Ok(())
     }
 
-    /// Makes my key again that is gone before its time by this node's clock: nobody else takes it yet. `now`: how far the store's
-    /// history goes.
+    /// Recreates this member's leader key if it expired early by this node's clock. No other member takes the key before the lease should end. `now`
+    /// is the store's current index.
     async fn revive(&self, me: &str, now: u64) -> Write {
         let mut since = match self.tenure.believed(true, clock::now()) {
-            // In a store that has begun anew nothing tells of the key.
+            // If the store's index is lower, the store has been reset and has no history of the key.
             Some((since, _)) if since <= now => since,
             _ => return Write::Refused(Refusal::Precondition),
         };
@@ -556,7 +556,7 @@ impl Dcs for Etcd {
             ("prevValue", me.clone()),
         ];
         let until = clock::now() + self.pool.timings().ttl;
-        // Renewing twice is renewing later: harmless, the lease counts from when the call began.
+        // Repeating a renewal is harmless: it only renews later, and the lease counts from the start of the call.
         match self.write(deadline, Kind::Repeatable, &key, &fields).await {
             Ok(Known {
                 told: Reply::Yes(document),
@@ -603,7 +603,7 @@ impl Dcs for Etcd {
         }
     }
 
-    /// There is no session to give the key to: it goes to a candidate whose own key has not expired.
+    /// The v2 API has no session to bind the key to, so this only requires that the candidate's member key has not expired.
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>) {
         let deadline = self.pool.deadline();
         let refused = Write::Refused(Refusal::Precondition);
@@ -636,7 +636,7 @@ impl Dcs for Etcd {
             Ok(me) => me,
             Err(refusal) => return Write::Refused(refusal),
         };
-        // Written even when nothing has changed: the key lives as long as it is written.
+        // Write even if nothing has changed, because only writes keep the key alive.
         let fields = [("value", value.to_owned()), ("ttl", self.ttl())];
         let deadline = self.pool.deadline();
         match self
@@ -764,13 +764,13 @@ impl Dcs for Etcd {
     }
 }
 
-/// Whether a value read back proves that a write with this condition has happened: nobody else can have put it there, or it does
-/// not matter who did.
+/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
+/// if it does not matter which client did.
 fn may_be_ours(index: u64, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(revision) => index > revision.0,
-        // A race for creation: the others write the same value (`initialize` is empty), so finding it proves nothing.
+        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
         Expect::Absent => false,
     }
 }

@@ -1,13 +1,12 @@
-//! etcd through its native v3 API. Python nodes that use the JSON gateway see the same keys, values, leases and revisions
-//! (spec/dcs.md §5.3).
+//! The store for etcd's native v3 API. Patroni nodes, which use the JSON gateway, see the same keys, values, leases and revisions (spec/dcs.md §5.3).
 //!
-//! One lease per node carries its member key and the leader key. It is renewed in [`Dcs::renew`] and [`Dcs::put_member`] and
-//! when the leader key is created or adopted, nowhere else: the background task only watches.
+//! Each node has one lease, which carries its member key and the leader key. The lease is renewed only in [`Dcs::renew`], in [`Dcs::put_member`], and
+//! when the leader key is created or adopted. The background task only watches.
 //!
-//! An idle node sends as little as safety allows, because one etcd serves many clusters: a leader renews its lease and asks what is newest
-//! in each turn, everybody else in every other one ([`copy::settled`]). Values come with the watch.
+//! An idle node sends as little as safety allows, because one etcd serves many clusters. A leader renews its lease and asks for the newest revision
+//! in every turn, and the other members in every other turn ([`copy::settled`]). The values arrive through the watch.
 //!
-//! A write that was not answered is not repeated; what it wrote is read back once if there is time, and is unknown otherwise.
+//! An unanswered write is not repeated. The key is read back once if there is time, and otherwise the outcome is unknown.
 
 mod pool;
 mod transport;
@@ -41,10 +40,10 @@ use crate::types::{MemberName, Moment, Revision};
 
 pub use super::etcd_hosts::settings::Settings;
 
-/// Opens the store. Nothing is sent yet: an unreachable store shows with the first call. Needs a running tokio runtime.
+/// Opens the store without sending anything, so an unreachable store is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work: no host, a host that is no address, an unreadable certificate.
+/// Fails if the settings can never work: no host, an invalid address, or an unreadable certificate.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Etcd3>> {
     let (srv, urls, tls) = (settings.srv(), settings.urls()?, settings.tls()?);
     let credentials = settings.username.clone().zip(settings.password.clone());
@@ -81,7 +80,7 @@ pub struct Etcd3 {
     watching: Watching,
 }
 
-/// The node's lease as it is known here.
+/// What this node knows of its own etcd lease.
 #[derive(Debug, Default)]
 struct Session {
     /// The lease, and the ttl it was granted with.
@@ -105,10 +104,10 @@ fn lease_id(session: Option<&str>) -> Option<i64> {
     session?.parse().ok().filter(|id| *id != 0)
 }
 
-/// A read of the leader key, and of what is newest, with a renewal right beside it, on one node.
+/// The result of a lease renewal, and of a read of the leader key and the newest revision that was sent with it to the same etcd node.
 struct Renewal {
     read: TxnResponse,
-    /// `false`: there is no such lease.
+    /// Whether the lease was renewed. `false` means that it does not exist.
     kept: bool,
 }
 
@@ -118,9 +117,9 @@ impl Answer for Renewal {
     }
 }
 
-/// Renews a lease once; `false`: there is none.
+/// Renews a lease once. Returns `false` if the lease does not exist.
 async fn keep_alive(client: &Client, lease: i64) -> Result<bool, Error> {
-    // The stream serves this one renewal and is dropped: whoever wants another one has to come here again.
+    // The keep-alive stream is dropped after this one renewal, so every renewal needs a new call.
     match client.lease_client().keep_alive(lease).await {
         Ok(_) => Ok(true),
         Err(error) if pool::message(&error).contains("lease not found") => Ok(false),
@@ -134,7 +133,7 @@ const LIMIT: Limit = Limit {
     setting: "--max-request-bytes of its servers",
 };
 
-/// What is left for the steps of one call (spec/dcs.md §4.3: a later step wants at least half a second).
+/// The minimum time for a later step of one call (spec/dcs.md §4.3).
 const LEAST_STEP: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
@@ -163,8 +162,8 @@ impl Etcd3 {
         })
     }
 
-    /// How long a confirmed copy and a renewed lease are left alone. Should the turn after that come to nothing, there is time for others
-    /// before the lease ends.
+    /// How long a confirmed copy and a renewed lease need no refresh. If the next turn after that fails, there is time for more turns before the
+    /// lease ends.
     fn settled(&self) -> Duration {
         copy::settled(self.pool.timings().ttl)
     }
@@ -181,13 +180,13 @@ impl Etcd3 {
         let index = count(header_revision(&answer));
         self.copy.confirm(index, asked);
         if !answer.succeeded() {
-            // The copy has not told what this answer is based on.
+            // The comparison failed, so the copy may lack the change that caused that.
             self.copy.require(index);
         }
         Ok(answer)
     }
 
-    /// Notes an own write in the copy (`None`: a deletion).
+    /// Records this node's own write in the copy, or its deletion if `value` is `None`.
     fn wrote(&self, key: &str, value: Option<&str>, lease: i64, revision: i64) {
         let stored = value.map(|value| Stored {
             value: value.to_owned(),
@@ -199,7 +198,7 @@ impl Etcd3 {
         }
     }
 
-    /// One key as of now, or as of any later moment before `deadline`.
+    /// Reads one key with a linearizable read, which must finish by `deadline`.
     async fn get(&self, deadline: Moment, key: &str) -> Result<Option<KeyValue>, Failure> {
         let answer = self
             .pool
@@ -218,13 +217,11 @@ impl Etcd3 {
         self.get(deadline, key).await.ok()
     }
 
-    /// Reads the leader key and renews the lease, if there is one. The copy is confirmed if it is up to date; if not, whoever wants it next
-    /// reads it.
+    /// Reads the leader key and renews `lease`, if given. Also confirms the copy if it is up to date. Otherwise the next load refreshes the copy.
     ///
-    /// A node that has lost its place as etcd's leader without knowing renews leases that have ended elsewhere (before 3.4.31 and 3.5.13). So
-    /// the renewal goes together with a read to the same node, which is only answered by one that still knew the leader when both had been
-    /// sent; and a leader that came later has begun every lease anew. Together they take no longer than one of them, which counts where the
-    /// network is slow.
+    /// Before etcd 3.4.31 and 3.5.13, a node that does not know that it has lost etcd's leadership renews leases that have expired elsewhere. So the
+    /// renewal is sent together with a read to the same node. A node answers the read only if it still knew etcd's leader after both were sent, and
+    /// any later etcd leader restarts every lease. Sent concurrently, the two take no longer than one, which matters on a slow network.
     async fn read_and_renew(
         &self,
         deadline: Moment,
@@ -263,7 +260,7 @@ impl Etcd3 {
         let ttl = self.pool.timings().ttl;
         let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
         let sent = clock::now();
-        // An orphan of a request that was repeated expires by itself.
+        // If the request is repeated, the unused lease expires by itself.
         let answer = self
             .pool
             .call(deadline, Kind::Repeatable, |client| async move {
@@ -278,14 +275,15 @@ impl Etcd3 {
         Ok(answer.id())
     }
 
-    /// The node's lease, if it is as long as leases are to be.
+    /// Returns the node's lease if it was granted with the current `ttl`.
     fn present(&self, session: &Session) -> Option<i64> {
         let ttl = self.pool.timings().ttl;
         let lease = session.lease.filter(|(_, granted)| *granted == ttl);
         lease.map(|(lease, _)| lease)
     }
 
-    /// The node's lease, just renewed and good for leading; a new one if there is none, it is gone, or `ttl` has changed.
+    /// Renews the node's lease in the way that is safe for leading, and returns it. Grants a new one if there is none, it is gone, or `ttl` has
+    /// changed.
     async fn renewed(&self, deadline: Moment, session: &mut Session) -> Result<i64, Failure> {
         let sent = clock::now();
         if let Some(lease) = self.present(session)
@@ -297,7 +295,7 @@ impl Etcd3 {
         self.grant(deadline, session).await
     }
 
-    /// The node's lease, renewed if it is time; good for a member key, which is written again if it should be gone.
+    /// Returns the node's lease, renewing it only if that is due. This is good enough for the member key, which is written again if it is gone.
     async fn kept(&self, deadline: Moment, session: &mut Session) -> Result<i64, Failure> {
         let sent = clock::now();
         let holds = |at: Moment| sent.since(at) < self.settled();
@@ -327,7 +325,7 @@ impl Etcd3 {
         }
     }
 
-    /// Puts my name on my lease into the leader key if `compares` hold.
+    /// Writes this member's name into the leader key, on its lease, if `compares` hold.
     async fn claim(&self, compares: Vec<Compare>) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
@@ -338,7 +336,7 @@ impl Etcd3 {
         let key = self.keys.leader();
         let mut lease = match self.renewed(deadline, &mut session).await {
             Ok(lease) => lease,
-            // Nothing but a lease was asked for: the leader key is as it was.
+            // Only a lease was requested, so the leader key is unchanged.
             Err(failure) => return failed(failure),
         };
         for last_try in [false, true] {
@@ -354,7 +352,7 @@ impl Etcd3 {
                 }
                 Ok(answer) => return self.mine_already(me, lease, got(&answer).as_ref()),
                 Err(Failure::LeaseGone) if !last_try => {
-                    // It expired between its renewal and now.
+                    // The lease has expired since it was renewed.
                     session.lease = None;
                     lease = match self.grant(deadline, &mut session).await {
                         Ok(lease) => lease,
@@ -362,7 +360,7 @@ impl Etcd3 {
                     };
                 }
                 Err(Failure::Ambiguous(error)) => {
-                    // Absent or somebody else's proves nothing yet: the request may still be on its way.
+                    // A key that is absent or another member's proves nothing yet, because the request may still be in flight.
                     return match self.read_back(deadline, &key).await {
                         Some(Some(kv)) if is(&kv, me, lease) => {
                             Write::Done(self.lease(lease, kv.mod_revision()))
@@ -376,7 +374,8 @@ impl Etcd3 {
         Write::Refused(Refusal::Precondition)
     }
 
-    /// A key that already has my name on my lease is no lost race but my own request, whose answer was lost.
+    /// Returns the lease if `found` already holds this member's name on its lease. Such a key is not a lost race: it comes from this node's own
+    /// request whose answer was lost.
     fn mine_already(&self, me: &str, lease: i64, found: Option<&KeyValue>) -> Write<Lease> {
         match found {
             Some(kv) if is(kv, me, lease) => Write::Done(self.lease(lease, kv.mod_revision())),
@@ -404,18 +403,18 @@ impl Etcd3 {
             Some(TxnOpResponse::Get(leader)) => leader.kvs().first().cloned(),
             _ => None,
         };
-        // Gone, somebody else's, or a namesake's on a lease that was never ours.
+        // Refuse if the key is gone, holds another name, or holds the same name on a lease that was never this node's.
         let Some(held) =
             found.filter(|kv| kv.value() == me.as_bytes() && session.owns(kv.lease(), token))
         else {
             return Write::Refused(Refusal::Precondition);
         };
-        // On another lease of ours it is moved to the present one.
+        // If the key is on another of this node's leases, move it to the current one.
         let lease = match current.filter(|_| renewal.kept) {
             Some(lease) if held.lease() == lease => return Write::Done(()),
             Some(lease) => lease,
             None if current == Some(held.lease()) => {
-                // The key goes with the lease that is gone.
+                // The lease is gone, and etcd deletes the key with it.
                 session.lease = None;
                 return Write::Refused(Refusal::Precondition);
             }
@@ -444,7 +443,7 @@ impl Etcd3 {
         }
     }
 
-    /// The leader key if it is mine by `token`, as of now.
+    /// Reads the leader key, and returns it if it holds this member's name on one of this node's leases or on that of `token`.
     async fn owned(
         &self,
         deadline: Moment,
@@ -638,7 +637,7 @@ impl Dcs for Etcd3 {
                 }
                 _ => (Write::Unknown(error), Some(lease)),
             },
-            // The candidate's lease is gone, or the store will not have it: nothing has changed.
+            // The candidate's lease is gone, or the request was rejected or not delivered. Nothing has changed.
             Err(failure) => (failed(failure), Some(lease)),
         }
     }
@@ -656,7 +655,7 @@ impl Dcs for Etcd3 {
             Ok(lease) => lease,
             Err(failure) => return failed(failure),
         };
-        // A little older than the one that the turn has begun with.
+        // Accept a slightly older copy than the one that the turn started with.
         let known = self.copy.recent_key(&relative, self.settled() * 2);
         if known.is_some_and(|known| {
             known.session == watcher::session(lease) && wire::same_text(&known.value, value)
@@ -690,7 +689,7 @@ impl Dcs for Etcd3 {
         };
         let key = self.keys.member(me);
         let txn = Txn::new().and_then([TxnOp::delete(key.as_str(), None)]);
-        // Only this node writes the key, and it waits for this call: deleting twice is deleting once.
+        // Repeating the deletion is harmless, because only this node writes the key and it waits for this call.
         match self.txn(self.pool.deadline(), Kind::Repeatable, &txn).await {
             Ok(answer) => {
                 self.wrote(&key, None, 0, header_revision(&answer));
@@ -760,13 +759,13 @@ impl Dcs for Etcd3 {
     }
 }
 
-/// Whether a value read back proves that a write with this condition has happened: nobody else can have put it there, or it does
-/// not matter who did.
+/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
+/// if it does not matter which client did.
 fn may_be_ours(kv: &KeyValue, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(at) => kv.mod_revision() > revision(at.0),
-        // A race for creation: the others write the same value (`initialize` is empty), so finding it proves nothing.
+        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
         Expect::Absent => false,
     }
 }

@@ -1,4 +1,4 @@
-//! Where the nodes of an etcd cluster are: what is the same for both versions of its API.
+//! Finds the nodes of an etcd cluster. Both versions of the API share this code.
 
 pub(crate) mod address;
 pub(crate) mod place;

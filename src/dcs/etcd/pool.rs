@@ -1,6 +1,6 @@
-//! The nodes of one etcd cluster behind its v2 API: node after node, the retry budget, the list of nodes (spec/dcs.md §4.3, §5.2).
+//! Sends v2 API requests to the nodes of one etcd cluster: failover between nodes, the retry budget and node discovery (spec/dcs.md §4.3, §5.2).
 //!
-//! Knows what an answer's status means, not what the keys are for.
+//! It interprets the status of an answer, but does not know what the keys are for.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -28,16 +28,16 @@ use crate::types::{MemberName, Moment};
 /// Why there is no usable answer.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// No answer in time, and nothing can have been carried out.
+    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
     Unreachable(DcsError),
-    /// No answer that tells; it may have been carried out.
+    /// The answer was missing or inconclusive, so the request may have been carried out.
     Ambiguous(DcsError),
     /// etcd rejects the request itself.
     Rejected(String),
 }
 
 impl Failure {
-    /// For callers to whom every failure is "the store could not answer".
+    /// Converts the failure for callers that treat all failures as "the store could not answer".
     pub(super) fn into_error(self) -> DcsError {
         match self {
             Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
@@ -57,24 +57,24 @@ pub(super) fn error(url: &str, detail: &str) -> DcsError {
 /// What etcd answered.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// It is so; the answer's document.
+    /// The request succeeded. Holds the body of the answer.
     Yes(Value),
     /// The key is not there.
     Absent,
     /// The key is there, or is not as expected.
     Conflict,
-    /// The change that was waited for is too old to be told.
+    /// The awaited change is too old and has been dropped from etcd's history.
     Cleared,
 }
 
-/// An answer and how far the store's history went.
+/// An answer, with the store's index at that time.
 #[derive(Debug)]
 pub(super) struct Known {
     pub(super) told: Reply,
     pub(super) index: u64,
 }
 
-/// What may happen to a request besides being answered.
+/// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Repeating it has no effect beyond the first time.
@@ -89,7 +89,7 @@ pub(super) struct Pool {
     configured: Vec<String>,
     srv: Option<Srv>,
     discovers: bool,
-    /// Whether this member has found its place among the nodes that the cluster names.
+    /// Whether this member's starting node is settled, by the first discovery or by a move to another node.
     placed: AtomicBool,
     tls: Arc<Tls>,
     authorization: Mutex<Option<String>>,
@@ -100,7 +100,7 @@ pub(super) struct Pool {
     departures: watch::Sender<u64>,
 }
 
-/// The header of a user and a password.
+/// Builds the `Authorization` header for a user and a password.
 fn basic((user, password): (String, Secret)) -> String {
     format!(
         "Basic {}",
@@ -108,7 +108,7 @@ fn basic((user, password): (String, Secret)) -> String {
     )
 }
 
-/// The fewest seconds that one attempt gets.
+/// The minimum timeout of one attempt.
 const LEAST_SHARE: Duration = Duration::from_secs(1);
 
 impl Pool {
@@ -157,7 +157,7 @@ impl Pool {
         *lock(&self.authorization) = credentials.map(basic);
     }
 
-    /// When a call that begins now must have ended.
+    /// The deadline for a call that starts now.
     pub(super) fn deadline(&self) -> Moment {
         clock::now() + self.timings().retry_timeout
     }
@@ -172,12 +172,12 @@ impl Pool {
         nodes.first().map(|node| (Arc::clone(node), nodes.len()))
     }
 
-    /// Changes whenever requests have to leave the node they went to: what else goes there has to follow.
+    /// Returns a counter that changes whenever requests move to another node. The watch must then move too.
     pub(super) fn departure(&self) -> watch::Receiver<u64> {
         self.departures.subscribe()
     }
 
-    /// The next request begins with another node.
+    /// Makes the next request start with another node, if `failed` is still the current one.
     fn leave(&self, failed: &Arc<Server>) {
         let mut nodes = lock(&self.nodes);
         if nodes
@@ -284,7 +284,7 @@ impl Pool {
         }
     }
 
-    /// One request to the current node that may take until `deadline`; the caller repeats it.
+    /// Sends one request to the current node and waits until `deadline`, without retrying. Returns `None` if no answer came in that time.
     pub(super) async fn wait(
         &self,
         deadline: Moment,
@@ -319,7 +319,7 @@ impl Pool {
         }
     }
 
-    /// Has the current node tell what happens from now on, a line each.
+    /// Opens a watch on the current node, which streams each later event as one line.
     pub(super) async fn listen(&self, target: &str) -> Result<Lines, Failure> {
         let Some((node, _)) = self.current() else {
             return Err(Failure::Unreachable(error("", "no node is known")));
@@ -334,8 +334,8 @@ impl Pool {
         Err(Failure::Unreachable(error(node.url(), &detail)))
     }
 
-    /// Keeps the list of nodes right: asks at the start, when a request had to go to another node, and once in a while. Ends at once
-    /// behind proxies.
+    /// Keeps the list of nodes up to date. It asks the cluster at the start, after a request had to move to another node, and periodically. Returns
+    /// at once with `use_proxies`.
     pub(super) async fn keep_discovering(&self) {
         if !self.discovers {
             return;
@@ -346,7 +346,7 @@ impl Pool {
         }
     }
 
-    /// Starts from what is configured: after all nodes have failed, or before any is known.
+    /// Adds the nodes from the SRV records, or else the configured ones, to the list. Called when all nodes have failed or none is known yet.
     async fn look_up(&self, deadline: Moment) {
         let mut urls = self.configured.clone();
         if let Some(srv) = &self.srv {
@@ -370,7 +370,7 @@ impl Pool {
         }
     }
 
-    /// Asks one node for all of them; whether it has told.
+    /// Asks the current node for all nodes of the cluster and uses them from then on. Returns whether it got the list.
     async fn discover(&self) -> bool {
         let deadline = self.deadline();
         if self.known_nodes() == 0 {
@@ -398,8 +398,8 @@ impl Pool {
         let place = Arc::clone(&found[place::of(self.me.as_ref(), &urls)]);
         found.shuffle(&mut rand::rng());
         let mut nodes = lock(&self.nodes);
-        // The node in use, with its connections, stays the first; unless all members may have begun with it, because no other one is
-        // configured.
+        // The node in use stays first and keeps its connections. The exception is when at most one node is configured, because then all members may
+        // have started with it.
         let placed = self.placed.swap(true, Ordering::Relaxed);
         let moves = !placed && self.configured.len() < 2 && self.me.is_some();
         let current = nodes.first().filter(|_| !moves).cloned();
@@ -424,13 +424,13 @@ impl Pool {
 
 enum Understood {
     Reply(Reply),
-    /// Another node, or the same one later, may do it.
+    /// The request was not carried out. It may succeed on another node, or later.
     NotCarriedOut(String),
     Ambiguous(String),
     Rejected(String),
 }
 
-/// etcd's error codes (spec/dcs.md §5.2; etcd v2 documentation, "errorcode.md").
+/// Classifies an answer by etcd's error codes (spec/dcs.md §5.2; etcd v2 documentation, "errorcode.md").
 fn understand(answer: &Answer) -> Understood {
     let body = answer.json();
     let code = body.as_ref().and_then(|body| body["errorCode"].as_u64());

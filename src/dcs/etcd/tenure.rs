@@ -1,9 +1,9 @@
-//! How long the leader key holds by this node's own clock.
+//! Tracks how long the leader key is valid by this node's own clock.
 //!
-//! Behind the v2 API etcd ends a key by the time of day: the server that takes the write works out when, the one that leads the others
-//! looks whether it is then. A clock that is set ahead, or two that differ, end a lease before its holder knows. So its holder may make
-//! the key again for as long as the lease should last, and nobody else takes it earlier. (Set back, a clock keeps a key too long: then
-//! nobody leads meanwhile, which is safe.)
+//! With the v2 API, etcd expires keys by wall-clock time. The server that receives the write computes the expiry time, and etcd's leader checks it.
+//! If a clock is set forward or two clocks differ, the lease ends before its holder expects. So the holder may recreate the key for as long as the
+//! lease should last, and no other member takes it earlier. (A clock that is set back keeps a key too long. The cluster then has no leader for a
+//! while, which is safe.)
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -11,13 +11,13 @@ use std::time::Duration;
 use crate::mutex::lock;
 use crate::types::Moment;
 
-/// What was seen of the key.
+/// What this node has observed of the leader key.
 #[derive(Debug, Default)]
 pub(super) struct Tenure(Mutex<State>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct State {
-    /// Somebody has looked, and knows of every change since.
+    /// Whether this node has read the key before, and so knows of every change since.
     looked: bool,
     seen: Option<Seen>,
 }
@@ -27,20 +27,20 @@ struct State {
 struct Seen {
     index: u64,
     mine: bool,
-    /// Its holder may believe until then that it leads.
+    /// Until this time, the key's holder may believe that it leads.
     until: Moment,
 }
 
 impl Tenure {
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is one assignment: a panic elsewhere leaves it usable.
+        // Every change is one assignment, so the state stays valid after a panic elsewhere.
         lock(&self.0)
     }
 
-    /// A read has found the key as of this change, or not at all.
+    /// Records that a read found the key with this modification index, or did not find it (`None`).
     pub(super) fn found(&self, index: Option<u64>, now: Moment, ttl: Duration) {
         let mut state = self.state();
-        // The first look does not tell how old a change is, and after a power failure nobody may have made it who still lives.
+        // The first read does not show how old the change is. After a power failure, the member that made it may not be running at all.
         let until = if state.looked { now + ttl } else { now };
         let known = state.seen.map(|seen| seen.index);
         let seen = match index {
@@ -54,7 +54,7 @@ impl Tenure {
         *state = State { looked: true, seen };
     }
 
-    /// This node has the key as of this change, until then.
+    /// Records that this node holds the key, written at `index`, until `until`.
     pub(super) fn hold(&self, index: u64, until: Moment) {
         let seen = Seen {
             index,
@@ -64,7 +64,8 @@ impl Tenure {
         self.state().seen = Some(seen);
     }
 
-    /// The last change by this node, or by another one, if who made it may still believe that it leads; and for how long.
+    /// Returns the index of the key's last change and how much longer its writer may believe that it leads. Returns `None` if that time is over.
+    /// `mine` selects whether the writer must be this node or another one.
     pub(super) fn believed(&self, mine: bool, now: Moment) -> Option<(u64, Duration)> {
         let seen = self.state().seen.filter(|seen| seen.mine == mine)?;
         let left = now.until(seen.until);

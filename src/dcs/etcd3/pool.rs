@@ -1,5 +1,5 @@
-//! The nodes of one etcd cluster and how a request finds one that answers: retry budget, node after node, authentication, the
-//! list of nodes, the guard against a node that is behind (spec/dcs.md §4.3, §5.2, §5.3).
+//! Sends requests to the nodes of one etcd cluster: the retry budget, failover between nodes, authentication, node discovery, and the guard against a
+//! lagging node (spec/dcs.md §4.3, §5.2, §5.3).
 //!
 //! It never repeats a request that may have been carried out unless the caller says that repeating is harmless, and it knows
 //! nothing of keys.
@@ -32,20 +32,20 @@ use crate::types::{MemberName, Moment};
 /// Why there is no answer, or only a negative one.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// No node answered in time, and none can have carried it out.
+    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
     Unreachable(DcsError),
-    /// No answer that tells; it may have been carried out.
+    /// The answer was missing or inconclusive, so the request may have been carried out.
     Ambiguous(DcsError),
     /// The lease named in the request does not exist.
     LeaseGone,
-    /// The store does not let this user in, or not do this.
+    /// The store refuses this user's login or denies the permission.
     Forbidden(String),
     /// The store rejects the request itself.
     Rejected(String),
 }
 
 impl Failure {
-    /// For callers to whom every failure is "the store could not answer".
+    /// Converts the failure for callers that treat all failures as "the store could not answer".
     pub(super) fn into_error(self) -> DcsError {
         match self {
             Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
@@ -55,7 +55,7 @@ impl Failure {
     }
 }
 
-/// What may happen to a request besides being answered.
+/// Whether a request may be repeated, and how its answer is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A linearizable read: repeatable, and its answer must not be older than what was known when it was sent.
@@ -66,7 +66,7 @@ pub(super) enum Kind {
     Once,
 }
 
-/// Where an answer stands in the history of the store.
+/// The position of an answer in the store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Stamp {
     pub(super) cluster: u64,
@@ -84,7 +84,7 @@ impl From<&ResponseHeader> for Stamp {
     }
 }
 
-/// Answers that say where they stand.
+/// A response that may carry its position in the store's history.
 pub(super) trait Answer {
     fn stamp(&self) -> Option<Stamp>;
 }
@@ -113,7 +113,7 @@ impl Answer for bool {
     }
 }
 
-/// One node and the connection to it, if one was needed yet.
+/// One etcd node, and the connection to it once one has been needed.
 struct Node {
     url: String,
     connection: Mutex<Option<Connection>>,
@@ -122,22 +122,22 @@ struct Node {
 #[derive(Clone)]
 struct Connection {
     client: Client,
-    /// Whether the token of the connection, if it needs one, is thought to be good.
+    /// Whether the connection's token, if it needs one, is believed to be valid.
     authenticated: bool,
 }
 
 struct Nodes {
     list: Vec<Arc<Node>>,
     current: usize,
-    /// Whether this member has found its place among the nodes that the cluster names.
+    /// Whether this member's starting node is settled, by the first discovery or by a move to another node.
     placed: bool,
 }
 
 /// How one attempt at one node went wrong.
 enum Attempt {
-    /// It cannot have been carried out; another node may do better.
+    /// The request cannot have been carried out. It may succeed on another node.
     NotCarriedOut(String),
-    /// It may have been carried out.
+    /// The request may have been carried out.
     Ambiguous(String),
     /// The token is missing or too old.
     Unauthenticated(String),
@@ -155,27 +155,27 @@ enum Attempt {
 pub(super) struct Pool {
     me: Option<MemberName>,
     configured: Vec<String>,
-    /// Where to look for hosts instead.
+    /// The SRV records that name the hosts, if configured. They are tried before `configured`.
     srv: Option<Srv>,
     discovers: bool,
     tls: Arc<Tls>,
     credentials: Mutex<Option<(String, Secret)>>,
     nodes: Mutex<Nodes>,
     timings: Mutex<Timings>,
-    /// The newest place in history that any answer has shown.
+    /// The newest position in the store's history that any answer has shown.
     seen: Mutex<Stamp>,
     schedule: Schedule,
     /// Counts how often requests had to leave a node, or the connection to it.
     departures: watch::Sender<u64>,
 }
 
-/// Stands for a node while none is known.
+/// The placeholder URL that is used while no node is known.
 const NO_NODE: &str = "(no service record found)";
 
-/// The fewest seconds that one attempt gets.
+/// The minimum timeout of one attempt.
 const LEAST_SHARE: Duration = Duration::from_secs(1);
 
-/// A connection that carries nothing for less is only a bad one.
+/// The minimum time before a silent connection is considered dead. A shorter silence only indicates a poor connection.
 const LEAST_SILENCE: Duration = Duration::from_secs(3);
 
 impl Pool {
@@ -188,7 +188,7 @@ impl Pool {
         credentials: Option<(String, Secret)>,
         timings: Timings,
     ) -> Self {
-        // Where DNS is to be asked first, the first call does.
+        // With SRV records the list starts empty, and the first call queries DNS.
         let list = match srv {
             Some(_) => Vec::new(),
             None => urls.iter().map(|url| Node::new(url)).collect(),
@@ -228,21 +228,21 @@ impl Pool {
         for node in &lock(&self.nodes).list {
             node.forget_token();
         }
-        // Whom the cluster does not tell its nodes may be told now.
+        // The cluster may have refused to list its nodes with the old credentials, so ask again.
         self.schedule.moved_on();
     }
 
-    /// When a call that begins now must have ended.
+    /// The deadline for a call that starts now.
     pub(super) fn deadline(&self) -> Moment {
         clock::now() + self.timings().retry_timeout
     }
 
-    /// The newest place in history that any answer has shown.
+    /// The newest position in the store's history that any answer has shown.
     fn seen(&self) -> Stamp {
         *lock(&self.seen)
     }
 
-    /// Changes whenever requests have to leave the node they went to, or their connection to it: what else goes there has to follow.
+    /// Returns a counter that changes whenever requests leave their node or their connection to it. The watch must then move too.
     pub(super) fn departure(&self) -> watch::Receiver<u64> {
         self.departures.subscribe()
     }
@@ -360,7 +360,7 @@ impl Pool {
             },
             Ok(Err(error)) => Err(self.judge(&error)),
             Err(_) => {
-                // Whatever swallowed this request would swallow the next one on the same connection.
+                // Whatever made this request time out would also affect the next one on the same connection.
                 node.disconnect();
                 Err(Attempt::Ambiguous(format!("no answer within {left:.1?}")))
             }
@@ -421,7 +421,7 @@ impl Pool {
         Ok(client)
     }
 
-    /// What an error means for the request, with what the node has said of this client's certificate.
+    /// Classifies an error, taking into account any TLS alert that the node sent about this client's certificate.
     fn judge(&self, error: &Error) -> Attempt {
         match self.tls.take_alert() {
             Some(alert) => Attempt::TurnedAway(format!("{}: {alert}", message(error))),
@@ -449,15 +449,15 @@ impl Pool {
             .map_err(|e| self.judge(&e))
     }
 
-    /// Keeps the list of nodes right: asks at the start, when a request had to go to another node, and once in a while.
-    /// Ends at once behind proxies.
+    /// Keeps the list of nodes up to date. It asks the cluster at the start, after a request had to move to another node, and periodically. Returns
+    /// at once with `use_proxies`.
     pub(super) async fn keep_discovering(&self) {
         if !self.discovers {
             return;
         }
         loop {
             let answered = self.discover(self.deadline()).await;
-            // In some releases (3.4.42, 3.5.28, 3.6.9) only root is told. Asking more often does not change that.
+            // Some releases (3.4.42, 3.5.28, 3.6.9) list their members only for root. Asking more often does not change that.
             let told = matches!(answered, Ok(true) | Err(Failure::Forbidden(_)));
             if let Err(failure) = answered {
                 let error = failure.into_error();
@@ -467,14 +467,14 @@ impl Pool {
         }
     }
 
-    /// Asks for the nodes of the cluster and uses them from now on. `false`: some of them have not said yet where they are.
+    /// Asks for the cluster's nodes and uses them from then on. Returns `false` if some nodes have not published their client URLs yet.
     async fn discover(&self, deadline: Moment) -> Result<bool, Failure> {
         let members = self
             .call(deadline, Kind::Repeatable, |client| async move {
                 client.cluster_client().member_list().await
             })
             .await?;
-        // One that is still learning answers next to nothing.
+        // Skip learners, which serve almost no requests.
         let voters = || members.members().iter().filter(|it| !it.is_learner());
         let mut urls: Vec<String> = voters()
             .flat_map(|member| member.client_urls())
@@ -491,8 +491,8 @@ impl Pool {
         urls.shuffle(&mut rand::rng());
         let mut nodes = lock(&self.nodes);
         let current = nodes.list.get(nodes.current).map(|node| node.url.clone());
-        // The node that has just answered stays first, even if the cluster calls it by another name; unless all members may have begun
-        // with it, because no other one is configured.
+        // The node that has just answered stays first, even if the cluster lists it under another name. The exception is when at most one node is
+        // configured, because then all members may have started with it.
         let moves = !std::mem::replace(&mut nodes.placed, true) && self.configured.len() < 2;
         let stays = current.clone().filter(|_| !moves || self.me.is_none());
         let first = stays.unwrap_or(place);
@@ -514,7 +514,7 @@ impl Pool {
         Ok(complete)
     }
 
-    /// How long one attempt may take: several per node with few nodes, one with many (spec/dcs.md §5.2).
+    /// The timeout of one attempt. With few nodes, each gets several attempts within `retry_timeout`. With many, each gets one (spec/dcs.md §5.2).
     pub(super) fn share(&self) -> Duration {
         let attempts = match self.known_nodes() {
             0 | 1 => 3,
@@ -536,11 +536,11 @@ impl Pool {
         let nodes = lock(&self.nodes);
         let count = nodes.list.len();
         let node = nodes.list.get(nodes.current % count.max(1)).map(Arc::clone);
-        // DNS has not named any node yet. The placeholder is no URL, so that nothing is sent and the error says why.
+        // If DNS has not named any node yet, use the placeholder. It is not a URL, so nothing is sent and the error shows the reason.
         (node.unwrap_or_else(|| Node::new(NO_NODE)), count)
     }
 
-    /// Moves on from a node that failed, unless somebody else already has.
+    /// Moves on from a node that failed, unless another request already has.
     fn leave(&self, failed: &Arc<Node>) {
         let mut nodes = lock(&self.nodes);
         let count = nodes.list.len().max(1);
@@ -556,7 +556,7 @@ impl Pool {
         }
     }
 
-    /// After a round without success the configured hosts count again: the list may be of a cluster that has moved.
+    /// Adds the configured hosts back to the list after all nodes have failed, because the cluster may have moved.
     fn all_failed(&self) {
         let mut nodes = lock(&self.nodes);
         for url in &self.configured {
@@ -566,7 +566,7 @@ impl Pool {
         }
     }
 
-    /// Adds what DNS knows, where DNS is what is configured.
+    /// Adds the nodes from the SRV records, if those are configured.
     async fn look_up(&self, deadline: Moment) {
         let Some(srv) = &self.srv else {
             return;
@@ -638,7 +638,7 @@ pub(super) fn message(error: &Error) -> String {
     }
 }
 
-/// The message and, for transport errors, the innermost reason ("Connection refused"), which is what helps people.
+/// The error's message and, for transport errors, the innermost cause (such as "Connection refused"), which is the part that helps users.
 fn detailed(error: &Error) -> String {
     let mut text = message(error);
     let mut source = match error {

@@ -1,4 +1,4 @@
-//! How a connection to one etcd node is made: TCP with keepalive, TLS the way Patroni's settings mean it, HTTP/2 on top.
+//! Connects to one etcd node: TCP with keepalive, TLS as Patroni's settings define it, and HTTP/2 on top.
 //!
 //! Nothing here knows requests. A failure to connect is `tonic::ConnectError`, which proves that no request was sent.
 
@@ -29,9 +29,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// How long a dead peer may stay unnoticed; from `ttl` (spec/dcs.md §5.3, "TCP keepalive").
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timeouts {
-    /// For the connection to stand, TLS included.
+    /// The timeout for establishing the connection, including TLS.
     pub(super) connect: Duration,
-    /// For sent data to be acknowledged.
+    /// The timeout for sent data to be acknowledged.
     pub(super) unacknowledged: Duration,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn channel(
         tls: encrypted.then(|| tls.cloned()).flatten(),
         patience,
     };
-    // tonic must not add TLS of its own, so it is told that this is plain HTTP; the origin keeps the truth for the server.
+    // tonic must not add its own TLS, so the endpoint is given as plain HTTP. The origin keeps the real URL for the server.
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
         .origin(url.clone())
         .buffer_size(16);
@@ -94,7 +94,7 @@ impl Connector {
     async fn connect(&self) -> io::Result<Pin<Box<dyn Stream>>> {
         let tcp = dial(&self.host, self.port, self.patience.connect).await?;
         tcp.set_nodelay(true)?;
-        // Hints: a kernel that refuses one of them costs later notice of a dead peer, not the connection.
+        // Without these options the connection still works, and a dead peer is only noticed later.
         if let Err(error) = self.watch_for_death(&tcp) {
             tracing::debug!(%error, host = self.host, "cannot set TCP keepalive");
         }

@@ -1,7 +1,7 @@
-//! Keeps the copy of the cluster's keys fed, and reads them whole. Nothing here writes to the store or touches a lease.
+//! Keeps the copy of the cluster's keys up to date, and does the full reads. Nothing here writes to the store or touches a lease.
 //!
-//! The watch is silent for as long as nothing happens, and a node that hangs or is cut off is just as silent, whatever it is asked over the
-//! watch. That the copy is complete is shown by reads that a majority stands behind; the watch only saves waiting for them.
+//! A watch is silent while nothing changes. A node that hangs or is cut off is just as silent, whatever it is asked over the watch. Only reads backed
+//! by a majority show that the copy is complete. The watch only saves waiting for those reads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::dcs::copy::{self, Contents, Copy, Stored, Summary};
 use crate::dcs::keys::Keys;
 use crate::types::{Moment, Revision};
 
-/// Before a watch that broke is begun again, and one that is not allowed.
+/// The delay before a broken watch is restarted. `LATER` applies instead if access was denied.
 const SOON: Duration = Duration::from_millis(250);
 const LATER: Duration = Duration::from_secs(5);
 
-/// Reads everything, newer than any write before, and keeps it as the copy.
+/// Reads all keys with a linearizable read and updates the copy.
 pub(super) async fn load(
     pool: &Pool,
     copy: &Copy,
@@ -35,8 +35,8 @@ pub(super) async fn load(
     Ok(cluster)
 }
 
-/// Everything, newer than any write before. Where the watch has told of all that there is, the values are not read again: in a large cluster
-/// every member would read every other one's in each turn.
+/// Returns a linearizable snapshot. If the watch has already delivered every change, the values are not read again. Otherwise every member of a large
+/// cluster would read all other members' documents in each turn.
 pub(super) async fn refresh(
     pool: &Pool,
     copy: &Copy,
@@ -59,7 +59,7 @@ pub(super) async fn refresh(
     load(pool, copy, keys, deadline).await
 }
 
-/// The key that has changed last, and how many there are.
+/// The options for a read that returns only the most recently changed key and the number of keys.
 pub(super) fn newest() -> GetOptions {
     everything()
         .with_sort(SortTarget::Mod, SortOrder::Descend)
@@ -67,7 +67,7 @@ pub(super) fn newest() -> GetOptions {
         .with_keys_only()
 }
 
-/// What a read with [`newest`] has found.
+/// Summarises the result of a read with [`newest`].
 pub(super) fn summary(found: &[KeyValue], keys: i64, revision: i64) -> Summary {
     Summary {
         keys: usize::try_from(keys).unwrap_or(0),
@@ -76,7 +76,7 @@ pub(super) fn summary(found: &[KeyValue], keys: i64, revision: i64) -> Summary {
     }
 }
 
-/// Reads everything below a path, newer than any write before; and the revision that it is complete up to.
+/// Reads all keys below a path with a linearizable read. Returns them with the revision up to which they are complete.
 pub(super) async fn read(
     pool: &Pool,
     deadline: Moment,
@@ -91,12 +91,12 @@ pub(super) async fn read(
     Ok(contents(keys, &answer))
 }
 
-/// All keys that begin with the one that is asked for.
+/// The options for a read of all keys with the requested prefix.
 fn everything() -> GetOptions {
     GetOptions::new().with_prefix()
 }
 
-/// What a whole read has found, and up to which revision.
+/// Extracts the keys and the store's revision from the answer to a full read.
 fn contents(keys: &Keys, answer: &GetResponse) -> (Contents, u64) {
     let found = answer.kvs().iter().filter_map(|kv| entry(keys, kv));
     let revision = answer.header().map_or(0, |header| header.revision());
@@ -113,12 +113,12 @@ fn entry(keys: &Keys, kv: &KeyValue) -> Option<(String, Stored)> {
     Some((keys.relative(&key)?.to_owned(), stored))
 }
 
-/// A lease as snapshots have it.
+/// Formats a lease ID as a snapshot's session. Returns `None` for 0, which means no lease.
 pub(super) fn session(lease: i64) -> Option<String> {
     (lease != 0).then(|| lease.to_string())
 }
 
-/// Keeps the copy fed and the list of nodes right for as long as the store's handle lives.
+/// Keeps the copy and the list of nodes up to date for as long as the store's handle lives.
 pub(super) async fn run(pool: Arc<Pool>, copy: Arc<Copy>, keys: Keys) {
     tokio::join!(keep_following(&pool, &copy, &keys), pool.keep_discovering());
 }
@@ -128,7 +128,7 @@ async fn keep_following(pool: &Pool, copy: &Copy, keys: &Keys) {
     loop {
         let end = follow(pool, copy, keys, restarted).await;
         copy.set_watched(false);
-        // No password and no right changes in a moment, and etcd makes the comparison of passwords costly on purpose.
+        // Wait longer after a denial. Passwords and permissions do not change quickly, and etcd's password check is deliberately expensive.
         let forbidden = matches!(end, Err(Failure::Forbidden(_)));
         match end.map_err(Failure::into_error) {
             Ok(reason) => tracing::debug!(reason, "the watch has ended, starting it again"),
@@ -139,7 +139,7 @@ async fn keep_following(pool: &Pool, copy: &Copy, keys: &Keys) {
     }
 }
 
-/// One watch from its first read to its end.
+/// Runs one watch from its first read to its end, and returns why it ended.
 async fn follow(
     pool: &Pool,
     copy: &Copy,
@@ -193,7 +193,7 @@ fn changes(keys: &Keys, message: &WatchResponse) -> Vec<(String, u64, Option<Sto
     changes.collect()
 }
 
-/// A revision of etcd's as the copy counts them, and back.
+/// Converts an etcd revision to the copy's index. [`revision`] converts it back.
 pub(super) fn count(revision: i64) -> u64 {
     u64::try_from(revision).unwrap_or(0)
 }
@@ -202,7 +202,7 @@ pub(super) fn revision(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// A revision as the model has it.
+/// Converts an etcd revision to a snapshot's [`Revision`].
 pub(super) fn model_revision(revision: i64) -> Revision {
     Revision(count(revision))
 }

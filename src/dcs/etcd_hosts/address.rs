@@ -1,4 +1,4 @@
-//! From the hosts that people configure to the URLs of nodes. Pure text, no lookup.
+//! Turns the configured hosts into node URLs. It only handles text and does no DNS lookups.
 
 use anyhow::{Context, bail, ensure};
 use hyper::Uri;
@@ -9,7 +9,7 @@ const PORT: u16 = 2379;
 /// One URL per host: scheme and port filled in, credentials and path left out.
 ///
 /// # Errors
-/// No host at all, or one that is no address.
+/// Fails if there is no host, a host is not a valid address, or `protocol` is neither `http` nor `https`.
 pub(crate) fn urls(hosts: &[String], protocol: &str) -> anyhow::Result<Vec<String>> {
     let scheme = if protocol.is_empty() {
         "http"

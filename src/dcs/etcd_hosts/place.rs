@@ -1,7 +1,7 @@
-//! With which node of an etcd cluster a member begins.
+//! Chooses the etcd node that a member uses first.
 //!
-//! Members that all begin with the first one hang together when its disk does. So each has a place of its own by its name, the same after
-//! every start. Names mostly differ in a number at their end, and neighbours get neighbouring nodes.
+//! If all members started with the first node, a hanging disk on that node would stall them all. So a member's name determines its node, which is the
+//! same after every start. Names usually differ in a trailing number, and consecutive numbers get consecutive nodes.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -9,12 +9,12 @@ use hyper::Uri;
 
 use crate::types::MemberName;
 
-/// The index of the node that this member asks first; without a name (ctl) the first one.
+/// The index of the node that this member asks first. A client without a name (ctl) gets the first node.
 pub(crate) fn of(me: Option<&MemberName>, urls: &[String]) -> usize {
     let Some(me) = me.filter(|_| !urls.is_empty()) else {
         return 0;
     };
-    // Where each machine has a node, that is near and spreads them, too.
+    // Prefer the only node on this machine. It is close, and with one node per machine this spreads the members too.
     let mut here = (0..urls.len()).filter(|at| is_here(&urls[*at]));
     if let (Some(at), None) = (here.next(), here.next()) {
         return at;
@@ -22,7 +22,7 @@ pub(crate) fn of(me: Option<&MemberName>, urls: &[String]) -> usize {
     me.as_str().bytes().map(usize::from).sum::<usize>() % urls.len()
 }
 
-/// Whether a URL names an address of this machine, which is one that can be bound.
+/// Whether a URL names `localhost` or an address of this machine. An address is local if a socket can be bound to it.
 fn is_here(url: &str) -> bool {
     let uri: Option<Uri> = url.parse().ok();
     let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();

@@ -6,13 +6,13 @@ use tokio::sync::Notify;
 
 use crate::dcs::Timings;
 
-/// After one node has failed others do, or somebody else notices: they are worth one question.
+/// The delay before each discovery. Failures come in bursts, because other nodes fail or other requests notice, and one discovery covers them all.
 const BURST: Duration = Duration::from_secs(1);
 
-/// How often a list that is complete is looked at again, at most.
+/// The minimum interval between routine refreshes of a complete list.
 const SELDOM: Duration = Duration::from_secs(300);
 
-/// Told when a request had to move on to another node.
+/// Times node discovery. It is notified when a request has had to move to another node.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule(Notify);
 
@@ -21,7 +21,7 @@ impl Schedule {
         self.0.notify_one();
     }
 
-    /// Waits until it is time for the next question; `answered`: whether the last one has told all nodes.
+    /// Waits until the next discovery is due. `answered` says whether the last one returned all nodes.
     pub(crate) async fn next(&self, answered: bool, timings: Timings) {
         let rest = if answered {
             SELDOM.max(timings.ttl * 10)

@@ -8,7 +8,7 @@ use super::srv::Srv;
 use crate::config::Secret;
 use crate::tls::client::{Identity, Tls, Trust};
 
-/// The `etcd` or `etcd3` section of the configuration, names and meanings as Patroni has them.
+/// The `etcd` or `etcd3` section of the configuration, with Patroni's names and meanings.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     /// `host`, `host:port`, `[::1]:2379` or whole URLs; from `host`, `hosts`, `url` or `proxy`.
@@ -22,9 +22,9 @@ pub struct Settings {
     /// User, if etcd has authentication on.
     pub username: Option<String>,
     pub password: Option<Secret>,
-    /// Turns on the verification of the server.
+    /// The CA file. Setting it turns on verification of the server's certificate.
     pub cacert: Option<PathBuf>,
-    /// Client certificate; without `key` a PEM file that holds both.
+    /// The client certificate. Without `key`, this PEM file must also hold the key.
     pub cert: Option<PathBuf>,
     /// Key of the client certificate.
     pub key: Option<PathBuf>,

@@ -1,6 +1,6 @@
-//! Finding etcd through DNS service records (`srv`, `srv_suffix`; spec/dcs.md §5.2): one question, one answer.
+//! Finds etcd through DNS service records (`srv`, `srv_suffix`; spec/dcs.md §5.2).
 //!
-//! Not a resolver: no recursion of its own, no cache. It asks the name servers of the system in their order.
+//! This is not a full resolver: it has no recursion and no cache. It sends single queries to the system's name servers, in their order.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ pub(crate) struct Srv {
     pub(crate) suffix: Option<String>,
 }
 
-/// The services in the order in which they are tried, and what their targets speak.
+/// The services in the order in which they are tried, each with the URL scheme of its targets.
 const SERVICES: [(&str, &str); 6] = [
     ("_etcd-client-ssl", "https"),
     ("_etcd-client", "http"),
@@ -33,13 +33,13 @@ const SERVICES: [(&str, &str); 6] = [
     ("_etcd-server", "http"),
 ];
 
-/// What the names of services begin with whose targets are for the nodes among themselves, and tell where clients go.
+/// The prefix of the services whose targets are etcd's peer URLs. The peers are then asked for the client URLs.
 const PEERS: &str = "_etcd-server";
 
-/// One name server gets this long for one question.
+/// The timeout of one query to a name server or an etcd peer.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The URLs behind the first service that has any; empty when none has, or nobody answers.
+/// Returns the client URLs of the first service that has any. The result is empty if none has, or if no name server answers.
 pub(crate) async fn urls(srv: &Srv) -> Vec<String> {
     let servers = name_servers(
         &tokio::fs::read_to_string("/etc/resolv.conf")
@@ -74,11 +74,11 @@ async fn urls_from(srv: &Srv, servers: &[SocketAddr]) -> Vec<String> {
     Vec::new()
 }
 
-/// The targets of one service, the preferred first. A server that does not answer at all is not asked again.
+/// Looks up the targets of one service, in order of preference. A name server that times out is removed from `servers`.
 async fn look_up(name: &str, servers: &mut Vec<SocketAddr>) -> Vec<Target> {
     for server in servers.clone() {
         match tokio::time::timeout(PATIENCE, ask(server, name)).await {
-            // A server that knows of nothing has answered; the others know no more.
+            // An empty answer is final too, because the other servers know no more.
             Ok(Ok(mut targets)) => {
                 targets.sort_unstable();
                 return targets;
@@ -95,7 +95,7 @@ async fn look_up(name: &str, servers: &mut Vec<SocketAddr>) -> Vec<Target> {
     Vec::new()
 }
 
-/// Where clients go, from the first node that tells.
+/// Asks the peers in turn for the cluster's client URLs, and returns the first non-empty list.
 async fn clients(peers: &[String]) -> Vec<String> {
     for peer in peers {
         match members(peer).await {
@@ -108,7 +108,7 @@ async fn clients(peers: &[String]) -> Vec<String> {
 }
 
 async fn members(peer: &str) -> anyhow::Result<Vec<String>> {
-    // Only names are asked for; who stands behind them is verified when they are used.
+    // The certificate is not verified, because this only asks for addresses. The servers are verified when those addresses are used.
     let tls = Tls::with_anybody()?;
     let server = Server::new(peer, 2380, &tls)?;
     let request = Request::new(Method::GET, "/members");
@@ -139,7 +139,7 @@ fn name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
     found
 }
 
-/// One record; the order is that of preference.
+/// One SRV record. Records sort in order of preference.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     priority: u16,
@@ -164,7 +164,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
     loop {
         let length = socket.recv(&mut buffer).await?;
         let answer = &buffer[..length];
-        // Anything but the answer to this question is somebody's guess.
+        // Ignore any packet that is not the answer to this query, since it may be forged.
         if answer.get(..2) == Some(&id.to_be_bytes())
             && answer.get(2).is_some_and(|flags| flags & 0x80 != 0)
         {
@@ -191,7 +191,7 @@ async fn ask_at_length(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8
 /// The targets that an answer names.
 ///
 /// # Errors
-/// The server has failed or refuses, or talks nonsense: another one may do better.
+/// Fails if the server reports a failure, refuses, or sends a malformed answer. Another server may still succeed.
 fn targets(answer: &[u8]) -> io::Result<Vec<Target>> {
     match answer.get(3).map(|flags| flags & 0xf) {
         Some(0) => records(answer).ok_or_else(|| io::Error::other("malformed answer")),
@@ -200,7 +200,7 @@ fn targets(answer: &[u8]) -> io::Result<Vec<Target>> {
     }
 }
 
-/// The flag of an answer of which only the beginning has fitted.
+/// The DNS header flag of an answer that did not fit into the packet.
 const TRUNCATED: u8 = 2;
 const NO_SUCH_NAME: u8 = 3;
 
@@ -257,12 +257,12 @@ fn records(message: &[u8]) -> Option<Vec<Target>> {
     Some(found)
 }
 
-/// The name at an offset, and where what follows it begins.
+/// Decodes the domain name at offset `start`. Returns it with the offset of the data that follows it.
 fn name(message: &[u8], start: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     let mut at = start;
     let mut end = None;
-    // Each pointer must lead somewhere, and a chain of them must end.
+    // Limit the steps, because compression pointers can form a loop.
     for _ in 0..128 {
         let length = *message.get(at)?;
         match length >> 6 {
@@ -300,7 +300,8 @@ mod tests {
         Briefly,
     }
 
-    /// One SRV record for each port and host below "example.org", whose names are compressed, if `known` is asked for; else none.
+    /// Builds an answer with one SRV record for each port and host below "example.org", using compressed names. A query for any name but `known` gets
+    /// no records.
     fn answer(question: &[u8], known: &str, targets: &[(u16, &str)]) -> Vec<u8> {
         let mut answer = question.to_vec();
         answer[2] |= 0x80;
@@ -326,7 +327,7 @@ mod tests {
 
     async fn server(manner: Manner, known: &'static str) -> SocketAddr {
         const TARGETS: [(u16, &str); 2] = [(1, "far"), (2, "one")];
-        // One port for both: that of one may be taken for the other.
+        // UDP and TCP need the same port, and a free UDP port may be in use for TCP.
         let (socket, listener) = loop {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             if let Ok(listener) = TcpListener::bind(socket.local_addr().unwrap()).await {
@@ -401,7 +402,7 @@ mod tests {
         assert_eq!(urls_from(&example(None), &[address]).await, BOTH);
     }
 
-    /// What etcd tells its peers.
+    /// The mock answers as etcd does on its peer URL.
     #[tokio::test]
     async fn peers_tell_where_clients_go() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

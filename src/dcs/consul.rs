@@ -1,9 +1,9 @@
-//! Consul through its HTTP API: one agent, one session per node, transactions (spec/dcs.md §5.4).
+//! The store for Consul's HTTP API. Each node uses one Consul agent and one session, and writes with transactions (spec/dcs.md §5.4).
 //!
-//! Python nodes see the same keys, sessions and indexes. Where they write in two steps and trust the second, this side uses one
-//! transaction: moving a key from an old session to a new one, giving the leader key away, creating a document that must not exist.
+//! Patroni nodes see the same keys, sessions and indexes. Where Patroni writes in two steps and trusts the second, this backend uses one transaction:
+//! to move a key to a new session, to hand over the leader key, and to create a document that must not exist yet.
 //!
-//! No client library is used: the maintained ones hide which requests may have been carried out, and bring an HTTP stack of their own.
+//! No client library is used, because the maintained ones hide which requests may have been carried out and bring their own HTTP stack.
 
 mod agent;
 mod service;
@@ -34,34 +34,34 @@ use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
-/// The `consul` section of the configuration, names and meanings as Patroni has them.
+/// The `consul` section of the configuration, with Patroni's names and meanings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The agent: `http(s)://host[:port]`.
+    /// The Consul agent's URL: `http(s)://host[:port]`.
     pub url: String,
     /// ACL token.
     pub token: Option<Secret>,
     /// Whether the agent's certificate is verified.
     pub verify: bool,
-    /// Authorities of that certificate; without one the system's.
+    /// The CA file for verifying the agent's certificate, or `None` for the system's authorities.
     pub cacert: Option<PathBuf>,
-    /// Client certificate; without `key` a PEM file that holds both.
+    /// The client certificate. Without `key`, this PEM file must also hold the key.
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// Data centre; without one the agent's.
+    /// The data centre, or `None` for the agent's own.
     pub dc: Option<String>,
-    /// How the watch reads: `default`, `consistent` or `stale`. What must be new is read consistently in any case.
+    /// The consistency mode of the watch: `default`, `consistent` or `stale`. Reads that must be current are always consistent.
     pub consistency: String,
-    /// Health checks the session hangs on besides its own time to live.
+    /// The health checks that the session depends on, in addition to its time to live.
     pub checks: Vec<String>,
     /// The cluster's name, for the session and the service.
     pub scope: String,
-    /// Registers the members as a service, if wanted.
+    /// How to register the member as a service, or `None` to register nothing.
     pub service: Option<ServiceSettings>,
 }
 
 impl Settings {
-    /// As configured, for the cluster `scope`.
+    /// Builds the settings for the cluster `scope` from the configuration section.
     pub(super) fn of(section: &crate::config::Consul, scope: &str) -> Self {
         Settings {
             url: section.url.clone(),
@@ -94,10 +94,10 @@ pub struct ServiceSettings {
     pub check_tls_server_name: Option<String>,
 }
 
-/// Opens the store. Nothing is sent yet: an unreachable agent shows with the first call. Needs a running tokio runtime.
+/// Opens the store without sending anything, so an unreachable agent is noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work: no URL, an unreadable certificate.
+/// Fails if the settings can never work: an invalid URL or an unreadable certificate.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Consul>> {
     let trust = match &settings.cacert {
         _ if !settings.verify => Trust::Anybody,
@@ -139,18 +139,18 @@ pub struct Consul {
     agent: Arc<Agent>,
     copy: Arc<Copy>,
     session: Mutex<Session>,
-    /// Nothing but its time to live ends the session.
+    /// Whether only its time to live can end the session.
     keeps_leases: AtomicBool,
-    /// How the member's service is wanted now.
+    /// The current settings of the member's service, or `None` if no service is wanted.
     service: Blocking<Option<ServiceSettings>>,
     registration: Mutex<Option<Registration>>,
     watching: Watching,
 }
 
-/// The node's session as it is known here.
+/// What this node knows of its own Consul session.
 #[derive(Debug, Default)]
 struct Session {
-    /// Its id, and the ttl of the cluster when it was made.
+    /// The session's ID, and the cluster's `ttl` when the session was created.
     id: Option<(String, Duration)>,
     /// The session before a change of ttl: keys found on it are still this node's.
     previous: Option<String>,
@@ -171,24 +171,24 @@ impl Session {
     }
 }
 
-/// Documents travel as base64, which makes four bytes of three.
+/// Consul's size limit. Documents are sent as base64, which turns three bytes into four.
 const LIMIT: Limit = Limit {
     bytes: 524_288 / 4 * 3,
     store: "consul",
     setting: "three quarters of limits.txn_max_req_len of its servers",
 };
 
-/// What is left for the steps of one call (spec/dcs.md §4.3: a later step wants at least half a second).
+/// The minimum time for a later step of one call (spec/dcs.md §4.3).
 const LEAST_STEP: Duration = Duration::from_millis(500);
 
-/// How long a turn of the loop may be held up by the member's service.
+/// The longest time for which service registration may delay a turn of the loop.
 const SERVICE_LIMIT: Duration = Duration::from_secs(1);
 
-/// The node that sessions hang on: one of the catalog alone, without agent and health checks, one for all clusters.
+/// The Consul node that sessions are attached to. It exists only in the catalog, has no agent or health checks, and is shared by all clusters.
 ///
-/// Consul ends a session with its node, and an agent's node goes when the agent leaves (a client's default at SIGTERM), when it is forced
-/// to, and when autopilot removes a server that is out of reach for seconds (hashicorp/consul issues 6793 and 20424): long before the
-/// leader that talks to this agent knows. A node of the catalog alone stays until somebody deregisters it.
+/// Consul ends a session when its node is removed. An agent's node is removed when the agent leaves (a client's default at SIGTERM) or is forced to
+/// leave, and when autopilot removes a server that has been unreachable for seconds (hashicorp/consul issues 6793 and 20424). The leader that uses
+/// that agent would find out much too late. A catalog-only node stays until it is explicitly deregistered.
 const SESSION_NODE: &str = "howdah-sessions";
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
@@ -217,12 +217,12 @@ impl Consul {
         })
     }
 
-    /// How long a copy that was confirmed is believed.
+    /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
         copy::settled(self.agent.timings().ttl)
     }
 
-    /// Consul's keys have no slash in front.
+    /// Removes the leading slash, which Consul's keys do not have.
     fn key<'a>(&self, absolute: &'a str) -> &'a str {
         absolute.trim_start_matches('/')
     }
@@ -235,7 +235,7 @@ impl Consul {
         self.key(&self.keys.leader()).to_owned()
     }
 
-    /// Everything, newer than any write before, and kept as the copy.
+    /// Reads all keys with a consistent read and updates the copy.
     async fn read_all(&self, deadline: Moment) -> Result<Cluster, Failure> {
         let begun = self.copy.mark();
         let (contents, index) = self.agent.cluster(deadline, &self.keys, None).await?;
@@ -251,14 +251,14 @@ impl Consul {
         self.agent.get(deadline, key).await.ok()
     }
 
-    /// After a deletion, whose count no answer tells: reads everything, so that the copy cannot show the deleted key again.
+    /// Reads all keys after a deletion, so that the copy cannot show the deleted key again. Consul's answer does not include the deletion's index.
     async fn forget_deleted(&self, deadline: Moment) {
         if self.watching.has_begun() && self.read_all(deadline).await.is_err() {
             self.copy.set_alive(false);
         }
     }
 
-    /// Notes an own write in the copy.
+    /// Records this node's own write in the copy.
     fn note(&self, relative: &str, value: &str, revision: u64, session: Option<&str>) {
         let stored = Stored {
             value: value.to_owned(),
@@ -268,12 +268,12 @@ impl Consul {
         self.copy.wrote(relative, Some(stored), revision);
     }
 
-    /// A new session in place of the one there was.
+    /// Creates a new session to replace the current one.
     async fn create(&self, deadline: Moment, session: &mut Session) -> Result<String, Failure> {
         let ttl = self.agent.timings().ttl;
         let me = self.name.as_ref().map_or("ctl", MemberName::as_str);
         let name = format!("{}-{me}", self.scope);
-        // Consul ends a session after twice its ttl at the latest, and its servers take that time.
+        // Ask for half of `ttl`: Consul may keep a session for twice its time to live, and its servers do take that long.
         let wanted = |session: &Session| (ttl / 2).max(session.shortest.unwrap_or_default());
         let mut node = self.checks.is_empty().then_some(SESSION_NODE);
         let (mut registered, mut refusal) = (false, None);
@@ -331,7 +331,7 @@ impl Consul {
         Ok(id)
     }
 
-    /// The node's session, just renewed; a new one if there is none, it is gone, or `ttl` has changed.
+    /// Renews the node's session and returns its ID. Creates a new one if there is none, it is gone, or `ttl` has changed.
     async fn renewed(&self, deadline: Moment, session: &mut Session) -> Result<String, Failure> {
         let current = match &session.id {
             Some((id, ttl)) if *ttl == self.agent.timings().ttl => Some(id.clone()),
@@ -347,7 +347,7 @@ impl Consul {
         }
     }
 
-    /// Puts my name on my session into the leader key, after `conditions` in the same transaction.
+    /// Writes this member's name into the leader key, on its session. `conditions` returns the steps that come first in the same transaction.
     async fn claim(&self, conditions: impl Fn(&str) -> Vec<Op>) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
@@ -358,7 +358,7 @@ impl Consul {
         let key = self.leader_key();
         let mut id = match self.renewed(deadline, &mut session).await {
             Ok(id) => id,
-            // Nothing but a session was asked for: the leader key is as it was.
+            // Only a session was requested, so the leader key is unchanged.
             Err(failure) => return failed(failure),
         };
         for last_try in [false, true] {
@@ -370,7 +370,7 @@ impl Consul {
                     return Write::Done(lease(&id, revision));
                 }
                 Ok(Outcome::SessionGone) if !last_try => {
-                    // It ended between its renewal and now.
+                    // The session has ended since it was renewed.
                     session.id = None;
                     id = match self.create(deadline, &mut session).await {
                         Ok(id) => id,
@@ -379,7 +379,7 @@ impl Consul {
                 }
                 Ok(Outcome::SessionGone) => break,
                 Ok(Outcome::Conflict) => {
-                    // A key that already has my name on my session is my own request, whose answer was lost.
+                    // If the key already holds this member's name on its session, it comes from this node's own request whose answer was lost.
                     return match self.agent.get(deadline, &key).await {
                         Ok(Some(found)) if found.is(me, &id) => {
                             Write::Done(lease(&id, found.revision))
@@ -389,7 +389,7 @@ impl Consul {
                     };
                 }
                 Err(Failure::Ambiguous(error)) => {
-                    // Absent or somebody else's proves nothing yet: the request may still be on its way.
+                    // A key that is absent or another member's proves nothing yet, because the request may still be in flight.
                     return match self.read_back(deadline, &key).await {
                         Some(Some(found)) if found.is(me, &id) => {
                             Write::Done(lease(&id, found.revision))
@@ -403,7 +403,7 @@ impl Consul {
         Write::Refused(Refusal::Precondition)
     }
 
-    /// The leader key if it is mine by `token`, as of now.
+    /// Reads the leader key, and returns it if it holds this member's name on one of this node's sessions or on that of `token`.
     async fn owned(&self, deadline: Moment, token: &LeaseToken) -> Result<Option<Found>, Failure> {
         let Some(me) = &self.name else {
             return Ok(None);
@@ -449,14 +449,14 @@ impl Consul {
             {
                 found
             }
-            // Gone, somebody else's, or a namesake's on a session that was never ours.
+            // The key is gone, holds another name, or holds the same name on a session that was never this node's.
             Ok(_) => return Write::Refused(Refusal::Precondition),
             Err(failure) => return failed(failure),
         };
         if kept && held.session == current {
             return Write::Done(());
         }
-        // The key goes with the session that is gone; on another one of ours it is moved to a new session.
+        // If the key's session is gone, so is the key. If the key is on another of this node's sessions, it is moved below.
         if !kept && held.session == current {
             session.id = None;
             return Write::Refused(Refusal::Precondition);
@@ -487,13 +487,13 @@ impl Consul {
         }
     }
 
-    /// How the member's service is wanted now.
+    /// The current settings of the member's service, or `None` if no service is wanted.
     fn service(&self) -> Option<ServiceSettings> {
         lock(&self.service).clone()
     }
 
-    /// Registers or deregisters this node's service if what it publishes has changed, or if the agent has dropped it. A failure is
-    /// tried again with the next turn.
+    /// Registers or deregisters this member's service if its document requires a change, or if the Consul agent has dropped the service. A failure is
+    /// retried in the next turn.
     async fn register(&self, value: &str) {
         let deadline = clock::now() + SERVICE_LIMIT;
         let ttl = self.agent.timings().ttl;
@@ -533,7 +533,7 @@ impl Consul {
             .renewed
             .is_some_and(|at| clock::now().since(at) < ttl / 10);
         let mut id = match &session.id {
-            // The leader has renewed its session in this very turn.
+            // A leader has already renewed its session in this turn.
             Some((id, granted)) if just_renewed && *granted == ttl => id.clone(),
             _ => match self.renewed(deadline, &mut session).await {
                 Ok(id) => id,
@@ -550,7 +550,7 @@ impl Consul {
         }
         for last_try in [false, true] {
             let mut ops = Vec::new();
-            // A key on another session cannot be locked; it goes in the same transaction.
+            // A key on another session cannot be locked, so delete it in the same transaction.
             if !known.as_ref().is_some_and(|known| mine(known, &id)) {
                 ops.push(Op::delete(key));
             }
@@ -641,7 +641,7 @@ impl Dcs for Consul {
         let read = async {
             let (contents, _) = self.agent.list(deadline, all.prefix(), None).await?;
             if contents.is_empty() {
-                // No group, or none that this token may read.
+                // An empty list can also mean that the token may not read the keys. Reading a single key fails in that case.
                 self.agent.get(deadline, &self.leader_key()).await?;
             }
             Ok(copy::assemble_groups(&contents))
@@ -738,7 +738,7 @@ impl Dcs for Consul {
 
     async fn put_member(&self, value: &str) -> Write {
         let published = self.publish(value).await;
-        // The service is a convenience: it never holds up the key.
+        // The service is only a convenience, so it is registered after the key is written and never delays that.
         if matches!(published, Write::Done(())) {
             self.register(value).await;
         }
@@ -752,7 +752,7 @@ impl Dcs for Consul {
         };
         let deadline = self.agent.deadline();
         let ops = [Op::delete(self.key(&self.keys.member(me)))];
-        // Only this node writes the key, and it waits for this call: deleting twice is deleting once.
+        // Repeating the deletion is harmless, because only this node writes the key and it waits for this call.
         match self.agent.repeatable(deadline, &ops).await {
             Ok(_) => {
                 self.forget_deleted(deadline).await;
@@ -815,13 +815,13 @@ impl Dcs for Consul {
     }
 }
 
-/// Whether a value read back proves that a write with this condition has happened: nobody else can have put it there, or it does
-/// not matter who did.
+/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
+/// if it does not matter which client did.
 fn may_be_ours(found: &Found, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(revision) => found.revision > revision.0,
-        // A race for creation: the others write the same value (`initialize` is empty), so finding it proves nothing.
+        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
         Expect::Absent => false,
     }
 }

@@ -1,9 +1,11 @@
-//! ZooKeeper through its own protocol (spec/dcs.md §5.5).
+//! The store for ZooKeeper, which it reaches through ZooKeeper's own protocol (spec/dcs.md §5.5).
 //!
-//! Two sessions. One reads and watches ([`reader`]). The other owns this node's ephemeral nodes and is kept alive by the loop
-//! alone: it never pings, it is *reopened* by [`Dcs::renew`] and [`Dcs::put_member`]. Reopening is what the servers pass on to their
-//! leader before they answer; with a transaction after it ([`Zookeeper::confirmed`]) an answer proves that the session has its whole time
-//! again. A ping to a follower proves only that the follower is there. Client libraries ping by themselves, which would keep the lock of a loop that hangs.
+//! There are two sessions. One reads and watches ([`reader`]). The other owns this member's ephemeral nodes, and only the agent's loop keeps it
+//! alive. That session never pings: [`Dcs::renew`] and [`Dcs::put_member`] *reopen* it instead. Client libraries ping automatically, which would let
+//! a hung loop keep the leader key.
+//!
+//! A server passes a reopening on to ZooKeeper's leader before it answers. Together with a following transaction ([`Zookeeper::confirmed`]), the
+//! answer proves that the session has its full timeout again. A ping to a follower proves only that the follower is there.
 //!
 //! An ephemeral node cannot be given to another session, so the leader key is released and taken, not handed over.
 
@@ -39,39 +41,39 @@ use crate::mutex::lock;
 use crate::tls::client::{Identity as TlsIdentity, Tls, Trust};
 use crate::types::{MemberName, Moment, Revision};
 
-/// The `zookeeper` section of the configuration, names and meanings as Patroni has them.
+/// The `zookeeper` section of the configuration, with Patroni's names and meanings.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// `host:port` each; the last one may end in a path below which everything lives.
+    /// The servers, each as `host:port`. The last one may end in a path (the chroot) that prefixes all keys.
     pub hosts: Vec<String>,
     /// Whether to use TLS.
     pub use_ssl: bool,
     /// Whether the servers' certificates are verified.
     pub verify: bool,
-    /// Whether they must be made out to the names in `hosts`; Patroni's client does not look at that.
+    /// Whether the servers' certificates must match the names in `hosts`. Patroni's client does not check that.
     pub check_hostname: bool,
-    /// Authorities of those certificates; without one the system's.
+    /// The CA file for verifying the servers' certificates, or `None` for the system's authorities.
     pub cacert: Option<PathBuf>,
-    /// Client certificate; without `key` a PEM file that holds both.
+    /// The client certificate. Without `key`, this PEM file must also hold the key.
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     /// Password of an encrypted key.
     pub key_password: Option<Secret>,
-    /// Principal → permissions of every node that this member makes.
+    /// The ACL of every node that this member creates, as pairs of principal and permissions.
     pub set_acls: Vec<(String, Vec<String>)>,
     /// Scheme → credential, sent when a connection is made.
     pub auth_data: BTreeMap<String, Secret>,
 }
 
-/// Opens the store. Nothing is sent yet: unreachable servers show with the first call. Needs a running tokio runtime.
+/// Opens the store without contacting the servers, so unreachable ones are noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work: no host, an unreadable certificate, an unknown permission.
+/// Fails if the settings can never work: no host, an unreadable certificate, or an unknown permission.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Zookeeper>> {
     connect_with(identity, settings, |_| None)
 }
 
-/// Like [`connect`], with a task that keeps the list of servers right.
+/// Like [`connect`], but `discover` may start a task that keeps the list of servers up to date.
 fn connect_with(
     identity: &Identity,
     settings: &Settings,
@@ -135,7 +137,7 @@ fn connect_with(
     }))
 }
 
-/// The servers, and the path behind the last of them.
+/// Parses the hosts into server addresses and the chroot path that follows the last of them.
 fn addresses(hosts: &[String]) -> anyhow::Result<(Vec<String>, String)> {
     let mut chroot = String::new();
     let mut addresses = Vec::new();
@@ -156,7 +158,7 @@ fn addresses(hosts: &[String]) -> anyhow::Result<(Vec<String>, String)> {
     Ok((addresses, chroot))
 }
 
-/// Patroni's principals: `scheme:credential`, or a certificate's name.
+/// Builds the ACL from `set_acls`. As in Patroni, a principal is `scheme:credential` or the name in a certificate.
 fn acls(settings: &[(String, Vec<String>)]) -> anyhow::Result<Vec<Acl>> {
     if settings.is_empty() {
         return Ok(Acl::open());
@@ -202,7 +204,7 @@ pub struct Zookeeper {
     timings: Arc<Blocking<Timings>>,
     owner: Mutex<Owner>,
     asking: mpsc::Sender<Asked>,
-    /// Whether the reader watches: a member's always does, anybody else's from when somebody asks for changes.
+    /// Whether the reader watches. A member's reader always does. For other clients it starts when they first ask for changes.
     watches: watch::Sender<bool>,
     reading: JoinHandle<()>,
     discovering: Option<JoinHandle<()>>,
@@ -220,14 +222,14 @@ impl Drop for Zookeeper {
 /// The session that owns this node's ephemeral nodes.
 #[derive(Default)]
 struct Owner {
-    /// With the shortest timeout that was ever agreed for it.
+    /// The session, with the shortest timeout that was ever negotiated for it.
     session: Option<Session>,
     /// Earlier sessions that were too short for a longer `ttl`: [`Dcs::renew`] moves the leader key to the present one.
     previous: Vec<i64>,
     connection: Option<Connection>,
     /// When the last successful reopening was sent.
     renewed: Option<Moment>,
-    /// The newest change this session has seen; no server that is behind it may serve it.
+    /// The newest zxid that this session has seen. A server that is behind it must not serve the session.
     seen: i64,
 }
 
@@ -243,11 +245,11 @@ impl Owner {
     }
 }
 
-/// Whose leader key makes way for mine.
+/// Which existing leader key a claim may replace.
 #[derive(Debug, Clone, Copy)]
 enum Over<'a> {
     Nobody,
-    /// The one that a snapshot shows.
+    /// Only the key that this snapshot shows.
     This(&'a Leader),
     Anybody,
 }
@@ -255,11 +257,11 @@ enum Over<'a> {
 /// Why there is no usable answer.
 #[derive(Debug)]
 enum Failure {
-    /// Nothing can have been carried out.
+    /// The request cannot have been carried out.
     Unreachable(DcsError),
-    /// It may have been carried out.
+    /// The request may have been carried out.
     Ambiguous(DcsError),
-    /// The session is over, and with it everything it owned.
+    /// The session has expired, and all its ephemeral nodes with it.
     SessionGone,
     /// The servers reject the request itself.
     Rejected(String),
@@ -271,7 +273,7 @@ const LIMIT: Limit = Limit {
     setting: "jute.maxbuffer of its servers",
 };
 
-/// What is left for the steps of one call (spec/dcs.md §4.3: a later step wants at least half a second).
+/// The minimum time for a later step of one call (spec/dcs.md §4.3).
 const LEAST_STEP: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
@@ -283,7 +285,7 @@ fn failed<T>(failure: Failure) -> Write<T> {
     }
 }
 
-/// A refusal as the trait has it.
+/// Converts a ZooKeeper error code to a refused write.
 fn refusal<T>(code: Code) -> Write<T> {
     Write::Refused(match code {
         Code::NoNode | Code::NodeExists | Code::BadVersion | Code::NotEmpty => {
@@ -297,7 +299,7 @@ fn refusal<T>(code: Code) -> Write<T> {
     })
 }
 
-/// What a request for a node was answered.
+/// Interprets the answer to a `Get`. Returns `None` if the node does not exist.
 fn found(answer: Option<Answered>) -> Result<Option<(String, Stat)>, Failure> {
     match answer {
         Some((_, Ok(Reply::Data(value, stat)))) => Ok(Some((value, stat))),
@@ -328,7 +330,7 @@ impl Zookeeper {
         clock::now() + self.timings().retry_timeout
     }
 
-    /// How long a copy that was confirmed is believed.
+    /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
         copy::settled(self.timings().ttl)
     }
@@ -373,7 +375,7 @@ impl Zookeeper {
         }
     }
 
-    /// Reopens the owner's session, or opens a new one; after this it has its whole time.
+    /// Reopens the owner's session, or opens a new one. Either way the session then has its full timeout.
     async fn reopen(&self, deadline: Moment, owner: &mut Owner) -> Result<(), Failure> {
         let timeout = i32::try_from(self.timings().ttl.as_millis()).unwrap_or(i32::MAX);
         loop {
@@ -388,7 +390,7 @@ impl Zookeeper {
                 Ok(connection) => {
                     let mut agreed = connection.session().clone();
                     if let Some(known) = &owner.session {
-                        // After an election among the servers a session has the time that it was made with, whatever was agreed since.
+                        // After a ZooKeeper election, a session has the timeout that it was created with, whatever was negotiated since.
                         agreed.timeout = agreed.timeout.min(known.timeout);
                     } else if agreed.timeout > timeout {
                         tracing::warn!(
@@ -406,7 +408,8 @@ impl Zookeeper {
                     return Err(Failure::Unreachable(self.error("a new session is refused")));
                 }
                 Err(NotConnected::Unreachable(detail)) => {
-                    // A server that was wiped refuses whoever has seen more than it has. What this session owned is over by now.
+                    // A wiped server refuses clients that have seen a newer zxid than its own. After `ttl` the session's nodes are gone anyway, so
+                    // start afresh.
                     let ttl = self.timings().ttl;
                     if owner.renewed.is_none_or(|at| clock::now().since(at) > ttl) {
                         owner.session = None;
@@ -418,7 +421,7 @@ impl Zookeeper {
         }
     }
 
-    /// A session that ends before `ttl` would let another node lead while this one still believes in its lease.
+    /// Fails if the session's timeout is shorter than `ttl`. Such a session would let another member lead while this one still relies on its lease.
     fn long_enough(&self, owner: &Owner) -> Result<(), Failure> {
         let agreed = owner.session.as_ref().map_or(0, |session| session.timeout);
         let ttl = self.timings().ttl;
@@ -435,7 +438,7 @@ impl Zookeeper {
         )))
     }
 
-    /// Sends requests on the owner's session; one answer each.
+    /// Sends requests on the owner's session and returns one answer for each.
     async fn ask(
         &self,
         deadline: Moment,
@@ -448,7 +451,7 @@ impl Zookeeper {
         let Some(connection) = &mut owner.connection else {
             return Err(Failure::Unreachable(self.error("not connected")));
         };
-        // What is left after this is for reading back.
+        // Reserve some time for reading back.
         let left = clock::now().until(deadline);
         let patience = left.saturating_sub(LEAST_STEP).max(left / 2);
         let exchange = tokio::time::timeout(patience, connection.exchange(requests));
@@ -481,7 +484,7 @@ impl Zookeeper {
         Err(Failure::Ambiguous(self.error(detail)))
     }
 
-    /// One request; the change it made or saw, and the answer.
+    /// Sends one request. Returns the zxid of the change that it made or saw, and the answer.
     async fn one(
         &self,
         deadline: Moment,
@@ -494,7 +497,7 @@ impl Zookeeper {
             .ok_or_else(|| Failure::Ambiguous(self.error("no answer")))
     }
 
-    /// A node as the servers' leader has it.
+    /// Reads a node after syncing with ZooKeeper's leader.
     async fn get(
         &self,
         deadline: Moment,
@@ -510,7 +513,7 @@ impl Zookeeper {
                 watch: false,
             },
         ];
-        // Nothing is changed by it, so a broken connection is tried again.
+        // A read changes nothing, so it is retried once if the connection breaks.
         let mut answers = match self.ask(deadline, owner, &requests).await {
             Err(Failure::Ambiguous(_)) => self.ask(deadline, owner, &requests).await?,
             other => other?,
@@ -518,11 +521,11 @@ impl Zookeeper {
         found(answers.pop())
     }
 
-    /// A node as a majority of the servers has it.
+    /// Reads a node after a transaction that a majority of the servers must confirm.
     ///
-    /// A leader of the servers that is cut off from them goes on reopening sessions and answering `Sync` for up to half a `tickTime` after
-    /// the next one gives each session its time anew. A transaction needs the majority, also one that changes nothing: whoever has its answer
-    /// was heard before any later leader began.
+    /// A ZooKeeper leader that is cut off keeps reopening sessions and answering `Sync` for up to half a `tickTime` after the next leader has
+    /// restarted every session's timeout. A transaction needs the majority even if it changes nothing. So its answer proves that the client was heard
+    /// before any later leader took over.
     async fn confirmed(
         &self,
         deadline: Moment,
@@ -610,7 +613,7 @@ impl Zookeeper {
         Ok(owner)
     }
 
-    /// Notes an own write in the copy.
+    /// Records this node's own write in the copy.
     fn note(&self, relative: &str, value: &str, session: i64, zxid: i64) {
         let stored = Stored {
             value: value.to_owned(),
@@ -620,8 +623,8 @@ impl Zookeeper {
         self.copy.wrote(relative, Some(stored), index(zxid));
     }
 
-    /// The version of a node that is still as it was read. A node that is made again begins with the same versions, so the change that
-    /// it was written by is compared first: between that and the write that follows it must be made again to be taken for the old one.
+    /// Returns the node's version if its revision is still `at`. A recreated node starts with the same version numbers, so the zxid of its last
+    /// change is compared first. Only a node that is recreated between this check and the following write could be mistaken for the old one.
     async fn version_at(
         &self,
         deadline: Moment,
@@ -635,15 +638,15 @@ impl Zookeeper {
             .map(|(_, stat)| stat.version))
     }
 
-    /// The steps that remove the leader key as a snapshot has it, if it still is so.
+    /// Returns the transaction steps that delete the leader key, or `None` if the key has changed since the snapshot `leader`.
     async fn removal(
         &self,
         deadline: Moment,
         owner: &mut Owner,
         leader: &Leader,
     ) -> Result<Option<Vec<Request>>, Failure> {
-        // The session that holds the key may end at any moment, and somebody else's new node has the same version. But the member's
-        // own node ends with that session, too: a transaction that needs it does not come too late.
+        // The holder's session may end at any moment, and another member's new leader node would have the same version. But the holder's member node
+        // ends with that session too, so a transaction that also checks that node fails if it comes too late.
         let member = self.keys.member(&leader.name);
         let guard = self.get(deadline, owner, &member).await?;
         let path = self.keys.leader();
@@ -667,7 +670,7 @@ impl Zookeeper {
         Ok(Some(check.into_iter().chain([delete]).collect()))
     }
 
-    /// Makes the leader node with my name on my session.
+    /// Creates the leader node with this member's name, on its session.
     async fn claim(&self, over: Over<'_>) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
@@ -676,7 +679,7 @@ impl Zookeeper {
         let deadline = self.deadline();
         let mut owner = match self.renewed(deadline).await {
             Ok(owner) => owner,
-            // Nothing but a session was asked for: the leader key is as it was.
+            // Only a session was requested, so the leader key is unchanged.
             Err(failure) => return failed(failure),
         };
         if let Err(failure) = self.long_enough(&owner) {
@@ -726,7 +729,7 @@ impl Zookeeper {
                 Write::Done(lease(session))
             }
             Ok((_, Err(Code::NodeExists | Code::NoNode | Code::BadVersion))) => {
-                // A node that already has my name on my session is my own request, whose answer was lost.
+                // If the node already holds this member's name on its session, it comes from this member's own request whose answer was lost.
                 match self.get(deadline, owner, &path).await {
                     Ok(found) if mine(found.as_ref()) => Write::Done(lease(session)),
                     Ok(_) => Write::Refused(Refusal::Precondition),
@@ -735,7 +738,7 @@ impl Zookeeper {
             }
             Ok((_, Err(code))) => refusal(code),
             Err(Failure::Ambiguous(error)) => {
-                // Absent or somebody else's proves nothing yet: the request may still be on its way.
+                // A node that is absent or another member's proves nothing yet, because the request may still be in flight.
                 match self.read_back(deadline, owner, &path).await {
                     Some(found) if mine(found.as_ref()) => Write::Done(lease(session)),
                     _ => Write::Unknown(error),
@@ -878,7 +881,7 @@ impl Dcs for Zookeeper {
             let moved = self.claim_on(deadline, &mut owner, me.as_str(), over);
             return moved.await.map(|_| ());
         }
-        // Somebody else's, or a namesake's on a session that was never ours.
+        // Refuse if the key holds another name, or the same name on a session that was never this member's.
         if mine && stat.owner == owner.id() && owner.owns(stat.owner, &lease.token) {
             Write::Done(())
         } else {
@@ -916,7 +919,7 @@ impl Dcs for Zookeeper {
                     None => Write::Unknown(error),
                 }
             }
-            // The node goes with its session.
+            // The node was deleted with its session.
             Err(Failure::SessionGone) => Write::Done(()),
             Err(failure) => failed(failure),
         }
@@ -936,7 +939,7 @@ impl Dcs for Zookeeper {
         let path = self.keys.member(me);
         let mut owner = self.owner.lock().await;
         let ttl = self.timings().ttl;
-        // The leader has renewed its session in this very turn.
+        // A leader has already renewed its session in this turn.
         let just_renewed = owner.connection.is_some()
             && owner
                 .renewed
@@ -955,7 +958,7 @@ impl Dcs for Zookeeper {
             Ok(found) => found,
             Err(failure) => return failed(failure),
         };
-        // As long as the leader key is on the session before this one, its move needs this node there; see `removal`.
+        // While the leader key is on a previous session, keep the member node there too. Moving the key depends on that; see `removal`.
         if let Some((_, stat)) = &found
             && owner.previous.contains(&stat.owner)
         {
@@ -1027,7 +1030,7 @@ impl Dcs for Zookeeper {
         LIMIT.explain(document.key(), value, written)
     }
 
-    /// `sync` is emptied instead, as the reference does it: its version goes on counting.
+    /// `sync` is emptied instead of deleted, as in Patroni, so that its version keeps counting.
     async fn delete(&self, document: Document, expect: Expect) -> Write {
         if document == Document::Sync && expect != Expect::Absent {
             return match self.put(document, "{}", expect).await {
@@ -1119,19 +1122,19 @@ impl Dcs for Zookeeper {
         *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
-    /// Ends nothing: the keys of a member that stops stay until its session ends.
+    /// Closes the connection without ending the session, so the keys of a stopping member stay until the session expires.
     async fn leave(&self) {
         self.owner.lock().await.connection = None;
     }
 }
 
-/// Whether a value read back proves that a write with this condition has happened: nobody else can have put it there, or it does
-/// not matter who did.
+/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
+/// if it does not matter which client did.
 fn may_be_ours(found: Stat, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(revision) => index(found.changed) > revision.0,
-        // A race for creation: the others write the same value (`initialize` is empty), so finding it proves nothing.
+        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
         Expect::Absent => false,
     }
 }

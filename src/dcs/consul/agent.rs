@@ -1,6 +1,6 @@
 //! Requests to one Consul agent: keys, transactions, sessions, and what their answers mean.
 //!
-//! Knows Consul's API and the retry budget (spec/dcs.md §4.3), not what the keys are for.
+//! It knows Consul's API and the retry budget (spec/dcs.md §4.3), but not what the keys are for.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,18 +27,18 @@ use crate::types::Moment;
 /// Why there is no usable answer.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// No answer in time, and nothing can have been carried out.
+    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
     Unreachable(DcsError),
-    /// No answer that tells; it may have been carried out.
+    /// The answer was missing or inconclusive, so the request may have been carried out.
     Ambiguous(DcsError),
     /// Consul rejects the request itself (token, syntax).
     Rejected(String),
 }
 
-/// How a transaction that was answered ended.
+/// The outcome of a transaction that Consul answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// All of it happened; the revision of the last key it wrote, 0 when it only deleted.
+    /// All steps were applied. Holds the revision of the last key written, or 0 if the transaction only deleted.
     Done(u64),
     /// A condition does not hold; nothing happened.
     Conflict,
@@ -46,29 +46,29 @@ pub(super) enum Outcome {
     SessionGone,
 }
 
-/// How a request for a session that was answered ended.
+/// Consul's answer to a request for a new session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Opened {
-    /// The session with this id.
+    /// The session was created with this ID.
     Session(String),
     /// The servers want a time to live of at least this.
     TooShort(Duration),
-    /// The node it should hang on is not in the catalog.
+    /// The node that the session should be attached to is not in the catalog.
     NoSuchNode,
 }
 
-/// How a transaction that was answered was refused.
+/// Why Consul refused a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Refusal {
     Conflict,
     SessionGone,
-    /// The session that held the key has ended just now, and its `LockDelay` is not over: Consul turns every lock of the key away
-    /// before it looks at anything else.
+    /// The session that held the key has just ended, and its `LockDelay` is still running. Consul then rejects every lock of the key before it checks
+    /// anything else.
     LockDelay,
 }
 
-/// For how long a key may be kept from everybody after the session that held it: Patroni's sessions and ours ask for 1 ms. A key on a
-/// session with Consul's own delay (15 s) is tried for again in later turns.
+/// How long a transaction is retried while a lock delay blocks its key. Patroni's sessions and Howdah's ask for a delay of 1 ms. A key whose session
+/// had Consul's default delay (15 s) is tried again in later turns.
 const LOCK_DELAY: Duration = Duration::from_secs(1);
 
 /// One key as it was read.
@@ -103,7 +103,7 @@ impl Op {
         Op::new("check-not-exists", key)
     }
 
-    /// The key exists with this revision.
+    /// Requires that the key exists with this revision.
     pub(super) fn at(key: &str, revision: u64) -> Self {
         Op::new("check-index", key).with("Index", revision)
     }
@@ -128,7 +128,7 @@ impl Op {
     }
 }
 
-/// What may happen to a request besides being answered.
+/// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// Repeating it has no effect beyond the first time.
@@ -137,14 +137,14 @@ enum Kind {
     Once,
 }
 
-/// The agent this node talks to.
+/// The Consul agent that this node talks to.
 pub(super) struct Agent {
     server: Server,
     access: Mutex<Access>,
     timings: Mutex<Timings>,
 }
 
-/// What goes with every request, and may change while this node runs.
+/// The request settings that can change while this node runs.
 #[derive(Debug, Clone)]
 struct Access {
     token: Option<Secret>,
@@ -187,17 +187,17 @@ impl Agent {
         lock(&self.access).clone()
     }
 
-    /// Token, data centre and consistency of the next requests.
+    /// Sets the token, data centre and consistency mode for later requests.
     pub(super) fn set_access(&self, settings: &Settings) {
         *lock(&self.access) = Access::of(settings);
     }
 
-    /// Whether who waits for changes is answered by any server, not by the leader alone (`consistency: stale`).
+    /// Whether any server may answer the watch, not only Consul's leader (`consistency: stale`).
     pub(super) fn asks_any_server(&self) -> bool {
         self.access().consistency == "stale"
     }
 
-    /// The end of an operation that begins now.
+    /// The deadline for an operation that starts now.
     pub(super) fn deadline(&self) -> Moment {
         clock::now() + self.timings().retry_timeout
     }
@@ -210,7 +210,7 @@ impl Agent {
         }
     }
 
-    /// For callers to whom every failure is "the store could not answer".
+    /// Converts a failure for callers that treat all failures as "the store could not answer".
     pub(super) fn error(&self, failure: Failure) -> DcsError {
         match failure {
             Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
@@ -237,7 +237,8 @@ impl Agent {
         }
     }
 
-    /// Asks until there is an answer that tells. Statuses other than 200, 404 and 409 are failures.
+    /// Sends the request until it gets a conclusive answer, must not be repeated, or reaches `deadline`. Statuses other than 200, 404 and 409 are
+    /// failures.
     async fn call(
         &self,
         deadline: Moment,
@@ -291,8 +292,8 @@ impl Agent {
         Ok(entries.first().and_then(found).map(|(_, found)| found))
     }
 
-    /// The keys of one cluster, as [`Agent::list`] has them. Consul leaves out of a list what the token may not read, instead of
-    /// refusing: a cluster without a leader is believed only if the leader key may be read.
+    /// Lists the keys of one cluster, like [`Agent::list`]. Consul silently omits keys that the token may not read. So a list without the leader key
+    /// is trusted only if a direct read of that key is allowed.
     pub(super) async fn cluster(
         &self,
         deadline: Moment,
@@ -301,7 +302,7 @@ impl Agent {
     ) -> Result<(Contents, u64), Failure> {
         let (contents, count) = self.list(deadline, keys.prefix(), wait).await?;
         if !contents.contains_key(LEADER) {
-            // Whoever waits for changes has used up its time.
+            // A blocking query may have used up its time, so it gets a new deadline.
             let deadline = wait.map_or(deadline, |_| self.deadline());
             self.get(deadline, keys.leader().trim_start_matches('/'))
                 .await?;
@@ -309,8 +310,10 @@ impl Agent {
         Ok((contents, count))
     }
 
-    /// Everything below a prefix that the token may read, and the count it is complete up to. `wait`: answers once the count has
-    /// passed the first number, or after the time, read as configured; without it at once and consistently.
+    /// Lists all keys below a prefix that the token may read, and returns them with the index up to which they are complete.
+    ///
+    /// With `wait`, this is a blocking query in the configured consistency mode. It returns once the index has passed the given one, or after the
+    /// given time. Without `wait`, it is an immediate consistent read.
     pub(super) async fn list(
         &self,
         deadline: Moment,
@@ -355,7 +358,7 @@ impl Agent {
         Ok((contents.collect(), count))
     }
 
-    /// One long request; the caller repeats it.
+    /// Sends one blocking query, without retrying. The caller repeats it.
     async fn wait(&self, deadline: Moment, request: &Request) -> Result<Answer, Failure> {
         match self.server.ask(deadline, request).await {
             Ok(answer) if matches!(answer.status, 200 | 404) => Ok(answer),
@@ -374,7 +377,7 @@ impl Agent {
         }
     }
 
-    /// All steps or none, sent once.
+    /// Runs the steps as one transaction, which is not repeated once it may have arrived.
     pub(super) async fn transaction(
         &self,
         deadline: Moment,
@@ -392,7 +395,7 @@ impl Agent {
         self.run(deadline, Kind::Repeatable, ops).await
     }
 
-    /// Runs the steps, and again while a lock delay, which is shorter than a turn, is all that stands against them.
+    /// Runs a transaction, and retries it for up to `LOCK_DELAY` while only a lock delay blocks it. Such a delay is normally shorter than a turn.
     async fn run(&self, deadline: Moment, kind: Kind, ops: &[Op]) -> Result<Outcome, Failure> {
         let patience = deadline.min(clock::now() + LOCK_DELAY);
         let mut pause = Duration::from_millis(1);
@@ -454,7 +457,7 @@ impl Agent {
         })
     }
 
-    /// Opens a session whose keys are deleted with it, on a node of the catalog (`None`: the agent's own).
+    /// Creates a session whose keys are deleted with it. It is attached to the catalog node `node`, or to the agent's own node if that is `None`.
     pub(super) async fn create_session(
         &self,
         deadline: Moment,
@@ -476,7 +479,7 @@ impl Agent {
         let request = self
             .request(Method::PUT, "/v1/session/create", &[])
             .body("application/json", body.to_string());
-        // An orphan of a request that was repeated ends by itself.
+        // If the request is repeated, the unused session expires by itself.
         match self.call_session(deadline, &request).await {
             Ok(answer) => match answer.json().as_ref().and_then(|body| body["ID"].as_str()) {
                 Some(id) => Ok(Opened::Session(id.to_owned())),
@@ -491,7 +494,7 @@ impl Agent {
         }
     }
 
-    /// Puts a node into the catalog that no agent stands for; one that is there stays as it is.
+    /// Registers a catalog node that has no agent. An existing node is left unchanged.
     pub(super) async fn register_node(&self, deadline: Moment, node: &str) -> Result<(), Failure> {
         let body = json!({ "Node": node, "Address": "127.0.0.1", "SkipNodeUpdate": true });
         let request = self
@@ -501,7 +504,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Some versions answer a session that cannot be with 500, others with 400.
+    /// Sends a request to create a session. Some Consul versions refuse an invalid session with 500 and others with 400, and both count as rejected.
     async fn call_session(&self, deadline: Moment, request: &Request) -> Result<Answer, Failure> {
         let refused = |detail: &str| lacks_node(detail) || shortest_session(detail).is_some();
         match self.call(deadline, Kind::Once, request).await {
@@ -513,7 +516,7 @@ impl Agent {
         }
     }
 
-    /// Whether the session was there to be renewed.
+    /// Renews a session. Returns `false` if it does not exist.
     pub(super) async fn renew_session(&self, deadline: Moment, id: &str) -> Result<bool, Failure> {
         let path = format!("/v1/session/renew/{}", percent::path_encoded(id));
         let request = self.request(Method::PUT, &path, &[]);
@@ -521,7 +524,7 @@ impl Agent {
         Ok(answer.status == 200)
     }
 
-    /// What this agent has under the id of a service.
+    /// Looks up what this Consul agent has registered under a service ID.
     pub(super) async fn kept(&self, deadline: Moment, id: &str) -> Kept {
         let path = format!(
             "/v1/agent/service/{}",
@@ -578,8 +581,8 @@ fn found(entry: &Value) -> Option<(String, Found)> {
     Some((entry["Key"].as_str()?.to_owned(), found))
 }
 
-/// Whether a request that failed was turned away before anything was done: nobody leads the servers, or an agent or server is asked more
-/// often than its `limits` allow (429, and 503 for what only the leader can do).
+/// Whether a failed request was rejected before anything was done. That is the case if Consul has no leader, or if an agent or server gets more
+/// requests than its `limits` allow (429, or 503 for requests that only the leader can handle).
 fn is_untouched(status: u16, text: &str) -> bool {
     status == 429 || text.contains("No cluster leader") || text.contains("rate limit exceeded")
 }
@@ -599,7 +602,7 @@ fn shortest_session(detail: &str) -> Option<Duration> {
     Some(lowest.unwrap_or(Duration::from_secs(10)))
 }
 
-/// A time as Go prints it: "10s", "1m0s", "1h0m0s", "1.5s", "250ms".
+/// Parses a duration as Go prints it: "10s", "1m0s", "1h0m0s", "1.5s", "250ms".
 fn go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut sum = 0.0;

@@ -1,4 +1,4 @@
-//! Which service Consul should have for this member (spec/dcs.md §5.4, "Service registration"); plans only, sends nothing.
+//! Plans which service Consul should have for this member (spec/dcs.md §5.4, "Service registration"). It sends nothing itself.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -8,32 +8,32 @@ use serde_json::{Value, json};
 use super::ServiceSettings;
 use crate::types::{MemberName, Moment};
 
-/// What the agent is asked to do.
+/// A request to the Consul agent.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Request {
-    /// The service as Consul's API spells it.
+    /// The service definition, in the format of Consul's API.
     Register(Value),
     /// The id of the service to remove.
     Deregister(String),
 }
 
-/// What the agent has under the id of the service.
+/// What the Consul agent has registered under the service's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kept {
     /// A service with these tags.
     With(Vec<String>),
     Nothing,
-    /// Not to be learnt, as by who may not see it.
+    /// The lookup failed, for example because the token may not read the service.
     Unknown,
 }
 
-/// The service of one member, and what the agent was last told.
+/// The service of one member, and the last request about it that the Consul agent accepted.
 pub(super) struct Registration {
     name: String,
     id: String,
-    /// `None`: no service is wanted.
+    /// The service's settings, or `None` if no service is wanted.
     settings: Option<ServiceSettings>,
-    /// With the moment at which the agent was last seen to have it; `None`: not yet.
+    /// The last accepted request, and when the service was last checked at the agent (`None` before the first check).
     told: Option<(Request, Option<Moment>)>,
 }
 
@@ -51,12 +51,12 @@ impl Registration {
         self.settings = settings;
     }
 
-    /// What has to be sent now that the member publishes `document`; `None`: nothing.
+    /// Returns the request that is needed when the member publishes `document`, or `None` if there is nothing to send.
     pub(super) fn due(&self, document: &str, ttl: Duration) -> Option<Request> {
         let document: Value = serde_json::from_str(document).ok()?;
         let told = self.told.as_ref().map(|(request, _)| request);
         let request = match (document["state"].as_str()?, &self.settings) {
-            // Switched off while this node runs.
+            // Registration was switched off while this node was running.
             (_, None) if matches!(told, Some(Request::Register(_))) => {
                 Request::Deregister(self.id.clone())
             }
@@ -73,10 +73,12 @@ impl Registration {
         self.told = Some((request, None));
     }
 
-    /// The id of the service if it is time to see whether the agent still has it as it was told: in the turn after that, and then once
-    /// in each `ttl`. A service whose check fails for long is removed; and with `EnableTagOverride` an agent that is comparing notes
-    /// with its servers at that moment puts the tags back that they still have (hashicorp/consul issue 13578), so that a new primary
-    /// would be called a replica until its next change.
+    /// Returns the service's ID if it is time to check that the Consul agent still has it as registered. That is due in the turn after the
+    /// registration, and then once per `ttl`.
+    ///
+    /// Consul removes a service whose check fails for a long time. Also, with `EnableTagOverride`, an agent that is syncing with its servers during
+    /// the registration restores their old tags (hashicorp/consul issue 13578). A new primary would then be tagged as a replica until its next
+    /// change.
     pub(super) fn unseen(&self, now: Moment, ttl: Duration) -> Option<&str> {
         match &self.told {
             Some((Request::Register(_), seen))
@@ -88,7 +90,8 @@ impl Registration {
         }
     }
 
-    /// Tags that others add are theirs; without one of ours the service is due again.
+    /// Records the result of a check. The service must be registered again if it or one of its tags is missing. Tags that others have added are
+    /// ignored.
     pub(super) fn found(&mut self, kept: &Kept, now: Moment) {
         let Some((Request::Register(told), seen)) = &mut self.told else {
             return;
@@ -153,7 +156,7 @@ impl Registration {
     }
 }
 
-/// The scope as a DNS label can spell it, 230 characters at most.
+/// Converts the scope to the characters of a DNS label, and cuts it to 230 characters.
 fn service_name(scope: &str) -> String {
     let mut name = String::new();
     for letter in scope.chars().flat_map(char::to_lowercase) {

@@ -1,4 +1,4 @@
-//! Keeps the copy fed: one long request after the other.
+//! Keeps the copy up to date with one blocking query after another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) async fn run(agent: Arc<Agent>, copy: Arc<Copy>, keys: Keys) {
     }
 }
 
-/// From a first read to the first failure.
+/// Reads all keys and then follows their changes until the first failure.
 async fn follow(agent: &Agent, copy: &Copy, keys: &Keys, restarted: bool) -> Result<(), Failure> {
     let mut index = read(agent, copy, keys).await?;
     if restarted {
@@ -34,11 +34,11 @@ async fn follow(agent: &Agent, copy: &Copy, keys: &Keys, restarted: bool) -> Res
         let deadline = clock::now() + wait + wait / 16 + Duration::from_millis(500);
         let (contents, next) = agent.cluster(deadline, keys, Some((index, wait))).await?;
         if next < index {
-            // A server that is behind (`consistency: stale`), or one that was restored from a backup.
+            // The server lags (`consistency: stale`), or it was restored from a backup.
             index = read(agent, copy, keys).await?;
         } else {
             copy.replace(contents, next, None);
-            // What any server may answer confirms nothing: one that hangs, or is cut off, tells of no change as if there were none.
+            // A `stale` answer confirms nothing, because a server that hangs or is cut off reports no changes, just as if there were none.
             if !agent.asks_any_server() {
                 copy.set_alive(true);
             }
@@ -47,7 +47,7 @@ async fn follow(agent: &Agent, copy: &Copy, keys: &Keys, restarted: bool) -> Res
     }
 }
 
-/// Reads everything as of now; the count that it is complete up to.
+/// Reads all keys consistently into the copy. Returns the index up to which they are complete.
 async fn read(agent: &Agent, copy: &Copy, keys: &Keys) -> Result<u64, Failure> {
     let begun = copy.mark();
     let (contents, index) = agent.cluster(agent.deadline(), keys, None).await?;
@@ -70,7 +70,7 @@ mod tests {
     use crate::dcs::consul::Settings;
     use crate::tls::client::Tls;
 
-    /// An agent whose server listens here, and the cluster's keys.
+    /// Returns a local listener, an `Agent` that connects to it, and the cluster's keys.
     async fn agent(consistency: &str) -> (TcpListener, Agent, Keys) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let settings = Settings {
@@ -98,7 +98,7 @@ mod tests {
         (listener, agent, Keys::of(&identity))
     }
 
-    /// Answers the next request; whether it asked for the newest.
+    /// Answers the next request, and returns whether it asked for a consistent read.
     async fn answer(listener: &TcpListener, told: impl Fn(bool) -> (&'static str, u64)) -> bool {
         let (mut wire, _) = listener.accept().await.unwrap();
         let mut asked = Vec::new();
@@ -119,7 +119,7 @@ mod tests {
         latest
     }
 
-    /// The server's own word that nothing has happened counts only where it is the leader's.
+    /// An answer that nothing has changed counts only if it comes from Consul's leader.
     #[tokio::test]
     async fn a_server_that_may_be_behind_does_not_confirm_the_copy() {
         for (consistency, confirms) in [("stale", false), ("default", true)] {
@@ -127,7 +127,7 @@ mod tests {
             let copy = Copy::new(None);
             let serving = async {
                 answer(&listener, |_| ("a", 9)).await;
-                // Each request shows that the answer to the last one has been taken in.
+                // Each request shows that the previous answer has been processed.
                 let before = Cell::new(clock::now());
                 answer(&listener, |_| {
                     before.set(clock::now());
@@ -148,7 +148,7 @@ mod tests {
         }
     }
 
-    /// The agent asks a server that is behind unless the newest is wanted, as with `consistency: stale`.
+    /// The mock answers like a lagging server unless the read is consistent, as can happen with `consistency: stale`.
     #[tokio::test]
     async fn a_server_that_is_behind_does_not_bring_the_previous_leader_back() {
         let (listener, agent, keys) = agent("stale").await;

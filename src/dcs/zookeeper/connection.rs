@@ -1,6 +1,6 @@
-//! One connection to one ZooKeeper server on one session: frames in, frames out.
+//! One connection to one ZooKeeper server, on one session. It sends and receives frames.
 //!
-//! It never pings by itself: what keeps a session alive is a decision of the caller.
+//! It never pings by itself, because the caller decides what keeps a session alive.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,7 @@ use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;
 
-/// A frame that claims to be longer is no ZooKeeper's (its own limit is one megabyte).
+/// The maximum length of a frame. A longer one cannot come from ZooKeeper, whose own limit is one megabyte.
 const FRAME_LIMIT: usize = 8 << 20;
 
 trait Wire: AsyncRead + AsyncWrite + Send {}
@@ -32,11 +32,11 @@ pub(super) struct Servers {
     addresses: Mutex<Vec<String>>,
     tls: Option<Arc<Tls>>,
     auth: BTreeMap<String, Secret>,
-    /// Why the last attempt to connect failed; empty after one that did not.
+    /// Why the last connection attempt failed. Empty after a successful one.
     trouble: Mutex<String>,
 }
 
-/// Why a connection did not come about.
+/// Why a connection could not be established.
 #[derive(Debug)]
 pub(super) enum NotConnected {
     /// The servers say that the session is over.
@@ -45,7 +45,7 @@ pub(super) enum NotConnected {
     Unreachable(String),
 }
 
-/// An answered request: the change it saw or made, and what it says.
+/// The answer to a request: the zxid of the change that it saw or made, and its result.
 pub(super) type Answered = (i64, Result<Reply, Code>);
 
 impl Servers {
@@ -54,7 +54,7 @@ impl Servers {
         tls: Option<Arc<Tls>>,
         auth: BTreeMap<String, Secret>,
     ) -> Self {
-        // Not everybody on the first server.
+        // Shuffle, so that not all clients use the first server.
         addresses.shuffle(&mut rand::rng());
         Servers {
             addresses: Mutex::new(addresses),
@@ -64,7 +64,7 @@ impl Servers {
         }
     }
 
-    /// Why the last attempt to connect failed; `None` after one that did not.
+    /// Why the last connection attempt failed, or `None` after a successful one.
     pub(super) fn trouble(&self) -> Option<String> {
         let trouble = lock(&self.trouble);
         (!trouble.is_empty()).then(|| trouble.clone())
@@ -74,7 +74,7 @@ impl Servers {
         trouble.clone_into(&mut lock(&self.trouble));
     }
 
-    /// The list, for messages.
+    /// The servers' addresses, for messages.
     pub(super) fn describe(&self) -> String {
         let mut addresses = self.addresses();
         addresses.sort();
@@ -85,12 +85,12 @@ impl Servers {
         lock(&self.addresses).clone()
     }
 
-    /// A new list; connections that stand go on.
+    /// Replaces the list of servers. Open connections are not affected.
     pub(super) fn replace(&self, addresses: Vec<String>) {
         *lock(&self.addresses) = addresses;
     }
 
-    /// The next attempt begins with another server.
+    /// Makes the next attempt start with another server, if `failed` is still the first.
     fn rotate(&self, failed: &str) {
         let mut addresses = lock(&self.addresses);
         if addresses.first().is_some_and(|first| first == failed) {
@@ -98,7 +98,7 @@ impl Servers {
         }
     }
 
-    /// Connects on `session`, server after server, again and again until `deadline`.
+    /// Connects on `session`, trying the servers in turn until `deadline`.
     pub(super) async fn connect(
         &self,
         session: &Session,
@@ -200,7 +200,7 @@ impl Servers {
     }
 }
 
-/// The connection broke; what was asked may have been carried out.
+/// The connection broke. The requests may have been carried out.
 #[derive(Debug)]
 pub(super) struct Lost(pub(super) String);
 
@@ -209,7 +209,7 @@ pub(super) struct Connection {
     address: String,
     session: Session,
     next: i32,
-    /// Bytes that are no whole frame yet; survives a read that is given up.
+    /// Received bytes that do not form a whole frame yet. They are kept if a read is cancelled.
     read: Vec<u8>,
     fired: bool,
 }
@@ -267,7 +267,7 @@ impl Connection {
         Ok(answers)
     }
 
-    /// Waits for a message that nobody asked for. May be given up at any time.
+    /// Waits for a watch notification. It is safe to cancel at any time.
     pub(super) async fn listen(&mut self) -> Result<(), Lost> {
         let frame = self.frame().await?;
         match header(&frame) {

@@ -1,4 +1,4 @@
-//! ZooKeeper whose servers an Exhibitor names (spec/dcs.md §5.6): asks for the list again and again, nothing else.
+//! The ZooKeeper store with servers discovered through Exhibitor (spec/dcs.md §5.6). This module only polls for the list of servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,31 +12,31 @@ use crate::clock;
 use crate::dcs::http::{Request, Server};
 use crate::tls::client::Tls;
 
-/// The `exhibitor` section of the configuration, names and meanings as Patroni has them.
+/// The `exhibitor` section of the configuration, with Patroni's names and meanings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Hosts that are asked first.
+    /// The Exhibitor hosts to ask at the start, and whenever none of the discovered ones answers.
     pub hosts: Vec<String>,
     /// Port of Exhibitor on every host.
     pub port: u16,
-    /// Time between two questions.
+    /// The interval between two polls.
     pub poll_interval: Duration,
-    /// How to talk to the ZooKeeper servers; its `hosts` are found.
+    /// The settings for the ZooKeeper servers. Their `hosts` are ignored, because the servers are discovered.
     pub zookeeper: Zookeeper,
 }
 
 /// How long one Exhibitor may take to answer.
 const PATIENCE: Duration = Duration::from_millis(3100);
-/// The time between two rounds in which nobody answered.
+/// The delay before the next round if no Exhibitor has answered.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// Opens the store. No server is known until an Exhibitor has answered. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work; see [`super::connect`].
+/// Fails if the settings can never work; see [`super::connect`].
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<super::Zookeeper>> {
     let unknown = Zookeeper {
-        // Never connected to: the list is emptied before anybody can ask.
+        // This placeholder is never contacted, because the list is emptied before the first request.
         hosts: vec!["localhost:2181".to_owned()],
         ..settings.zookeeper.clone()
     };
@@ -77,7 +77,7 @@ async fn discover(servers: Arc<Servers>, settings: Settings, tls: Arc<Tls>) {
     }
 }
 
-/// The names of the ZooKeeper servers, sorted, and their port, from the first host that tells.
+/// Returns the sorted names of the ZooKeeper servers and their port, from the first Exhibitor that answers.
 async fn ask_any(
     hosts: &[String],
     port: u16,

@@ -1,12 +1,12 @@
-//! ZooKeeper's records as bytes: the handful of requests this program sends and their answers. No I/O.
+//! Encodes the few ZooKeeper requests that Howdah sends, and decodes their answers. It does no I/O.
 //!
-//! The layout is ZooKeeper's `zookeeper.jute`: big-endian integers, texts and byte strings with a length before them.
+//! The layout follows ZooKeeper's `zookeeper.jute`: integers are big-endian, and strings and byte strings are prefixed with their length.
 
 use std::fmt;
 
 use crate::config::Secret;
 
-/// What a request failed with, as far as it matters here (`KeeperException.Code`).
+/// The error codes that this backend distinguishes (`KeeperException.Code`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Code {
     NoNode,
@@ -38,13 +38,13 @@ impl Code {
     }
 }
 
-/// A step of a transaction that was rolled back because of another step.
+/// The error code of a transaction step that was rolled back because another step failed.
 const ROLLED_BACK: i32 = -2;
 
-/// Any version.
+/// The version that matches any version of a node.
 pub(super) const ANY: i32 = -1;
 
-/// Who may do what with a node.
+/// One entry of a node's access control list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Acl {
     pub(super) permissions: i32,
@@ -75,7 +75,7 @@ pub(super) enum Request {
         path: String,
         version: i32,
     },
-    /// A watch of it also fires when the node comes into being.
+    /// Checks whether a node exists. Its watch also fires when the node is created.
     Exists {
         path: String,
         watch: bool,
@@ -93,12 +93,12 @@ pub(super) enum Request {
         path: String,
         watch: bool,
     },
-    /// A step of a transaction: the node is there with this version.
+    /// A transaction step that requires the node to exist with this version.
     Check {
         path: String,
         version: i32,
     },
-    /// Makes the server catch up with its leader before it answers what comes after.
+    /// Makes the server catch up with its leader before it answers later requests.
     Sync {
         path: String,
     },
@@ -111,14 +111,14 @@ pub(super) enum Request {
     },
 }
 
-/// What is known of a node besides its data.
+/// A node's metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Stat {
-    /// The change that made or last wrote it: no two of all nodes and times have the same.
+    /// The zxid of the change that created or last wrote the node. It is unique across all nodes and never reused.
     pub(super) changed: i64,
-    /// Counts from 0 for each node, also for one that is made again.
+    /// The data version. It starts at 0 for every node, including a recreated one.
     pub(super) version: i32,
-    /// The session it ends with; 0 for none.
+    /// The session that owns an ephemeral node, or 0 for a persistent node.
     pub(super) owner: i64,
 }
 
@@ -148,7 +148,7 @@ impl Request {
         }
     }
 
-    /// The number by which the answer is recognised; some requests have one of their own.
+    /// The ID (xid) that matches the answer to this request. Pings and authentication have fixed IDs, and other requests use `next`.
     pub(super) fn number(&self, next: i32) -> i32 {
         match self {
             Request::Ping => -2,
@@ -223,7 +223,7 @@ impl Request {
         }
     }
 
-    /// Reads the body of this request's good answer.
+    /// Decodes the body of a successful answer to this request. Returns `None` if it is truncated.
     pub(super) fn answer(&self, bytes: &[u8]) -> Option<Result<Reply, Code>> {
         let mut input = In(bytes);
         Some(Ok(match self {
@@ -247,12 +247,12 @@ impl Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) number: i32,
-    /// The change up to which the answering server is complete, or the change that was made.
+    /// The zxid that the answering server has reached, or that of the change that the request made.
     pub(super) zxid: i64,
     pub(super) failure: Option<Code>,
 }
 
-/// The number of messages nobody asked for: a watch has fired.
+/// The ID (xid) of a watch notification, which the server sends unasked.
 pub(super) const EVENT: i32 = -1;
 
 /// Splits a frame's bytes into header and body.
@@ -276,7 +276,7 @@ pub(super) struct Session {
 }
 
 impl fmt::Debug for Session {
-    /// Without the password: whoever has that has the session.
+    /// Omits the password, because it is enough to take over the session.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Session")
             .field("id", &self.id)
@@ -286,7 +286,7 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    /// What asks for a new session of this many milliseconds.
+    /// The value that requests a new session with a timeout of this many milliseconds.
     pub(super) fn fresh(timeout: i32) -> Self {
         Session {
             id: 0,
@@ -295,7 +295,7 @@ impl Session {
         }
     }
 
-    /// The frame that opens a connection on this session; `seen`: the newest change this client knows of.
+    /// Builds the frame that opens a connection on this session. `seen` is the newest zxid that this client has seen.
     pub(super) fn connect(&self, seen: i64) -> Vec<u8> {
         let mut out = Out::default();
         out.int(0);
@@ -307,7 +307,7 @@ impl Session {
         out.frame()
     }
 
-    /// The answer to [`Session::connect`]; `None` inside: the session has expired.
+    /// Decodes the answer to [`Session::connect`]. Returns `Some(None)` if the session has expired, and `None` if the answer is truncated.
     pub(super) fn connected(bytes: &[u8]) -> Option<Option<Session>> {
         let mut input = In(bytes);
         input.int()?;
@@ -400,7 +400,7 @@ impl<'a> In<'a> {
         })
     }
 
-    /// The answers to the steps of a transaction; one that failed stands for all.
+    /// Decodes the answers to a transaction's steps. If one step failed, its error is the result of the whole transaction.
     fn steps(&mut self) -> Option<Result<Reply, Code>> {
         let mut failure = None;
         loop {

@@ -1,4 +1,4 @@
-//! The session that only reads and watches. It pings as long as this process lives, which is harmless: no key hangs on it.
+//! The session that only reads and watches. It pings as long as this process lives, which is harmless because it owns no key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::dcs::copy::{self, Contents, Copy, Stored, heartbeat};
 use crate::dcs::keys::{self, MEMBERS};
 use crate::types::Moment;
 
-/// Somebody wants to read until then; answered or told why there is no answer.
+/// A read request for the reader: its deadline, and the channel for the result or the error.
 pub(super) type Asked = (Moment, Answer);
 
 pub(super) enum Answer {
@@ -25,7 +25,7 @@ pub(super) enum Answer {
 }
 
 impl Answer {
-    /// There is none. Whoever asked may have given up.
+    /// Replies with an error. The caller may already have given up.
     fn fail(self, detail: String) {
         let _gone = match self {
             Answer::Cluster(answer) => answer.send(Err(detail)).is_err(),
@@ -34,15 +34,15 @@ impl Answer {
     }
 }
 
-/// The reader's own session. It costs nothing to make a new one, so it never asks for the old one back.
+/// The task that reads and watches, on its own session. A new session costs nothing, so it never tries to resume an old one.
 pub(super) struct Reader {
     pub(super) servers: Arc<Servers>,
     pub(super) copy: Arc<Copy>,
-    /// The cluster's path, without a slash at its end.
+    /// The cluster's path, without a trailing slash.
     pub(super) base: String,
-    /// The path above all groups, likewise.
+    /// The path above all Citus groups, without a trailing slash.
     pub(super) above_groups: String,
-    /// Whether to watch; who reads once, as ctl does, never wants it.
+    /// Whether to watch. A client that reads only once, such as ctl, never turns it on.
     pub(super) watches: watch::Receiver<bool>,
     pub(super) timings: Arc<dyn Fn() -> Timings + Send + Sync>,
 }
@@ -61,11 +61,11 @@ const DOCUMENTS: [&str; 10] = [
     "optime/leader",
 ];
 
-/// With less time left nobody is asked again.
+/// A failed read is not retried if less than this time is left.
 const LEAST_TRY: Duration = Duration::from_millis(200);
 
 impl Reader {
-    /// Runs for as long as somebody may ask.
+    /// Serves read requests until their channel is closed.
     pub(super) async fn run(self, mut asked: mpsc::Receiver<Asked>) {
         let mut restarted = false;
         let mut waiting = None;
@@ -79,8 +79,8 @@ impl Reader {
         }
     }
 
-    /// One connection from its beginning to its end; `None`: nobody can ask any more. Who is still waiting when it ends is served by
-    /// the next one.
+    /// Runs one connection from start to end. Returns `None` if the request channel is closed. A request that is still in `waiting` at the end is
+    /// served by the next connection.
     async fn serve(
         &self,
         asked: &mut mpsc::Receiver<Asked>,
@@ -88,7 +88,7 @@ impl Reader {
         restarted: bool,
     ) -> Option<()> {
         let mut watches = self.watches.clone();
-        // A watcher connects by itself, everybody else when asked.
+        // A watching reader connects at once. Otherwise it waits for the first request.
         if waiting.is_none() && !*watches.borrow_and_update() {
             tokio::select! {
                 next = asked.recv() => *waiting = Some(next?),
@@ -136,7 +136,7 @@ impl Reader {
         }
         loop {
             if let Some((deadline, answer)) = waiting.take() {
-                // A server that has gone silent must leave time for another one.
+                // Use only half of the time, so that another server can be tried if this one is silent.
                 let half = clock::now() + clock::now().until(deadline) / 2;
                 if let Err((lost, answer)) = self.answer(&mut connection, half, answer).await {
                     if clock::now().until(deadline) < LEAST_TRY {
@@ -188,7 +188,7 @@ impl Reader {
         *self.watches.borrow()
     }
 
-    /// Waits for a connection; who asks meanwhile and runs out of time is told why.
+    /// Waits for a connection. If connecting fails, all queued requests get that error. Returns `None` if the request channel is closed.
     async fn while_asked(
         &self,
         asked: &mut mpsc::Receiver<Asked>,
@@ -207,7 +207,7 @@ impl Reader {
         (!asked.is_closed()).then_some(outcome)
     }
 
-    /// Reads what is wanted and answers; who could not be answered comes back.
+    /// Does the requested read and replies. If the read fails, returns the unanswered request with the error.
     async fn answer(
         &self,
         connection: &mut Connection,
@@ -232,7 +232,7 @@ impl Reader {
         }
     }
 
-    /// Every group, one after the other, each caught up with the servers' leader.
+    /// Reads the Citus groups one after another, syncing with ZooKeeper's leader for each.
     async fn read_groups(
         &self,
         connection: &mut Connection,
@@ -274,7 +274,7 @@ impl Reader {
         }
     }
 
-    /// Everything below the cluster's path, caught up with the servers' leader, and kept as the copy.
+    /// Reads all of the cluster's keys after syncing with ZooKeeper's leader, and updates the copy.
     async fn read(&self, connection: &mut Connection, deadline: Moment) -> Result<Cluster, Lost> {
         let begun = self.copy.mark();
         let reading = self.consistent(connection);
@@ -289,7 +289,7 @@ impl Reader {
         Ok(cluster)
     }
 
-    /// Reads until nothing has changed in between, or at least not who leads.
+    /// Repeats the read until nothing changes during a pass, or until two passes in a row find the same leader key.
     async fn consistent(&self, connection: &mut Connection) -> Result<(Contents, i64), Lost> {
         let mut before: Option<(Contents, i64)> = None;
         loop {
@@ -304,7 +304,7 @@ impl Reader {
         }
     }
 
-    /// One pass over a cluster's path; with the changes the server was complete up to before and after.
+    /// Reads a cluster's keys in one pass. Returns them with the server's zxid before and after the pass.
     async fn once(
         &self,
         connection: &mut Connection,
@@ -317,7 +317,7 @@ impl Reader {
             path: path.to_owned(),
             watch,
         };
-        // The lists of keys are watched too: a key that is not there cannot be.
+        // Also watch the lists of children, because `Get` cannot watch a key that does not exist.
         let lists = [
             Request::Sync {
                 path: base.to_owned(),

@@ -1,10 +1,10 @@
-//! Kubernetes itself as the store: ConfigMaps or Endpoints for the cluster's state, pods for its members (spec/dcs.md §5.7).
+//! Uses Kubernetes itself as the store. ConfigMaps or Endpoints hold the cluster's state, and pods hold its members' documents (spec/dcs.md §5.7).
 //!
-//! Nothing expires in Kubernetes. Whoever reads judges the leader's lease by its own clock ([`cache`]), and whoever writes names the
-//! version that its decision was made on; of two at a time one gets a conflict ([`leader`]).
+//! Nothing expires in Kubernetes, so each reader judges the leader's lease by its own clock ([`cache`]). Each writer names the version that its
+//! decision was based on, so one of two concurrent writers gets a conflict ([`leader`]).
 //!
-//! No client library is used: the maintained one brings a framework of its own and hides which requests may have been carried out and
-//! which server was asked.
+//! No client library is used, because the maintained one brings its own framework, and hides which requests may have been carried out and which
+//! server was asked.
 
 pub mod access;
 mod api;
@@ -35,16 +35,16 @@ use crate::cluster::{Cluster, Leader, Member, wire};
 use crate::mutex::lock;
 use crate::types::{MemberName, Moment, Revision};
 
-/// The `kubernetes` section of the configuration, names and meanings as Patroni has them.
+/// The `kubernetes` section of the configuration, with Patroni's names and meanings.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The API server and the credentials.
     pub access: Access,
-    /// Where all objects are.
+    /// The namespace of all objects.
     pub namespace: String,
     /// The cluster's name.
     pub scope: String,
-    /// Endpoints instead of ConfigMaps.
+    /// Whether to use Endpoints instead of ConfigMaps.
     pub use_endpoints: bool,
     /// The labels on all of the cluster's objects.
     pub labels: BTreeMap<String, String>,
@@ -52,30 +52,30 @@ pub struct Settings {
     pub scope_label: String,
     /// The label that has a pod's role.
     pub role_label: String,
-    /// Its value on the leader.
+    /// The role label's value on the leader.
     pub leader_label_value: String,
-    /// Its value on a replica.
+    /// The role label's value on a replica.
     pub follower_label_value: String,
-    /// Its value on the leader of a standby cluster.
+    /// The role label's value on the leader of a standby cluster.
     pub standby_leader_label_value: String,
     /// A second label that has the role.
     pub tmp_role_label: Option<String>,
-    /// Of a pod while its data directory is being made.
+    /// The labels that a pod has while its data directory is being created.
     pub bootstrap_labels: BTreeMap<String, String>,
-    /// The pod's address; without one as Kubernetes says.
+    /// The pod's address, or `None` for the one that Kubernetes reports.
     pub pod_ip: Option<String>,
-    /// Ports of the leader's Endpoints, `{name, port, protocol}` each; none means 5432.
+    /// The ports of the leader's Endpoints, each as `{name, port, protocol}`. An empty list means port 5432.
     pub ports: Vec<Value>,
-    /// Asks the API servers themselves, past the address in front of them.
+    /// Whether to connect to the API servers directly instead of through their Service.
     pub bypass_api_service: bool,
-    /// Statuses that are tried again besides 500, 503 and 504.
+    /// The HTTP statuses to retry, in addition to 408, 429 and all 5xx.
     pub retriable_http_codes: Vec<u16>,
 }
 
-/// Opens the store. Nothing is sent yet: unreachable API servers show with the first call. Needs a running tokio runtime.
+/// Opens the store without sending anything, so unreachable API servers are noticed only at the first call. Needs a running tokio runtime.
 ///
 /// # Errors
-/// Settings that can never work: no URL of a server.
+/// Fails if the API server's URL is invalid.
 pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<Kubernetes>> {
     let api = Arc::new(Api::new(
         settings.access.clone(),
@@ -169,26 +169,25 @@ pub struct Kubernetes {
     ports: Vec<Value>,
     role_labels: RoleLabels,
     services_kept: Mutex<Kept>,
-    /// The uid of the pod in which this member runs, once it has written there. One that is deleted by force may run on, and another have its
-    /// name.
+    /// The UID of this member's pod, known after the first write to it. A force-deleted pod may keep running while a new pod has its name.
     own_pod: OnceLock<String>,
     watching: Watching,
 }
 
-/// What is known of the Services that keep Endpoints from being cleared away.
+/// What is known about the Services that keep Kubernetes from deleting the Endpoints.
 #[derive(Debug, Default)]
 struct Kept {
-    /// The parts whose Service is there.
+    /// The parts whose Service exists.
     parts: Vec<Part>,
-    /// Nobody may make one: not tried again before then.
+    /// After the creation of a Service was refused, the time before which it is not retried.
     refused_until: Option<Moment>,
 }
 
-/// What is left for the steps of one call (spec/dcs.md §4.3: a later step wants at least half a second).
+/// The minimum time for a later step of one call (spec/dcs.md §4.3).
 const LEAST_STEP: Duration = Duration::from_millis(500);
-/// Before a Service that may not be created is tried again.
+/// The delay before retrying a Service whose creation was refused.
 const REFUSED: Duration = Duration::from_secs(600);
-/// Conflicts with writers of neighbouring annotations in one call.
+/// The maximum number of attempts in one call. Conflicts arise when others write other annotations of the same object.
 const TRIES: u32 = 4;
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
@@ -213,12 +212,12 @@ impl Kubernetes {
         })
     }
 
-    /// How long what the watches have told is believed.
+    /// How long the data from the watches is trusted.
     fn settled(&self) -> Duration {
         copy::settled(self.api.timings().ttl)
     }
 
-    /// The API servers that are asked, the first one first; for people.
+    /// The URLs of the API servers, in the order in which they are tried. Meant for display.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         self.api.servers()
@@ -228,7 +227,7 @@ impl Kubernetes {
         format!("{}/{}", self.state.path, self.names.name(part))
     }
 
-    /// Everything, newer than any write before, and kept in the cache.
+    /// Lists all objects and pods with consistent reads and updates the cache.
     async fn read_all(&self, deadline: Moment) -> Result<Cluster, Failure> {
         tokio::try_join!(
             watcher::refresh(&self.api, &self.cache, &self.state, deadline),
@@ -237,7 +236,7 @@ impl Kubernetes {
         Ok(self.cache.snapshot())
     }
 
-    /// One of the state's objects as it is now.
+    /// Reads one of the cluster's state objects and updates the cache.
     async fn read(&self, deadline: Moment, part: Part) -> Result<Option<Object>, Failure> {
         let found = self.api.get(deadline, &self.path(part)).await?;
         if let Some(object) = &found {
@@ -293,20 +292,22 @@ impl Kubernetes {
             other => other,
         })?;
         self.cache.put(Kind::State, object.clone(), false);
-        // If there was one before, it may have gone with its Service.
+        // If the object existed before, it may have been deleted together with its Service.
         self.kept().parts.retain(|kept| *kept != part);
         self.keep_endpoints(deadline).await;
         Ok(object)
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        // Every change is one call: a panic elsewhere leaves it usable.
+        // Every change is one call, so the state stays valid after a panic elsewhere.
         lock(&self.services_kept)
     }
 
-    /// Kubernetes' controller manager deletes each of the Endpoints that has no Service of its name when it starts, and at once when that
-    /// Service is deleted (`checkLeftoverEndpoints` and `syncService` of its endpoints controller). The leader's has the one for clients;
-    /// the others get one that leads nowhere.
+    /// Creates the Services that keep Kubernetes from deleting the cluster's Endpoints.
+    ///
+    /// When the controller manager starts, it deletes all Endpoints without a Service of the same name. It also deletes them as soon as that Service
+    /// is deleted (`checkLeftoverEndpoints` and `syncService` of its endpoints controller). The leader's Endpoints have the Service that clients use.
+    /// The others each get a Service that routes nowhere.
     async fn keep_endpoints(&self, deadline: Moment) {
         let now = clock::now();
         if !self.names.use_endpoints || self.kept().refused_until.is_some_and(|until| now < until) {
@@ -339,7 +340,7 @@ impl Kubernetes {
         }
     }
 
-    /// Annotations and labels of this node's pod.
+    /// Writes the `status` annotation and the labels of the pod `name`.
     async fn patch_pod(
         &self,
         deadline: Moment,
@@ -352,7 +353,7 @@ impl Kubernetes {
         });
         let is_own = self.name.as_ref().is_some_and(|me| me.as_str() == name);
         if let Some(uid) = self.own_pod.get().filter(|_| is_own) {
-            // The API server changes no other pod then.
+            // With the UID, the API server does not change another pod of the same name.
             body["metadata"]["uid"] = json!(uid);
         }
         let path = format!("{}/{name}", self.pods.path);
@@ -364,8 +365,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Takes the leader's label off the pods that still have it. One that was lost with its node keeps it until Kubernetes gives the node up,
-    /// and a Service that goes by it sends clients there.
+    /// Removes the leader's label from the other pods that still have it. A pod that was lost with its node keeps the label until Kubernetes gives up
+    /// on the node, and a Service that selects by the label keeps sending clients there.
     async fn unlabel_others(&self, deadline: Moment, me: &MemberName) {
         let RoleLabels {
             role,
@@ -380,7 +381,7 @@ impl Kubernetes {
         for pod in self.cache.others_with(me.as_str(), role, &leading) {
             let removed = [Some(role), temporary.as_ref()].into_iter().flatten();
             let labels: BTreeMap<&String, Option<()>> = removed.map(|name| (name, None)).collect();
-            // Should it lead by now it has written there since.
+            // The patch names the pod's version. If that pod has become the leader meanwhile, it has written to itself and the patch fails.
             let body = json!({ "metadata": {
                 "name": pod.name, "labels": labels, "resourceVersion": pod.version.to_string(),
             } });
@@ -405,7 +406,7 @@ impl Kubernetes {
         ))
     }
 
-    /// Creates the object or adds to it; `version`: only if that is its version, or, with `None`, whatever it is.
+    /// Patches the object. With `version`, the object must exist with that version. Without it, a missing object is created.
     async fn write(
         &self,
         deadline: Moment,
@@ -416,7 +417,7 @@ impl Kubernetes {
         for _ in 0..TRIES {
             match self.patch(deadline, part, annotations, version, None).await {
                 Err(Failure::Absent) if version.is_none() => {}
-                // Without a condition a conflict is one between the API server and its own store.
+                // Without a version, a conflict can only be between the API server and its own store, so retry.
                 Err(Failure::Conflict) if version.is_none() => continue,
                 other => return other,
             }
@@ -449,7 +450,7 @@ impl Kubernetes {
     }
 }
 
-/// Whether a write that was not answered has happened, as far as the object tells.
+/// Whether the object has exactly these annotation values, which suggests that an unanswered write was applied.
 fn is_as_written(object: &Object, annotations: &Annotations) -> bool {
     annotations
         .iter()
@@ -500,7 +501,7 @@ impl Dcs for Kubernetes {
         self.replace(from).await
     }
 
-    /// By the create-only path, as Patroni (spec/dcs.md §4.1).
+    /// Takes only a free key, by the create-only path, as Patroni does (spec/dcs.md §4.1).
     async fn take(&self) -> Write<Lease> {
         self.claim().await
     }
@@ -509,7 +510,7 @@ impl Dcs for Kubernetes {
         self.prolong(lease).await
     }
 
-    /// A member is a pod.
+    /// A member is a pod, so it stays listed as long as the pod exists.
     fn lists_the_silent(&self) -> bool {
         true
     }
@@ -645,7 +646,7 @@ impl Dcs for Kubernetes {
         }
     }
 
-    /// The objects, and what the members have said in their pods; the pods themselves are their owner's.
+    /// Deletes the cluster's objects and removes the members' documents and role labels from their pods. The pods themselves are left to their owner.
     async fn delete_cluster(&self) -> Write {
         let deadline = self.api.deadline();
         let selector = self.names.own_selector();
@@ -676,13 +677,13 @@ impl Dcs for Kubernetes {
     }
 }
 
-/// Whether a document read back proves that a write with this condition has happened: nobody else can have put it there, or it does
-/// not matter who did.
+/// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
+/// if it does not matter which client did.
 fn may_be_ours(object: &Object, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(revision) => object.version > revision.0,
-        // A race for creation: the others write the same value (`initialize` is empty), so finding it proves nothing.
+        // In a race to create the key, the other members write the same value (`initialize` is empty), so finding it proves nothing.
         Expect::Absent => false,
     }
 }

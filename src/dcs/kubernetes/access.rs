@@ -1,4 +1,4 @@
-//! How the API server is reached: from inside a pod by what Kubernetes puts there, from elsewhere by a kubeconfig (spec/dcs.md §5.7).
+//! Finds the API server and the credentials: from the service account inside a pod, and from a kubeconfig elsewhere (spec/dcs.md §5.7).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,17 +15,17 @@ use crate::dcs::tunnel::Proxy;
 use crate::tls::client::{Identity, Tls, Trust};
 use crate::tls::pem::Pem;
 
-/// What Kubernetes mounts into a pod.
+/// The directory where Kubernetes mounts a pod's service account.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Who this node says it is.
+/// How this node authenticates to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Credential {
-    /// Nobody, or whom the client certificate names.
+    /// No `Authorization` header. The client is anonymous, or is identified by its certificate.
     None,
-    /// Bearer of this token.
+    /// A fixed bearer token.
     Token(Secret),
-    /// Bearer of the token in this file, which is replaced from time to time.
+    /// A file with a bearer token, which is replaced from time to time.
     TokenFile(PathBuf),
     /// The value of an `Authorization: Basic` header.
     Basic(Secret),
@@ -36,20 +36,20 @@ pub enum Credential {
 pub struct Access {
     /// `https://host:port`.
     pub server: String,
-    /// Who this node says it is.
+    /// How this node authenticates.
     pub credential: Credential,
     pub(super) tls: Arc<Tls>,
-    /// The name in the server's certificate, where it is not that of the URL.
+    /// The name in the server's certificate, if it differs from the URL's host.
     certified_as: Option<String>,
-    /// Who leads through to the server.
+    /// The proxy to tunnel through, if any.
     proxy: Option<Proxy>,
 }
 
 impl Access {
-    /// The server as it is reached; nothing is sent yet.
+    /// Creates the HTTP client for the server, without connecting.
     ///
     /// # Errors
-    /// Its URL is none.
+    /// Fails if the server's URL is invalid.
     pub(super) fn connection(&self) -> anyhow::Result<Server> {
         let mut server = Server::new(&self.server, 443, &self.tls)?;
         if let Some(name) = &self.certified_as {
@@ -61,10 +61,10 @@ impl Access {
         Ok(server)
     }
 
-    /// With a token from a file, and an authority to trust.
+    /// Creates an access that uses the token in the file `token` and trusts the CA file `authority`.
     ///
     /// # Errors
-    /// The authority cannot be read.
+    /// Fails if the CA file cannot be read.
     pub fn with_token_file(server: &str, token: &Path, authority: &Path) -> anyhow::Result<Self> {
         Ok(Access {
             server: server.to_owned(),
@@ -75,7 +75,7 @@ impl Access {
         })
     }
 
-    /// As the bearer of one token.
+    /// Replaces the credential with a fixed bearer token.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Access {
@@ -84,10 +84,11 @@ impl Access {
         }
     }
 
-    /// As the surroundings tell: inside a pod first, then `$KUBECONFIG`, then `~/.kube/config` with this context or its current one.
+    /// Finds the access from the environment. It tries the pod's service account, then `$KUBECONFIG`, then `~/.kube/config`. From a kubeconfig it
+    /// uses `context`, or else the current context.
     ///
     /// # Errors
-    /// Neither is there, or what is there cannot be used; the message names it.
+    /// Fails if there is neither a service account nor a kubeconfig, or if the one found cannot be used. The message names it.
     pub fn find(
         environment: &dyn Environment,
         cacert: Option<&Path>,
@@ -200,8 +201,8 @@ const FILES: [&str; 4] = [
     "tokenFile",
 ];
 
-/// The kubeconfigs as one, as kubectl merges them: of each name the first file's item counts, and the paths in a file are relative to it.
-/// Some of several files may be missing.
+/// Merges kubeconfigs as kubectl does: for each name the first file's item wins, and paths are relative to their file. Missing files are ignored
+/// unless all are missing.
 fn merged(environment: &dyn Environment, files: &[PathBuf]) -> anyhow::Result<Value> {
     let mut all = json!({ "contexts": [], "clusters": [], "users": [] });
     let (mut found, mut missing) = (false, None);
@@ -279,7 +280,7 @@ users:
 - {name: somebody, user: {username: a, password: b}}
 ";
 
-    /// With these files, all of them named in `$KUBECONFIG`.
+    /// Finds the access with these files, all of which are listed in `$KUBECONFIG`.
     fn found(files: &[(&str, &str)], context: &str) -> anyhow::Result<Access> {
         let names: Vec<&str> = files.iter().map(|(name, _)| *name).collect();
         let mut environment = FakeEnvironment::new(&[("KUBECONFIG", &names.join(":"))]);
@@ -305,7 +306,7 @@ clusters:
 users:
 - {name: me, user: {tokenFile: token}}
 ";
-        // One that is missing is no fault, unless all are.
+        // A missing file is not an error, unless all are missing.
         let files = [("/gone", ""), ("/a/b", other), ("/c", CONFIG)];
         let access = found(&files, "here").unwrap();
         assert_eq!(access.server, "https://three");

@@ -1,6 +1,6 @@
-//! Requests to Kubernetes' API servers: which of them, as whom, how often, and what their answers mean.
+//! Sends requests to Kubernetes' API servers. It chooses the server, authenticates, retries, and interprets the answers.
 //!
-//! Knows the retry budget (spec/dcs.md §4.3, §5.7), not what the objects are for.
+//! It knows the retry budget (spec/dcs.md §4.3, §5.7), but not what the objects are for.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,12 +21,12 @@ use crate::mutex::lock;
 use crate::percent;
 use crate::types::Moment;
 
-/// Content type of a change: null removes, lists without a key are replaced.
+/// The content type of a patch. Null removes a value, and lists without a merge key are replaced.
 const PATCH: &str = "application/strategic-merge-patch+json";
-/// How old a token from a file may get.
+/// How long a token from a file is used before the file is read again.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
-/// Where the API servers say where they are. The second one is for those before 1.21, and for a Role that allows nothing newer: Kubernetes has
-/// deprecated it.
+/// The objects that list the API servers' addresses. The second one is deprecated. It is for Kubernetes before 1.21, and for a Role that does not
+/// allow the first.
 const SERVERS: [&str; 2] = [
     "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes",
     "/api/v1/namespaces/default/endpoints/kubernetes",
@@ -35,23 +35,23 @@ const SERVERS: [&str; 2] = [
 /// Why there is no usable answer.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// No answer in time, and nothing can have been carried out.
+    /// No usable answer came in time. A request that must not be repeated was not carried out, but a repeatable one may have been.
     Unreachable(DcsError),
-    /// No answer that tells; it may have been carried out.
+    /// The answer was missing or inconclusive, so the request may have been carried out.
     Ambiguous(DcsError),
     /// The API server rejects the request itself (credentials, syntax).
     Rejected(String),
-    /// It is not allowed.
+    /// The request is not permitted (403).
     Forbidden(String),
-    /// The version is not, or not any more, that of the object, or the object is there already.
+    /// The object does not have the expected version, or it already exists.
     Conflict,
     /// There is no such object.
     Absent,
-    /// The version to watch from is forgotten.
+    /// The version to watch from is too old (410).
     Gone,
 }
 
-/// What may happen to a request besides being answered.
+/// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// Repeating it has no effect beyond the first time.
@@ -63,14 +63,14 @@ enum Kind {
 /// The API servers this node talks to.
 pub(super) struct Api {
     access: Access,
-    /// The one address in front of all of them.
+    /// The configured address, which is in front of all API servers.
     service: Arc<Server>,
-    /// The one to ask first is the first.
+    /// The servers in the order in which they are tried.
     servers: Mutex<Vec<Arc<Server>>>,
-    /// The token as last read, and when; without a time it is due to be read again.
+    /// The token as last read from its file, and when. Without a time, the file must be read again.
     token: Mutex<Option<(String, Option<Moment>)>>,
     retriable: Vec<u16>,
-    /// What this node was seen to have the right to: method and path.
+    /// The requests that this node has been allowed to make, each as method and path.
     allowed: Mutex<BTreeSet<String>>,
     timings: Mutex<Timings>,
     /// Counts how often a server did not answer.
@@ -103,7 +103,7 @@ impl Api {
         *lock(&self.timings) = timings;
     }
 
-    /// The end of an operation that begins now.
+    /// The deadline for an operation that starts now.
     pub(super) fn deadline(&self) -> Moment {
         clock::now() + self.timings().retry_timeout
     }
@@ -120,7 +120,7 @@ impl Api {
         }
     }
 
-    /// For callers to whom every failure is "the store could not answer".
+    /// Converts a failure for callers that treat all failures as "the store could not answer".
     pub(super) fn error(&self, failure: Failure) -> DcsError {
         match failure {
             Failure::Unreachable(error) | Failure::Ambiguous(error) => error,
@@ -157,7 +157,7 @@ impl Api {
         known.as_ref().map(|(token, _)| format!("Bearer {token}"))
     }
 
-    /// The next request reads the token anew; the old one goes on where that is not possible.
+    /// Makes the next request read the token file again. The old token stays in use if that fails.
     fn doubt_token(&self) {
         if let Some((_, read)) = &mut *lock(&self.token) {
             *read = None;
@@ -172,17 +172,17 @@ impl Api {
         }
     }
 
-    /// Changes whenever a server did not answer: what else goes there has to begin again.
+    /// Returns a counter that changes whenever a server has failed to answer. The watches must then restart.
     pub(super) fn departure(&self) -> watch::Receiver<u64> {
         self.departures.subscribe()
     }
 
-    /// Says that a server does not answer any more.
+    /// Signals that a server has stopped answering, which restarts the watches.
     pub(super) fn depart(&self) {
         self.departures.send_modify(|count| *count += 1);
     }
 
-    /// Puts a server that did not answer behind the others.
+    /// Moves a server that did not answer to the end of the list.
     fn pass_over(&self, server: &Arc<Server>) {
         self.depart();
         let mut servers = lock(&self.servers);
@@ -199,7 +199,7 @@ impl Api {
         Some((Arc::clone(servers.first()?), servers.len()))
     }
 
-    /// How long one try may take, so that there is time for the other servers, and for reading back.
+    /// The timeout of one attempt. It leaves time for the other servers and for reading back.
     fn attempt(&self, servers: usize) -> Duration {
         let whole = self.timings().retry_timeout;
         let one = match u32::try_from(servers) {
@@ -209,7 +209,7 @@ impl Api {
         one.max(Duration::from_millis(500))
     }
 
-    /// Asks until there is an answer that tells.
+    /// Sends the request until it gets a conclusive answer, must not be repeated, or reaches `deadline`.
     async fn call(
         &self,
         deadline: Moment,
@@ -228,9 +228,9 @@ impl Api {
             let attempt = (clock::now() + self.attempt(count)).min(deadline);
             let mut pause = delay + Duration::from_millis(rand::rng().random_range(0..100));
             let answered = server.ask(attempt, &request).await;
-            // However long the server wants to be left alone: a lease does not wait for that.
+            // The time left caps `Retry-After` below, because a lease cannot wait as long as the server may ask.
             let left = clock::now().until(deadline);
-            // Rights are looked at before the object is.
+            // The server checks permissions before it looks at the object, so these statuses all prove that the request is allowed.
             if let Ok(answer) = &answered
                 && matches!(answer.status, 200..=299 | 404 | 409 | 410)
             {
@@ -247,18 +247,18 @@ impl Api {
                         self.doubt_token();
                         continue;
                     }
-                    // An API server that has just started refuses everybody until it has read its roles.
+                    // An API server that has just started refuses all requests until it has read its roles.
                     403 if was_allowed(&lock(&self.allowed), &request) => {
                         self.pass_over(&server);
                         rejection(&request, 403, &answer)
                     }
                     403 => return Err(Failure::Forbidden(rejection(&request, 403, &answer))),
-                    // Nothing was done: too many requests at a time.
+                    // Too many requests. This one was not carried out.
                     429 => {
                         pause = pause.max(retry_after(&answer).min(left / 4));
                         answer.text()
                     }
-                    // 408 and 5xx: whatever is in front of the API server did not hear its answer.
+                    // With 408 and 5xx, something in front of the API server may not have received its answer.
                     status
                         if matches!(status, 408 | 500..)
                             || self.retriable.contains(&status)
@@ -280,7 +280,7 @@ impl Api {
                         NoAnswer::Unanswered(detail) if kind == Kind::Once => {
                             return Err(Failure::Ambiguous(self.describe(&detail)));
                         }
-                        // Another server may know more, at once.
+                        // Try the next server almost at once.
                         error if count > 1 => {
                             pause = Duration::from_millis(10);
                             error.into_text()
@@ -304,7 +304,7 @@ impl Api {
         })
     }
 
-    /// One object as it is now.
+    /// Reads one object. Returns `None` if it does not exist.
     pub(super) async fn get(
         &self,
         deadline: Moment,
@@ -318,7 +318,7 @@ impl Api {
         }
     }
 
-    /// All objects of a selector as they are now, and the version of the list.
+    /// Lists all objects that match a selector, and returns them with the version of the list.
     pub(super) async fn list(
         &self,
         deadline: Moment,
@@ -338,7 +338,7 @@ impl Api {
         Ok((items.filter_map(Object::parse).collect(), version))
     }
 
-    /// Changes an object; sent once.
+    /// Patches an object. The request is not repeated once it may have arrived.
     pub(super) async fn patch(
         &self,
         deadline: Moment,
@@ -351,7 +351,7 @@ impl Api {
         self.object(&answer)
     }
 
-    /// Creates an object; sent once.
+    /// Creates an object. The request is not repeated once it may have arrived.
     pub(super) async fn create(
         &self,
         deadline: Moment,
@@ -367,7 +367,7 @@ impl Api {
         self.object(&answer)
     }
 
-    /// Deletes all objects of a selector.
+    /// Deletes all objects that match a selector.
     pub(super) async fn delete_all(
         &self,
         deadline: Moment,
@@ -380,7 +380,7 @@ impl Api {
         answer.map(|_| ())
     }
 
-    /// Events from a version on, for `lasts` at most.
+    /// Opens a watch for the events after version `from`. It runs for at most `lasts`.
     pub(super) async fn watch(
         &self,
         path: &str,
@@ -423,7 +423,7 @@ impl Api {
         }
     }
 
-    /// Learns where the API servers are, past the one address in front of them (`bypass_api_service`); whether it may.
+    /// Looks up the addresses of the API servers, to bypass their Service (`bypass_api_service`). Returns `false` if the lookup is forbidden.
     pub(super) async fn learn_servers(&self) -> bool {
         let mut forbidden = None;
         for path in SERVERS {
@@ -454,8 +454,8 @@ impl Api {
         forbidden.is_none()
     }
 
-    /// By the address in front of the API servers, and over a new connection: that leads to one that is in service now. A server that was
-    /// taken out of it and still runs would name itself for ever.
+    /// Sends the request through the API servers' Service on a new connection, which reaches a server that is currently in service. A server that was
+    /// taken out of service but still runs would list itself for ever.
     async fn ask_the_service(&self, request: &Request) -> Option<Answer> {
         let service = self.access.connection().ok()?;
         let attempt = clock::now() + self.attempt(2);
@@ -477,12 +477,12 @@ impl Api {
         if known.is_empty() {
             return;
         }
-        // The one in use stays the first: its connections are open. Else each member begins with another one.
+        // The server in use stays first, because its connections are open. Otherwise each member starts with a random one.
         let used = servers.first();
         let used = used.and_then(|used| known.iter().position(|it| Arc::ptr_eq(it, used)));
         let first = used.unwrap_or_else(|| rand::rng().random_range(0..known.len()));
         known.rotate_left(first);
-        // The address in front of them is the way back if all of them have moved.
+        // The Service's address is the fallback in case all servers have moved.
         known.push(Arc::clone(&self.service));
         *servers = known;
     }
@@ -496,7 +496,7 @@ fn read_token(file: &Path) -> std::io::Result<String> {
     }
 }
 
-/// The addresses of the port `https` in an Endpoints object.
+/// The addresses of the port `https` in an EndpointSlice or an Endpoints object.
 fn addresses(told: &Value) -> Vec<(String, u16)> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let port = |of: &Value| {
@@ -524,12 +524,12 @@ fn addresses(told: &Value) -> Vec<(String, u16)> {
     found
 }
 
-/// How long the server wants to be left alone.
+/// The delay that the server asks for in `Retry-After`.
 fn retry_after(answer: &Answer) -> Duration {
     Duration::from_secs(answer.number("retry-after").unwrap_or(0))
 }
 
-/// What a status document says, or the text of the answer.
+/// The message of a Kubernetes `Status` document, or else the text of the answer.
 fn reason(answer: &Answer) -> String {
     let document = answer.json();
     let message = document.as_ref().and_then(|it| it["message"].as_str());
@@ -542,8 +542,8 @@ fn name(request: &Request) -> String {
     format!("{} {path}", request.method)
 }
 
-/// Whether the same has been allowed before. To read an object, it is enough to have been allowed to change it: a request whose answer is
-/// lost is looked after by a reading that may be the first one.
+/// Whether the same request has been allowed before. Permission to patch an object also counts for reading it, because the read-back after a lost
+/// answer may be the first read of that object.
 fn was_allowed(allowed: &BTreeSet<String>, request: &Request) -> bool {
     let asked = name(request);
     let read = asked.strip_prefix("GET");

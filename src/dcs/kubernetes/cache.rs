@@ -1,7 +1,7 @@
-//! The cluster's objects as they were last seen, and how long the leader has been seen to lead.
+//! Caches the cluster's objects as they were last seen, and tracks the leader's lease.
 //!
-//! Kubernetes ends no lease: every reader does, by its own clock. A record of the leader holds for its `ttl` from when this node has seen
-//! it change; what time the record itself tells is never compared with anything, so no clock of another machine matters (spec/dcs.md §5.7).
+//! Kubernetes does not expire leases, so every reader does that by its own clock. The leader's record is valid for its `ttl` from when this node saw
+//! it change. The times in the record are never compared with a clock, so other machines' clocks do not matter (spec/dcs.md §5.7).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -24,13 +24,13 @@ pub(super) enum Kind {
     Pod,
 }
 
-/// All of one kind.
+/// All cached objects of one kind.
 #[derive(Debug, Default)]
 struct Collection {
     objects: BTreeMap<String, Object>,
     /// Everything up to this version is in `objects`.
     version: u64,
-    /// When the watch last gave a sign of life; `None` while there is none.
+    /// When the watch last showed that it is alive, or `None` while no watch is running.
     alive: Option<Moment>,
 }
 
@@ -38,11 +38,11 @@ struct Collection {
 struct State {
     state: Collection,
     pods: Collection,
-    /// The leader's record as last seen, and since when.
+    /// The leader's record as last seen, and when this node first saw it.
     seen: Option<(Record, Moment)>,
 }
 
-/// The copy, and who wants to hear of changes.
+/// The local copy of the cluster's objects, with the channel that notifies subscribers of changes.
 pub(super) struct Cache {
     me: Option<MemberName>,
     names: Names,
@@ -71,18 +71,18 @@ impl Cache {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// The ttl of a record that tells none.
+    /// Sets the `ttl` to assume for a leader record that has no valid one.
     pub(super) fn set_ttl(&self, ttl: Duration) {
         *lock(&self.ttl) = ttl;
     }
 
-    /// The watch of a kind has (not) given a sign of life.
+    /// Records that the watch of `kind` has just shown that it is alive, or that it has ended.
     pub(super) fn set_alive(&self, kind: Kind, alive: bool) {
         self.state().of(kind).alive = alive.then(clock::now);
     }
 
-    /// Whether the copy is as good as a read: both watches stand, and within `settled` something has happened to the state. Each renewal of
-    /// the leader's is such a thing, and comes from the store itself; so an idle cluster is read by nobody.
+    /// Whether the cache is as good as a read: both watches are running, and the watch of the state objects has shown life within `settled`. Each
+    /// renewal of the leader's lease counts and comes from the store itself, so an idle cluster needs no reads.
     pub(super) fn is_alive(&self, settled: Duration) -> bool {
         let state = self.state();
         let told = state.state.alive;
@@ -93,7 +93,7 @@ impl Cache {
         self.assemble(&self.state())
     }
 
-    /// One of the state's objects as last seen.
+    /// One of the cluster's state objects as last seen.
     pub(super) fn part(&self, part: Part) -> Option<Object> {
         let state = self.state();
         state.state.objects.get(&self.names.name(part)).cloned()
@@ -104,7 +104,7 @@ impl Cache {
         self.state().pods.objects.get(name).cloned()
     }
 
-    /// The other pods of this group where a label has one of these values.
+    /// The other pods of this group whose `label` has one of `values`.
     pub(super) fn others_with(&self, me: &str, label: &str, values: &[&str]) -> Vec<Object> {
         let state = self.state();
         let carries = |pod: &&Object| {
@@ -118,7 +118,7 @@ impl Cache {
             .collect()
     }
 
-    /// Whether the leader's record as last seen holds.
+    /// Whether the leader's record, as last seen, names a leader and has not expired.
     pub(super) fn is_led(&self) -> bool {
         let state = self.state();
         self.holds_until(&state)
@@ -130,12 +130,12 @@ impl Cache {
         self.holds_until(&self.state())
     }
 
-    /// Up to which version all of a kind are known; 0 when nothing was read yet.
+    /// The version up to which all objects of a kind are known, or 0 if nothing has been read yet.
     pub(super) fn version(&self, kind: Kind) -> u64 {
         self.state().of(kind).version
     }
 
-    /// The newest version that was ever told of a kind, be it of one object only: an own write, or a single read.
+    /// The newest known version of a kind, including those of single objects from this node's own writes and reads.
     pub(super) fn newest(&self, kind: Kind) -> u64 {
         let mut state = self.state();
         let collection = state.of(kind);
@@ -143,14 +143,15 @@ impl Cache {
         objects.fold(collection.version, u64::max)
     }
 
-    /// Everything up to this version is known: the watch says that nothing else has happened.
+    /// Records that everything up to `version` is known, because the watch has reported that nothing else changed.
     pub(super) fn reach(&self, kind: Kind, version: u64) {
         let mut state = self.state();
         let collection = state.of(kind);
         collection.version = collection.version.max(version);
     }
 
-    /// Puts a whole list in place of what there was, unless that is newer. `anew`: the versions have started again.
+    /// Replaces the cached objects with a full list, unless the cache is newer. `anew` means that the versions have been reset, so the list always
+    /// wins.
     pub(super) fn replace(&self, kind: Kind, list: Vec<Object>, version: u64, anew: bool) {
         self.change(kind, |collection| {
             if anew {
@@ -159,7 +160,7 @@ impl Cache {
                 return;
             }
             collection.version = version;
-            // What was written after the list was made stays.
+            // Keep the objects that were written after the list was made.
             collection
                 .objects
                 .retain(|_, known| known.version > version);
@@ -169,7 +170,7 @@ impl Cache {
         });
     }
 
-    /// An object as it is now: an event of the watch, or the answer to an own write.
+    /// Stores an object from a watch event (`by_watch`), or from the answer to this node's own request.
     pub(super) fn put(&self, kind: Kind, object: Object, by_watch: bool) {
         self.change(kind, |collection| {
             if by_watch {
@@ -179,7 +180,7 @@ impl Cache {
         });
     }
 
-    /// An object is no more since `object.version`.
+    /// Records that an object was deleted at `object.version`.
     pub(super) fn remove(&self, kind: Kind, object: &Object) {
         self.change(kind, |collection| {
             collection.version = collection.version.max(object.version);
@@ -216,7 +217,7 @@ impl Cache {
     fn holds_until(&self, state: &State) -> Option<Moment> {
         let (record, since) = state.seen.as_ref()?;
         record.leader.as_ref()?;
-        // Anybody with the right to can write there: no number may be too large to reckon with.
+        // Any authorised client can write this annotation, so parse it as `u32` to rule out an overflow.
         let told = record.ttl.as_deref().and_then(|text| text.parse().ok());
         let ttl = told.map_or_else(
             || *lock(&self.ttl),
@@ -237,7 +238,7 @@ impl Cache {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is one assignment after all that can fail: a panic elsewhere leaves it usable.
+        // Every change is one assignment after all steps that can fail, so the state stays valid after a panic elsewhere.
         lock(&self.state)
     }
 }
@@ -298,7 +299,7 @@ mod tests {
         cache.put(Kind::State, config(8), true);
         cache.remove(Kind::State, &config(8));
         assert_eq!(config_version(&cache), Some(9));
-        // The list was made before what the watch has told since.
+        // The list is older than the change that the watch has reported.
         cache.put(Kind::State, config(12), true);
         cache.replace(Kind::State, Vec::new(), 11, false);
         assert_eq!(config_version(&cache), Some(12));
@@ -334,7 +335,7 @@ mod tests {
         let first = leads("30", "1", 1);
         assert!(first.is_some() && cache.is_led());
         assert_eq!(leads("30", "2", 2), first, "a position is no renewal");
-        // Seen to change, and to hold for no time at all.
+        // The record has changed, and its `ttl` is zero.
         assert!(leads("0", "2", 3) < first);
         let endless = u64::MAX.to_string();
         assert!(leads(&endless, "2", 4).is_some(), "as if it said nothing");

@@ -1,7 +1,7 @@
-//! The leader key: who holds it, from one compare and swap to the next.
+//! Operations on the leader key, each done as a compare-and-swap.
 //!
-//! A write names the version that its decision was made on. After a conflict the version is refreshed only where the object still tells
-//! the same tenure of the same leader: then somebody has written a neighbouring annotation, nothing else.
+//! A write names the version that its decision was based on. After a conflict, it is retried with the new version only if the object still shows the
+//! same tenure of the same leader. The conflict then came only from a write to another annotation.
 
 use serde_json::Value;
 
@@ -16,14 +16,14 @@ use crate::types::{MemberName, Moment, Revision};
 fn lease(object: &Object) -> Lease {
     Lease {
         token: LeaseToken {
-            // The session contains `acquireTime`, which tells this lease from an earlier one of the same name.
+            // The session contains `acquireTime`, which distinguishes this lease from an earlier one of the same member.
             session: Record::of(object).session(),
             revision: Some(Revision(object.version)),
         },
     }
 }
 
-/// What becomes of the leader object, given what it tells now.
+/// Computes the new leader record and the new `subsets`, if any, from the current leader object.
 type Change<'a> = dyn Fn(&Object) -> (Record, Option<Value>) + Send + Sync + 'a;
 
 impl Kubernetes {
@@ -31,7 +31,7 @@ impl Kubernetes {
         self.api.timings().ttl.as_secs().max(1)
     }
 
-    /// The leader object: as cached while the watch lives, read otherwise.
+    /// Returns the leader object from the cache while the watch is alive, and reads it otherwise.
     async fn leader_object(&self, deadline: Moment) -> Result<Option<Object>, Failure> {
         if self.cache.is_alive(self.settled())
             && let Some(object) = self.cache.part(Part::Leader)
@@ -41,8 +41,8 @@ impl Kubernetes {
         self.read(deadline, Part::Leader).await
     }
 
-    /// The leader object, if it is as `wanted`. The cache may be behind what the caller has seen or written by another path, or ahead: where
-    /// it tells something else, the object itself decides.
+    /// Returns the leader object if it satisfies `wanted`. The cache may be behind or ahead of what the caller has seen or written by another path.
+    /// So if the cached object does not match, a fresh read decides.
     async fn leader_object_if(
         &self,
         deadline: Moment,
@@ -61,7 +61,7 @@ impl Kubernetes {
         }
     }
 
-    /// The leader's Endpoints route to this pod.
+    /// The `subsets` that make the leader's Endpoints route to this pod, or `None` if there is nothing to write.
     fn routes(&self, current: Option<&Object>) -> Option<Value> {
         if !self.names.use_endpoints {
             return None;
@@ -76,9 +76,11 @@ impl Kubernetes {
         routed.then(|| object::no_subsets(current)).flatten()
     }
 
-    /// Changes the leader object by compare and swap. After a conflict the change is judged again on the object as it is now, but only if
-    /// that is still the `same` as the one it was first judged on: for whoever claims the key to the last renewal, for its owner the same
-    /// tenure, for the conflict may be with an own renewal that was long on its way.
+    /// Changes the leader object by compare-and-swap. After a conflict, the change is applied again to the current object, but only if `same` holds
+    /// between its record and the original one.
+    ///
+    /// A member that claims the key requires the same record, including the last renewal. The key's owner requires only the same tenure, because the
+    /// conflict may be with its own delayed renewal.
     async fn change_leader(
         &self,
         deadline: Moment,
@@ -109,7 +111,7 @@ impl Kubernetes {
             let object = match self.read_back(deadline, Part::Leader).await {
                 Some(Some(object)) => object,
                 Some(None) => return Write::Refused(Refusal::Precondition),
-                // After an earlier try that was not answered, a conflict may be with that one: it does not prove that the key is lost.
+                // The conflict may be with this node's earlier unanswered attempt, so it does not prove that the key is lost.
                 None if matches!(failure, Failure::Conflict) => {
                     return Write::Unknown(
                         self.api
@@ -124,7 +126,7 @@ impl Kubernetes {
             if !same(&Record::of(&object), &first) {
                 return Write::Refused(Refusal::Precondition);
             }
-            // An unanswered request may still be on its way. With the same version it can only come before this one or never.
+            // An unanswered request may still be in flight. It names the same version, so it is applied either before the next attempt or never.
             current = object;
         }
         Write::Unknown(
@@ -133,14 +135,14 @@ impl Kubernetes {
         )
     }
 
-    /// Takes the key if nobody holds it.
+    /// Takes the key if it is free.
     pub(super) async fn claim(&self) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
             Err(refusal) => return Write::Refused(refusal),
         };
         let deadline = self.api.deadline();
-        // The watch may not have told yet that the key is free: only the object itself says that it is not.
+        // The watch may not have reported yet that the key is free, so only a fresh read can show that it is held.
         let found = match self.leader_object(deadline).await {
             Ok(_) if self.cache.is_led() => self.read(deadline, Part::Leader).await,
             found => found,
@@ -193,7 +195,7 @@ impl Kubernetes {
         me.is_some() && record.leader.as_deref() == me && record.acquired.as_deref() == tenure
     }
 
-    /// Changes the leader object while it is mine by `lease`.
+    /// Changes the leader object if this member still holds it under `lease`.
     async fn change_mine(
         &self,
         deadline: Moment,
@@ -211,7 +213,7 @@ impl Kubernetes {
             .await
     }
 
-    /// The lease for a key that tells my name.
+    /// Obtains the lease for a key that already holds this member's name.
     pub(super) async fn take_up(&self, leader: &Leader) -> Write<Lease> {
         if self.name.as_ref() != Some(&leader.name) {
             return Write::Refused(Refusal::Precondition);
@@ -236,7 +238,8 @@ impl Kubernetes {
         changed.map(|object| lease(&object))
     }
 
-    /// Puts my name into a key that still is what `from` says. A renewal is another version, and a word of its holder.
+    /// Writes this member's name into the key if it still matches `from`. A renewal changes the version and shows that the holder is alive, so the
+    /// take-over is then refused.
     pub(super) async fn replace(&self, from: &Leader) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
@@ -263,13 +266,14 @@ impl Kubernetes {
         changed.map(|object| lease(&object))
     }
 
-    /// Proves that the key is still mine by `lease`, and renews it.
+    /// Proves that this member still holds the key under `lease`, and renews it.
     pub(super) async fn prolong(&self, lease: &Lease) -> Write {
         if let Err(refusal) = self.me() {
             return Write::Refused(refusal);
         }
         let deadline = self.api.deadline();
-        // Over for this node is over for others, too, or will be in a moment; unless a renewal whose answer was lost has come through.
+        // A lease that has expired by this node's clock has expired for the others too, or is about to. Read the object first, because a renewal
+        // whose answer was lost may have been applied.
         if self.cache.ends_at().is_some() && !self.cache.is_led() {
             if let Err(failure) = self.read(deadline, Part::Leader).await {
                 return failed(failure);
@@ -286,7 +290,7 @@ impl Kubernetes {
         renewed.await.map(|_| ())
     }
 
-    /// Leaves the key to whoever takes it.
+    /// Releases the key, so that any member can take it.
     pub(super) async fn let_go(&self, lease: &Lease) -> Write {
         let released = self.change_mine(self.api.deadline(), lease, |object| {
             let record = Record {
@@ -298,7 +302,7 @@ impl Kubernetes {
         released.await.map(|_| ())
     }
 
-    /// Puts the candidate's name into the key. It finds it there; a Patroni node takes that for its own lease (spec/ha.md §23.4).
+    /// Writes the candidate's name into the key, where the candidate finds it. A Patroni node treats that as its own lease (spec/ha.md §23.4).
     pub(super) async fn give(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let given = self.change_mine(self.api.deadline(), lease, |object| {

@@ -1,4 +1,4 @@
-//! What the cluster's state looks like in Kubernetes (spec/dcs.md §5.7): which object and which annotations a document lives in. Pure.
+//! Maps the cluster's state to Kubernetes (spec/dcs.md §5.7): which object and which annotations hold each document. It does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, Member};
 use crate::dcs::{Document, keys};
 use crate::types::{PgState, Revision, Role, WallTime};
 
-/// The Citus group of an object.
+/// The label that holds an object's Citus group.
 const GROUP_LABEL: &str = "citus-group";
 
 /// One object as the API server has it.
@@ -21,7 +21,7 @@ pub(super) struct Object {
     pub(super) annotations: BTreeMap<String, String>,
     /// The addresses and ports of an Endpoints object.
     pub(super) subsets: Option<Value>,
-    /// Of a pod: what its address in Endpoints says of it.
+    /// For a pod, the details that its address in an Endpoints object needs.
     pub(super) pod: Option<Pod>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Pod {
 }
 
 impl Object {
-    /// `None`: not an object with a name and a version.
+    /// Parses an object. Returns `None` if it has no name or no version.
     pub(super) fn parse(value: &Value) -> Option<Self> {
         let metadata = &value["metadata"];
         let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -59,7 +59,7 @@ impl Object {
         self.annotations.get(name).map(String::as_str)
     }
 
-    /// Its Citus group, `Some(None)` without one; `None` for what is no group's name.
+    /// The object's Citus group. Returns `Some(None)` if it has no group label, and `None` if the label is not a valid group.
     fn group(&self) -> Option<Option<u32>> {
         let Some(label) = self.labels.get(GROUP_LABEL) else {
             return Some(None);
@@ -76,7 +76,7 @@ impl Object {
     }
 }
 
-/// The version that the metadata of an object or of a list tells.
+/// The `resourceVersion` in the metadata of an object or a list.
 pub(super) fn version(metadata: &Value) -> Option<u64> {
     metadata["resourceVersion"].as_str()?.parse().ok()
 }
@@ -88,10 +88,10 @@ fn texts(value: &Value) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// What annotations are to become; `None` removes one.
+/// The new values of annotations. `None` removes an annotation.
 pub(super) type Annotations = BTreeMap<&'static str, Option<String>>;
 
-/// Text for people and for Patroni: UTC with microseconds and offset.
+/// Formats a time for users and for Patroni: UTC, with microseconds and offset.
 pub(super) fn time_text(at: WallTime) -> String {
     chrono::DateTime::from_timestamp_millis(at.0)
         .unwrap_or_default()
@@ -101,7 +101,7 @@ pub(super) fn time_text(at: WallTime) -> String {
 
 // --- the leader ---------------------------------------------------------------------------------------------------------------
 
-/// The annotations that tell who leads. They change with each renewal, and their age by this node's clock is the lease's.
+/// The annotations that show who leads. They change with each renewal, and the lease's age is the time since this node saw them change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Record {
     pub(super) leader: Option<String>,
@@ -131,7 +131,7 @@ impl Record {
         self.leader == other.leader && self.acquired == other.acquired
     }
 
-    /// What whoever takes the key writes after this record.
+    /// The record with which the member `me` takes the key after this record.
     pub(super) fn claimed(&self, me: &str, ttl: u64, now: WallTime) -> Record {
         let now = time_text(now);
         let again = self.leader.as_deref() == Some(me);
@@ -166,8 +166,8 @@ impl Record {
         self
     }
 
-    /// What stands in for a session (`ha::death`): the tenure and the process that holds it. There is none once a program that does not
-    /// sign has renewed the key.
+    /// The substitute for a session (`ha::death`): the tenure and the process that holds it. Returns `None` if the last renewal was not signed, as
+    /// with Patroni.
     pub(super) fn session(&self) -> Option<String> {
         let (process, at) = self.renewed_by.as_ref()?.split_once('@')?;
         let acquired = self.acquired.as_deref()?;
@@ -197,15 +197,15 @@ pub(super) enum Part {
     Sync,
 }
 
-/// Where a document lives; `None`: nowhere (its content is elsewhere).
+/// The object that holds a document, or `None` if the document is not stored because its content is elsewhere.
 pub(super) fn part_of(document: Document) -> Option<Part> {
     match document {
         Document::Status | Document::Failsafe => Some(Part::Leader),
         Document::Initialize | Document::Config | Document::History => Some(Part::Config),
         Document::Failover => Some(Part::Failover),
-        // A cluster uses only one of the two at a time, so they can share a version.
+        // A cluster uses only one of these two documents at a time, so they can share an object and its version.
         Document::Sync | Document::Tenure => Some(Part::Sync),
-        // The position is an annotation of the leader object since the first version.
+        // The WAL position has always been an annotation of the leader object.
         Document::LegacyOptime => None,
     }
 }
@@ -225,22 +225,22 @@ fn names(document: Document) -> &'static [&'static str] {
     }
 }
 
-/// The annotations that say nothing.
+/// The annotations that remove a document.
 pub(super) fn nothing(document: Document) -> Annotations {
     names(document).iter().map(|name| (*name, None)).collect()
 }
 
-/// Whether an object has a document in it.
+/// Whether an object has any of a document's annotations.
 pub(super) fn holds(object: &Object, document: Document) -> bool {
     names(document)
         .iter()
         .any(|name| object.annotations.contains_key(*name))
 }
 
-/// A document's value as annotations.
+/// Converts a document's value to annotations.
 ///
 /// # Errors
-/// Of those that are split up, what is no JSON object.
+/// Fails if a document that is split into several annotations is not a JSON object.
 pub(super) fn split(document: Document, value: &str) -> Result<Annotations, String> {
     match document {
         Document::Initialize | Document::Config | Document::History | Document::Tenure => {
@@ -266,7 +266,7 @@ pub(super) fn split(document: Document, value: &str) -> Result<Annotations, Stri
     }
 }
 
-/// Text as it is, anything else as JSON, null and empty as nothing.
+/// Converts a JSON value to an annotation. Strings stay as they are and other values become JSON text. Null and the empty string give `None`.
 fn plain(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,
@@ -291,13 +291,13 @@ fn joined(object: &Object, document: Document) -> String {
 
 // --- names and the snapshot ---------------------------------------------------------------------------------------------------
 
-/// How the objects of one cluster are called and found.
+/// The names and label selectors of one cluster's objects.
 #[derive(Debug, Clone)]
 pub(super) struct Names {
     pub(super) scope: String,
     pub(super) group: Option<u32>,
     pub(super) use_endpoints: bool,
-    /// Of every object, the scope's among them.
+    /// The labels of every object, including the scope label.
     pub(super) labels: BTreeMap<String, String>,
 }
 
@@ -325,7 +325,7 @@ impl Names {
         }
     }
 
-    /// The labels of what is created here.
+    /// The labels of the objects that this node creates.
     pub(super) fn own_labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.labels.clone();
         if let Some(group) = self.group {
@@ -334,22 +334,22 @@ impl Names {
         labels
     }
 
-    /// Finds the objects of all groups.
+    /// The label selector for the objects of all groups.
     pub(super) fn selector(&self) -> String {
         selector(&self.labels)
     }
 
-    /// Finds the objects of this group only.
+    /// The label selector for the objects of this group only.
     pub(super) fn own_selector(&self) -> String {
         selector(&self.own_labels())
     }
 
-    /// Whether an object is of this node's group.
+    /// Whether an object belongs to this node's group.
     pub(super) fn is_mine(&self, object: &Object) -> bool {
         object.group() == Some(self.group)
     }
 
-    /// The snapshot that these objects make. `leads`: the leader's name counts.
+    /// Builds this group's snapshot from the objects and pods. The leader key is included only if `leads` is set.
     pub(super) fn assemble<'a>(
         &self,
         objects: impl Iterator<Item = &'a Object>,
@@ -361,7 +361,7 @@ impl Names {
         self.assemble_group(self.group, objects, pods, leads)
     }
 
-    /// The snapshots of all groups. Their leaders are taken at face value: nobody here looks after their leases.
+    /// Builds the snapshots of all groups. Each group's recorded leader is accepted as it is, because this node does not track those leases.
     pub(super) fn assemble_groups(
         &self,
         objects: &[Object],
@@ -426,7 +426,7 @@ impl Names {
             entries.push((keys::LEADER.to_owned(), name, version));
         }
         for pod in pods {
-            // One that has never written is not there yet.
+            // A pod that has not written its document is not a member yet.
             if let Some(status) = pod.annotation("status") {
                 let key = format!("{}{}", keys::MEMBERS, pod.name);
                 entries.push((key, status.to_owned(), pod.version));
@@ -448,7 +448,7 @@ fn selector(labels: &BTreeMap<String, String>) -> String {
 
 // --- requests -----------------------------------------------------------------------------------------------------------------
 
-/// The body that changes an object, or creates it where null counts for nothing.
+/// Builds the request body that patches or creates an object. In a creation, null values have no effect.
 pub(super) fn body(
     name: &str,
     labels: &BTreeMap<String, String>,
@@ -467,7 +467,8 @@ pub(super) fn body(
     body
 }
 
-/// What Services route to the leader by: its pod's address and the ports. `None`: they are as they should be, or the address is unknown.
+/// Builds the `subsets` by which Services route to the leader: its pod's address and the ports. Returns `None` if they are already correct or the
+/// address is unknown.
 pub(super) fn subsets(
     current: Option<&Object>,
     pod: &Object,
@@ -498,7 +499,7 @@ pub(super) fn subsets(
     (!now.is_some_and(|now| same_subsets(now, &wanted))).then_some(wanted)
 }
 
-/// The version of the pod in an address changes with each of its status reports and says nothing.
+/// Compares two `subsets`. It ignores the pod's version in an address, which changes with each status report and has no effect.
 fn same_subsets(left: &Value, right: &Value) -> bool {
     let essence = |subsets: &Value| -> Option<(Value, Value, Vec<Value>)> {
         let [subset] = subsets.as_array()?.as_slice() else {
@@ -520,7 +521,7 @@ fn same_subsets(left: &Value, right: &Value) -> bool {
     essence(left).is_some() && essence(left) == essence(right)
 }
 
-/// The empty list where Services are to route nowhere; `None`: they do not.
+/// Returns the empty `subsets` that make Services route nowhere, or `None` if they are already empty.
 pub(super) fn no_subsets(object: &Object) -> Option<Value> {
     object.has_subsets().then(|| json!([]))
 }
@@ -533,12 +534,12 @@ pub(super) struct RoleLabels {
     pub(super) follower: String,
     pub(super) standby_leader: String,
     pub(super) temporary: Option<String>,
-    /// Only while a data directory is being made.
+    /// The labels that a pod has only while its data directory is being created.
     pub(super) bootstrap: BTreeMap<String, String>,
 }
 
 impl RoleLabels {
-    /// The labels of a pod whose member says this of itself; `None` removes one.
+    /// The labels for the pod of a member with this document. `None` removes a label.
     pub(super) fn labels(&self, member: &Member, leads: bool) -> BTreeMap<String, Option<String>> {
         let role = member.role;
         let running = member.state == Some(PgState::Running);

@@ -1,7 +1,7 @@
-//! Keeps the cache fed: a list, then events from its version on, for each of the two kinds.
+//! Keeps the cache up to date. For each of the two kinds of objects, it lists them and then watches from the list's version.
 //!
-//! A watch is ended by the server after a while and begun again from where it was. Kubernetes gives no sign of life while nothing happens, but
-//! the leader renews its lease in the state's objects: a watch of those that tells nothing for the time of a lease is begun again, too.
+//! The server ends a watch after a while, and the watch is then resumed where it stopped. Kubernetes sends no heartbeat while nothing changes. But
+//! the leader renews its lease in the state objects, so a watch of those is also restarted if it is silent for one `ttl`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::types::Moment;
 
 /// How long one watch lasts.
 const LASTS: Duration = Duration::from_secs(300);
-/// Before a watch that broke is begun again, and one that is not allowed.
+/// The delay before a broken watch is restarted. `LATER` applies instead if access was denied.
 const SOON: Duration = Duration::from_millis(250);
 const LATER: Duration = Duration::from_secs(5);
 /// How old the list of API servers may get.
 const SERVERS_AGE: Duration = Duration::from_millis(9500);
-/// How much later than it should end one counts as dead.
+/// How long after its planned end a watch is considered dead.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// Where the objects of one kind are.
@@ -42,14 +42,14 @@ pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
         let ended = follow(&api, &cache, &source, restarted).await;
         cache.set_alive(source.kind, false);
         restarted = true;
-        // Each start lists everything: a server that is too busy for watches has to have less of that, not more.
+        // Back off if watches end quickly. Each start lists everything, which adds load to a server that is already too busy for watches.
         soon = match clock::now().since(began) > LATER {
             true => SOON,
             false => (soon * 2).min(LATER),
         };
         let pause = match ended {
             Ok(()) => SOON,
-            // Nothing of that changes in a moment, and somebody has to do something about it.
+            // A denial or rejection does not go away quickly, and an operator has to fix it.
             Err(Failure::Forbidden(detail) | Failure::Rejected(detail)) => {
                 if !told {
                     tracing::warn!("the cluster's objects cannot be watched: {detail}");
@@ -68,7 +68,7 @@ pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
     }
 }
 
-/// Lists all of a kind into the cache.
+/// Lists all objects of one kind into the cache.
 pub(super) async fn refresh(
     api: &Api,
     cache: &Cache,
@@ -77,12 +77,12 @@ pub(super) async fn refresh(
 ) -> Result<(), Failure> {
     let before = cache.newest(source.kind);
     let (objects, version) = api.list(deadline, &source.path, &source.selector).await?;
-    // A list is as new as the last write before it was asked for. If it is older than what was known then, etcd came from a backup.
+    // A list includes every write before the request. If it is older than what was known then, etcd was restored from a backup.
     cache.replace(source.kind, objects, version, version < before);
     Ok(())
 }
 
-/// From a first list to the first failure.
+/// Lists the objects and then follows their changes until the first failure.
 async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> Result<(), Failure> {
     refresh(api, cache, source, api.deadline()).await?;
     if restarted {
@@ -96,7 +96,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         let mut lines = api
             .watch(&source.path, &source.selector, from, LASTS)
             .await?;
-        // One that goes on from an earlier one has still to show that it tells anything.
+        // A watch that resumes an earlier one without a new list counts as alive only once it has delivered an event.
         if listed {
             cache.set_alive(source.kind, true);
         }
@@ -111,7 +111,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
                 next = lines.next() => next,
                 _ = departure.changed() => break,
                 () = tokio::time::sleep(clock::now().until(silent)) => {
-                    // Nobody leads, or the server hangs, and then it is as silent about the pods.
+                    // Either there is no leader or the server hangs. A hung server is silent about the pods too, so restart both watches.
                     api.depart();
                     break;
                 }
@@ -131,13 +131,13 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
                     return Err(Failure::Unreachable(api.describe(&text)));
                 }
             }
-            // A server that has lost touch with the store goes on telling how far it was.
+            // A bookmark does not confirm the state objects, because a server that is cut off from its store keeps sending its last version.
             if source.kind == Kind::Pod || event["type"] != "BOOKMARK" {
                 cache.set_alive(source.kind, true);
             }
         }
-        // Before its end a watch tells how far it is, unless nothing of its kind has happened anywhere. One without a word may also wait
-        // for versions that an etcd from a backup has yet to reach, and tell nothing until then: a list shows which.
+        // Before it ends, a watch reports its version, unless no object of its kind has changed anywhere. A silent watch may also be waiting for
+        // versions that an etcd restored from a backup has not reached yet. A new list shows which is the case.
         listed = !told;
         if !told {
             refresh(api, cache, source, api.deadline()).await?;
@@ -145,7 +145,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
     }
 }
 
-/// Takes an event over; `None` for what is none.
+/// Applies a watch event to the cache. Returns `None` if it is not a valid event.
 fn apply(cache: &Cache, kind: Kind, event: &Value) -> Option<()> {
     let object = &event["object"];
     match event["type"].as_str()? {
@@ -157,14 +157,14 @@ fn apply(cache: &Cache, kind: Kind, event: &Value) -> Option<()> {
     Some(())
 }
 
-/// Learns where the API servers are, again and again: they come and go. Runs for as long as the store's handle lives, or until it may not.
+/// Periodically refreshes the addresses of the API servers, which come and go. Runs as long as the store's handle lives, or until access is denied.
 pub(super) async fn watch_the_servers(api: Arc<Api>) {
     while api.learn_servers().await {
         tokio::time::sleep(SERVERS_AGE).await;
     }
 }
 
-/// Tells of the end of the leader's lease, of which the API servers know nothing. Runs for as long as the store's handle lives.
+/// Announces a change when the leader's lease ends, because the API servers know nothing of the lease. Runs as long as the store's handle lives.
 pub(super) async fn watch_the_lease(cache: Arc<Cache>) {
     let mut changes = cache.changes();
     let mut told = None;

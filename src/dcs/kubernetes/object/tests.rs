@@ -1,4 +1,4 @@
-//! Objects as API servers write them, and what becomes of them.
+//! Tests the conversion of objects in the form that API servers write them.
 
 use super::*;
 use crate::types::MemberName;
@@ -171,7 +171,7 @@ fn subsets_are_written_only_when_they_change() {
     assert_eq!(wanted[0]["addresses"][0]["ip"], "10.0.0.1");
     assert_eq!(wanted[0]["addresses"][0]["targetRef"]["uid"], "u");
     let mut written = wanted.clone();
-    // As the API server gives it back.
+    // The API server adds the default protocol.
     written[0]["ports"][0]["protocol"] = "TCP".into();
     let mut object = object("demo", 1, json!({}));
     object.subsets = Some(written);

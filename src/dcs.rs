@@ -1,11 +1,10 @@
-//! The store, in our own terms: one snapshot, one lease, a handful of documents. A backend is a file beside this one.
+//! The interface to the store: one snapshot, one lease and a few documents. Each backend is a submodule.
 //!
-//! Every write has three outcomes: done, refused (the store answered no), unknown (it may have happened).
-//! Losing a race is a value, never an error. A backend repeats a write of unknown outcome only if repeating it is harmless. Otherwise it
-//! reads back what the store holds.
+//! A write has one of three outcomes: done, refused (the store answered no) or unknown (it may have happened). Losing a race is a normal result,
+//! never an error. A backend repeats a write of unknown outcome only if repeating it is harmless. Otherwise it reads back what the store holds.
 //!
-//! Sessions: everything ephemeral of one node hangs on one session where the store has sessions. The session is renewed
-//! only by [`Dcs::renew`] and [`Dcs::put_member`], never by a background task: a hung loop must lose its lock (spec/dcs.md §4.4).
+//! In a store with sessions, all ephemeral keys of a node are bound to one session. The session is renewed only by [`Dcs::renew`] and
+//! [`Dcs::put_member`], never by a background task, because a hung loop must lose the leader key (spec/dcs.md §4.4).
 
 #[cfg(feature = "consul")]
 pub mod consul;
@@ -85,15 +84,15 @@ use crate::cluster::{Cluster, Leader, Member};
 use crate::config::DcsSection;
 use crate::types::{MemberName, Revision};
 
-/// The store could not answer. It says nothing about who leads.
+/// A request to the store failed. The error says nothing about which member leads.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{store}: {detail}")]
 pub struct DcsError {
     /// Which store, with its address where one is known ("etcd3 http://10.0.0.1:2379").
     pub store: String,
-    /// What happened, for people.
+    /// A human-readable description of the failure.
     pub detail: String,
-    /// It did answer, and lets this node read nothing: its credentials do not count.
+    /// The store answered but denied this node access, for example because it does not accept the credentials.
     pub refuses: bool,
 }
 
@@ -118,9 +117,9 @@ impl DcsError {
 pub enum Write<T = ()> {
     /// The store applied the write.
     Done(T),
-    /// The store answered: the precondition does not hold, or it is forbidden. Nothing was changed.
+    /// The store answered that the precondition does not hold or that the request is not allowed. Nothing was changed.
     Refused(Refusal),
-    /// No answer in time, or an answer that does not tell: it may have happened. Read back before acting on it.
+    /// The answer was missing or inconclusive, so the write may have happened. Read the key back before acting on it.
     Unknown(DcsError),
 }
 
@@ -159,7 +158,7 @@ pub enum Document {
     Initialize,
     /// Dynamic configuration.
     Config,
-    /// What the leader publishes.
+    /// The status that the leader publishes.
     Status,
     Sync,
     /// Switchover or failover request.
@@ -202,7 +201,7 @@ pub enum Expect {
 }
 
 impl Expect {
-    /// The document is as it was when it was read with this revision; `None`: it was not there.
+    /// Expects the document to be unchanged since it was read at `revision`. `None` means that it did not exist then.
     #[must_use]
     pub fn unchanged(revision: Option<Revision>) -> Expect {
         revision.map_or(Expect::Absent, Expect::At)
@@ -212,21 +211,20 @@ impl Expect {
 /// How fresh a snapshot must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// The watch-fed snapshot is good enough as long as the watch is known to be alive.
+    /// The snapshot that the watch maintains is good enough, as long as the watch is known to be alive.
     Recent,
     /// As new as the last write anywhere (linearizable read).
     Latest,
 }
 
-/// The right to lead, as the store granted it. Only a backend makes one; it cannot be copied: renewing borrows it, and releasing
-/// consumes it.
+/// The right to lead, as granted by the store. Only a backend creates one, and it cannot be copied. Renewing borrows it, and releasing consumes it.
 #[derive(Debug)]
 pub struct Lease {
-    /// The backend's proof of ownership (session, revision); opaque to everyone else.
+    /// The backend's proof of ownership (session, revision). Other code treats it as opaque.
     pub(crate) token: LeaseToken,
 }
 
-/// What a backend needs to prove ownership. `Revision`-only and session stores fill what they have.
+/// What a backend needs to prove ownership. Each store fills in the fields that it supports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct LeaseToken {
     pub(crate) session: Option<String>,
@@ -235,72 +233,72 @@ pub(crate) struct LeaseToken {
 
 /// One connection to the store on behalf of one member of one cluster.
 ///
-/// Every call returns within the `retry_timeout` that was last set (plus scheduling), success or not.
-/// Durations: `ttl` whole seconds.
+/// Every call returns within the current `retry_timeout` (plus scheduling delay), whether or not it succeeds. `ttl` counts in whole seconds.
 #[async_trait]
 pub trait Dcs: Send + Sync {
-    /// "etcd3", "raft", …: the section's name in the configuration.
+    /// The name of the store's section in the configuration, such as "etcd3" or "raft".
     fn store(&self) -> &'static str;
 
-    /// One consistent snapshot.
+    /// Reads one consistent snapshot of the cluster.
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError>;
 
-    /// Every Citus group below the base path, whichever group this node is of, as new as the last write anywhere. Empty where there
-    /// are no groups.
+    /// Reads every Citus group below the base path, whichever group this node belongs to. The read is linearizable. The result is empty if there are
+    /// no groups.
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError>;
 
-    /// A counter that changes whenever something relevant below the base path may have changed. Level-triggered: the
-    /// receiver reloads; a missed intermediate value is no loss. A backend also bumps it when its watch had to restart.
-    /// What counts as relevant is [`news::is_news`]; what every node writes in every turn does not. Without a member name the watch begins
-    /// with the first call, which needs a running tokio runtime.
+    /// Returns a counter that changes whenever something relevant below the base path may have changed. It is level-triggered: the receiver reloads,
+    /// so a missed value does no harm. A backend also increments it when its watch had to restart.
+    ///
+    /// [`news::is_news`] defines what is relevant, and excludes what every node writes in every turn. On a connection without a member name, the
+    /// first call starts the watch and needs a running tokio runtime.
     fn changes(&self) -> watch::Receiver<u64>;
 
-    /// Creates the leader key with my name on my session, only if absent.
+    /// Creates the leader key with this member's name and session, if the key does not exist.
     async fn acquire(&self) -> Write<Lease>;
 
-    /// The lease for a leader key that the snapshot shows as mine: after an agent restart, or after a hand-over to me.
-    /// Re-binds the key to my session where the store has sessions. Refused when it is not mine.
+    /// Obtains the lease for a leader key that already holds this member's name, after an agent restart or a hand-over to this member. In a store
+    /// with sessions, binds the key to this member's session. Refused if the key is not this member's.
     async fn adopt(&self, leader: &Leader) -> Write<Lease>;
 
-    /// Takes the leader key from whoever holds it, if it still is what `from` says: the same holder, the same revision. Refused when it
-    /// has changed or is gone; a renewal counts as a change where the store shows it in the revision.
+    /// Takes the leader key from its holder, if the holder and the revision still match `from`. Refused if the key has changed or is gone. A renewal
+    /// counts as a change in stores where it changes the revision.
     async fn take_over(&self, from: &Leader) -> Write<Lease>;
 
-    /// Makes me leader right after bootstrap, overwriting any stale key. As in Patroni, ZooKeeper, Consul and Kubernetes only create a
-    /// missing key, and a new store may do either.
+    /// Makes this member the leader right after bootstrap, overwriting any stale key. The Kubernetes backend takes only a free key, as Patroni does
+    /// on ZooKeeper, Consul and Kubernetes. A new backend may do either.
     async fn take(&self) -> Write<Lease>;
 
     /// Proves ownership and extends it for another `ttl`. A refusal for a failed precondition means that the key is lost. A rejected
     /// request says nothing about the key and counts as unanswered.
     async fn renew(&self, lease: &Lease) -> Write;
 
-    /// Whether the lease that was granted or renewed last holds for its whole `ttl`, whatever happens to this node and to the server it
-    /// talks to. A leader relies on any other one for a shorter time ([`crate::ha::lease_term`]).
+    /// Whether the most recently granted or renewed lease is sure to last its whole `ttl`, whatever happens to this node or to the server that it is
+    /// connected to. If not, a leader relies on the lease for a shorter time ([`crate::ha::lease_term`]).
     fn keeps_leases(&self) -> bool {
         true
     }
 
-    /// Whether a member is listed for as long as it exists, however long it is silent: then one that is not listed has been removed.
+    /// Whether a member stays listed for as long as it exists, however long it is silent. If so, a member that is not listed has been removed.
     fn lists_the_silent(&self) -> bool {
         false
     }
 
-    /// Deletes the leader key if it is mine.
+    /// Deletes the leader key if this member holds it.
     async fn release(&self, lease: Lease) -> Write;
 
-    /// Puts the candidate's name into the leader key in one transaction, on the candidate's session (spec/ha.md §23.4).
-    /// Refused where the store cannot or the candidate's session is gone; then the lease is still ours, as returned.
+    /// Writes the candidate's name into the leader key and binds the key to the candidate's session, in one transaction (spec/ha.md §23.4). Refused
+    /// if the store cannot do that or the candidate's session is gone. In those cases this member keeps the lease, which is returned.
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>);
 
-    /// Writes my member document and keeps it alive for another `ttl`. A store with sessions binds it to mine and renews that session, and
-    /// may skip the write if nothing has changed.
+    /// Writes this member's document and keeps it alive for another `ttl`. A store with sessions binds the document to this member's session and
+    /// renews the session. It may skip the write if nothing has changed.
     async fn put_member(&self, value: &str) -> Write;
 
-    /// Deletes my member document. The agent does not call this: it leaves the document to expire.
+    /// Deletes this member's document. The agent does not call this: it leaves the document to expire.
     async fn delete_member(&self) -> Write;
 
-    /// Writes one document; returns its new revision. Some stores keep the revision of a value that does not change, but never when
-    /// `initialize` is written with [`Expect::At`]: `ha::upgrade` uses that to make a late write fail.
+    /// Writes one document and returns its new revision. Some stores keep the revision if the value does not change. They never keep it when
+    /// `initialize` is written with [`Expect::At`], which `ha::upgrade` relies on to make a late write fail.
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision>;
 
     async fn delete(&self, document: Document, expect: Expect) -> Write;
@@ -308,19 +306,19 @@ pub trait Dcs: Send + Sync {
     /// Removes the whole cluster from the store (`ctl remove`).
     async fn delete_cluster(&self) -> Write;
 
-    /// New timings; take effect with the next renewal.
+    /// Sets new timings, which take effect with the next renewal.
     fn set_timings(&self, ttl: Duration, retry_timeout: Duration);
 
-    /// What a reload of the configuration changes at once (spec/dcs.md §4.6): credentials, and how Consul is asked and told of
-    /// services. Everything else in the section counts from the next start.
+    /// Applies the settings that a configuration reload changes at once (spec/dcs.md §4.6): the credentials, and Consul's options for requests and
+    /// service registration. The rest of the section takes effect at the next start.
     fn reconfigure(&self, _section: &DcsSection) {}
 
-    /// Takes leave before the process ends, after the last write: a store that runs inside this process hands its duties to
-    /// the others. Takes three seconds at most; the keys stay as they are.
+    /// Called after the last write, before the process exits. A store that runs inside this process hands its duties to the other nodes. This takes
+    /// at most three seconds and does not change any key.
     async fn leave(&self) {}
 }
 
-/// The timings in force of one connection.
+/// The current timings of one connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timings {
     pub(crate) ttl: Duration,
@@ -340,10 +338,10 @@ impl Identity {
 /// The shared handle the agent, API and ctl hold.
 pub type Store = Arc<dyn Dcs>;
 
-/// Who and where this node is in the store.
+/// This node's name, its path in the store, and its initial timings.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// My name; `None` for ctl, which takes no session.
+    /// The member's name, or `None` for ctl, which has no session.
     pub name: Option<MemberName>,
     /// `/namespace/scope`, runs of slashes collapsed, no trailing slash (spec/dcs.md §1.1).
     pub base: String,

@@ -1,9 +1,9 @@
-//! A copy of the cluster's keys that a watch keeps fed, for the stores whose answers carry a counter that grows with every change.
+//! A local copy of the cluster's keys that a watch keeps up to date. It is for stores whose answers carry an *index*, a counter that grows with every
+//! change.
 //!
-//! A watch alone proves nothing: a server that hangs on its disk, or that is cut off from the others, tells of no change as if there
-//! were none. So the copy counts only while the store as a whole has lately confirmed that there was nothing newer: by an answer that a
-//! majority stands behind. Neither does it count while it is older than what this node knows to exist. Whoever reads decides what to do
-//! otherwise.
+//! A watch alone proves nothing. A server that hangs on its disk, or is cut off from the others, reports no changes, just as if there were none. So
+//! the copy is valid only if an answer backed by a majority of the store has recently *confirmed* that nothing newer exists. It is also invalid while
+//! it is older than a change that this node knows of. The caller decides what to do when the copy is invalid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -29,12 +29,12 @@ pub(super) struct Stored {
 /// Everything below the cluster's path, by relative key.
 pub(super) type Contents = BTreeMap<String, Stored>;
 
-/// The snapshot that these keys make.
+/// Builds the cluster's snapshot from its keys.
 pub(super) fn assemble(keys: &Contents) -> Cluster {
     wire::assemble(entries(keys))
 }
 
-/// The snapshots that these keys of all groups make.
+/// Builds the snapshot of each Citus group from the keys of all groups.
 pub(super) fn assemble_groups(keys: &Contents) -> BTreeMap<u32, Cluster> {
     keys::assemble_groups(entries(keys))
 }
@@ -51,38 +51,38 @@ fn entries(keys: &Contents) -> impl Iterator<Item = Entry<'_>> {
 #[derive(Debug, Default)]
 struct State {
     keys: Contents,
-    /// Everything up to this count is in `keys`.
+    /// `keys` contains every change up to this index.
     index: u64,
-    /// The count of this node's last own change.
+    /// The index of this node's own latest write.
     wanted: u64,
-    /// Own changes that are in `keys` before the watch has told of them, with their counts.
+    /// This node's own writes that are in `keys` but that the watch has not reported yet, with their indexes.
     own: BTreeMap<String, u64>,
-    /// The copy is of no use before it is complete up to here.
+    /// The copy is invalid until it is complete up to this index.
     required: u64,
-    /// Somebody tells what happens.
+    /// Whether a watch is reporting changes.
     watched: bool,
-    /// The newest change that the watch has told of, or did not have to; `None` for one that only says when to read.
+    /// The index of the newest change that the watch has reported, or at which it started. `None` if the watch only signals when to read.
     told: Option<u64>,
-    /// A change that a read has found before the watch told of it, and when.
+    /// The index of a change that a read found before the watch reported it, and the time of that read.
     untold: Option<(u64, Moment)>,
-    /// When the last question was asked whose answer has shown that the copy was complete.
+    /// The send time of the latest request whose answer showed that the copy was complete.
     confirmed: Option<Moment>,
-    /// An answer that is newer than the copy, and when it was asked for. It confirms the copy once that is complete up to this count.
+    /// The index and request time of an answer that is newer than the copy. It confirms the copy once the copy is complete up to that index.
     answered: Option<(u64, Moment)>,
 }
 
-/// What a read has found that asked for no values: enough to tell whether a copy is up to date.
+/// The result of a read without values. It is enough to check whether a copy is up to date.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
     /// How many keys there are.
     pub(super) keys: usize,
-    /// The last change of any of them.
+    /// The index of the latest change to any of the keys.
     pub(super) newest: u64,
-    /// The store's count at the time.
+    /// The store's index at the time of the read.
     pub(super) index: u64,
 }
 
-/// What a copy knew when a consistent read began.
+/// The state of the copy when a consistent read began.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Mark {
     index: u64,
@@ -90,7 +90,7 @@ pub(super) struct Mark {
     at: Moment,
 }
 
-/// The copy, and who wants to hear of changes.
+/// The local copy of the cluster's keys, with the channel that notifies subscribers of changes.
 pub(super) struct Copy {
     me: Option<MemberName>,
     state: Mutex<State>,
@@ -98,7 +98,7 @@ pub(super) struct Copy {
     deaf: Notify,
 }
 
-/// A watch that has not told of a change for so long does not tell of any.
+/// A watch that has not reported a known change within this time is considered broken.
 const DEAF: Duration = Duration::from_secs(3);
 
 impl Copy {
@@ -120,31 +120,31 @@ impl Copy {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// The snapshot, if it is watched and was confirmed within `patience`.
+    /// Returns the snapshot if the copy is watched, was confirmed within the last `patience`, and is not known to be outdated.
     pub(super) fn recent(&self, patience: Duration) -> Option<Cluster> {
         let state = self.state();
         state.counts(patience).then(|| assemble(&state.keys))
     }
 
-    /// One key, under the condition of [`Copy::recent`].
+    /// Returns one key, under the same conditions as [`Copy::recent`].
     pub(super) fn recent_key(&self, relative: &str, patience: Duration) -> Option<Stored> {
         let state = self.state();
         let stored = state.keys.get(relative)?;
         state.counts(patience).then(|| stored.clone())
     }
 
-    /// Whether somebody tells what happens.
+    /// Whether a watch is reporting changes.
     #[cfg(feature = "etcd3")]
     pub(super) fn is_watched(&self) -> bool {
         self.state().watched
     }
 
-    /// Up to which count the copy is complete; 0 when nothing was read yet.
+    /// The index up to which the copy is complete, or 0 if nothing has been read yet.
     pub(super) fn index(&self) -> u64 {
         self.state().index
     }
 
-    /// Where a read begins that is newer than any write before it.
+    /// Records the state of the copy at the start of a consistent (linearizable) read.
     pub(super) fn mark(&self) -> Mark {
         let state = self.state();
         Mark {
@@ -154,12 +154,11 @@ impl Copy {
         }
     }
 
-    /// Puts a whole read in place of the copy, unless the copy is newer. `begun` is for reads that are newer than any write before
-    /// them, and for no others: they confirm the copy. If such a one is older than what was known then, the store's count has started
-    /// again.
+    /// Replaces the copy with the result of a full read, unless the copy is newer. Pass `begun` for consistent reads and no others, because it
+    /// confirms the copy. If a consistent read is older than the copy was at `begun`, the store's index has been reset.
     pub(super) fn replace(&self, fresh: Contents, index: u64, begun: Option<Mark>) {
         let mut state = self.state();
-        // What this node has written meanwhile is kept: the next read tells.
+        // Accept a reset only if the copy has not changed since `begun`, so that this node's writes since then are kept. The next read decides.
         if begun.is_some_and(|begun| {
             index < begun.index && begun.index == state.index && begun.wanted == state.wanted
         }) {
@@ -191,10 +190,11 @@ impl Copy {
         }
     }
 
-    /// The snapshot, if it has everything that a consistent read has found, which confirms it; `None`: read the values.
+    /// Confirms the copy and returns its snapshot, if it has everything that a consistent read found. Returns `None` if the caller must read the
+    /// values.
     ///
-    /// Who is complete up to the newest change lacks nothing but deletions, and those show in the number of keys. Only own changes of which
-    /// the watch has not told yet could make up for one.
+    /// A copy that is complete up to the newest change can only lack deletions, and those show in the number of keys. Only this node's own writes
+    /// that the watch has not reported yet could mask a deletion.
     pub(super) fn compare(&self, found: Summary, begun: Mark) -> Option<Cluster> {
         let mut state = self.state();
         if state.misses(Some(found.newest)) {
@@ -202,7 +202,7 @@ impl Copy {
         }
         let as_many = state.own.is_empty() && state.keys.len() == found.keys;
         let complete = state.index >= found.index || state.index >= found.newest && as_many;
-        // A count that is lower than before has started again.
+        // An index lower than before means that the store's index has been reset.
         if !state.watched || !complete || found.index < begun.index {
             state.required = state.required.max(found.newest);
             state.confirmed = None;
@@ -213,13 +213,13 @@ impl Copy {
         Some(assemble(&state.keys))
     }
 
-    /// What the watch tells: changes in their order, each with its count; `None` for a key that is gone.
+    /// Applies the changes that the watch reports, in order. Each has a key, an index, and the new value or `None` for a deletion.
     pub(super) fn tell(&self, changes: impl IntoIterator<Item = (String, u64, Option<Stored>)>) {
         let mut state = self.state();
         let (known, mut news) = (state.index, false);
         for (key, index, stored) in changes {
             state.told = state.told.max(Some(index));
-            // A whole read may already have brought what the watch still has on its way.
+            // A full read may already have delivered a change that the watch reports only later.
             if index <= known {
                 continue;
             }
@@ -246,8 +246,8 @@ impl Copy {
         }
     }
 
-    /// What this node has written (`None`: deleted) itself as change `index`: readers of the copy see it at once, and no older
-    /// read undoes it.
+    /// Records this node's own write at `index`, or its deletion if `stored` is `None`. Readers of the copy see it at once, and an older read cannot
+    /// undo it.
     pub(super) fn wrote(&self, relative: &str, stored: Option<Stored>, index: u64) {
         let mut state = self.state();
         if index <= state.index || index <= state.wanted {
@@ -266,19 +266,18 @@ impl Copy {
         }
     }
 
-    /// A question that was sent then was answered by the store as a whole, as of this count.
+    /// Records that a request sent at `asked` got a majority-backed answer at `index`. This confirms the copy once it is complete up to `index`.
     pub(super) fn confirm(&self, index: u64, asked: Moment) {
         self.state().confirm(index, asked);
     }
 
-    /// What is older than this count does not count from now on.
+    /// Makes the copy invalid until it is complete up to `index`.
     pub(super) fn require(&self, index: u64) {
         let mut state = self.state();
         state.required = state.required.max(index);
     }
 
-    /// From now on the watch tells ([`Copy::tell`]) what happens after what the copy has, or nobody does any longer. Confirming the copy is
-    /// another matter.
+    /// Records whether a watch reports ([`Copy::tell`]) all changes after the copy's index. This does not confirm the copy.
     pub(super) fn set_watched(&self, watched: bool) {
         let mut state = self.state();
         state.watched = watched;
@@ -286,12 +285,13 @@ impl Copy {
         state.untold = None;
     }
 
-    /// Resolves when reads have shown that the watch tells nothing, though it has not ended: it may be a proxy's, whose own one hangs.
+    /// Resolves when reads have shown that the watch is still open but reports nothing. That can happen behind a proxy whose own watch hangs.
     pub(super) async fn deaf(&self) {
         self.deaf.notified().await;
     }
 
-    /// For watches whose every answer shows how things are: the store itself has just confirmed the copy, or the watch has ended.
+    /// For watches whose every answer shows the current state. `true` means that the store has just confirmed the copy, and `false` that the watch
+    /// has ended.
     pub(super) fn set_alive(&self, alive: bool) {
         let mut state = self.state();
         state.watched = alive;
@@ -308,7 +308,7 @@ impl Copy {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is one assignment after all that can fail: a panic elsewhere leaves it usable.
+        // Every change is one assignment after all steps that can fail, so the state stays valid after a panic elsewhere.
         lock(&self.state)
     }
 }
@@ -323,8 +323,8 @@ impl State {
         }
     }
 
-    /// Whether the watch has had time to tell of a change that an earlier read found, and has not: then it is none. Notes the newest one that
-    /// this read finds.
+    /// Whether the watch has failed to report, within `DEAF`, a change that an earlier read found. If so, marks the copy as unwatched. If no such
+    /// change is pending, starts waiting for `newest`, the newest change that this read found.
     fn misses(&mut self, newest: Option<u64>) -> bool {
         let (Some(told), now) = (self.told, clock::now()) else {
             return false;
@@ -354,13 +354,14 @@ impl State {
     }
 }
 
-/// How long a copy that was confirmed is believed. Turns are a third of `ttl` apart at most, so that it outlasts one of them: if nothing
-/// confirms it besides, it is read again in every other turn.
+/// How long a confirmed copy is trusted. Turns are at most a third of `ttl` apart, so a confirmation lasts through the next turn. If nothing else
+/// confirms the copy, it is read again in every other turn.
 pub(super) fn settled(ttl: Duration) -> Duration {
     ttl * 2 / 5
 }
 
-/// How long a watch that confirms the copy each time it is answered waits for changes: the copy is believed until its next answer is there.
+/// How long a watch waits for changes, if each of its answers confirms the copy. It is short enough that the copy stays trusted until the next
+/// answer.
 pub(super) fn heartbeat(ttl: Duration) -> Duration {
     ttl / 3
 }
@@ -428,7 +429,7 @@ mod tests {
         assert!(copy.recent(LONG).is_none());
     }
 
-    /// A server that hangs tells nothing, and answers with what it knew.
+    /// A hung server reports no changes and answers with stale data.
     #[test]
     fn a_watch_alone_confirms_nothing() {
         let copy = Copy::new(None);
@@ -440,7 +441,7 @@ mod tests {
         assert!(copy.recent(LONG).is_some());
         let asked = copy.state().confirmed.unwrap();
         assert!(copy.recent(Duration::ZERO).is_none());
-        // Newer than all that the watch has told so far.
+        // This answer is newer than everything that the watch has reported so far.
         copy.confirm(6, asked + LONG);
         assert_eq!(copy.state().confirmed, Some(asked));
         copy.tell([("sync".to_owned(), 6, None)]);
@@ -472,7 +473,7 @@ mod tests {
         assert!(compare(found(1, 9, 12)));
         assert!(!compare(found(0, 0, 13)), "a deletion that is on its way");
         assert!(compare(found(1, 9, 13)));
-        // An own key in place of one that somebody else has deleted.
+        // This node's own new key masks another client's deletion in the number of keys.
         copy.wrote("sync", Some(stored("{}", 15)), 15);
         assert!(!compare(found(1, 15, 15)));
         copy.tell([("config".to_owned(), 14, None), told("sync", 15)]);

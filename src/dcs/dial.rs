@@ -1,8 +1,8 @@
-//! Connections to a host by its name, as every store makes them (spec/dcs.md §5.2, "DNS cache").
+//! Opens TCP connections by host name, for all stores (spec/dcs.md §5.2, "DNS cache").
 //!
-//! A name is looked up each time: a container that was restarted has another address. But name servers fail, too, and must not take a
-//! healthy store along, so a name that cannot be looked up is reached where it was. Of several addresses each gets its share of the
-//! time, and the one that answered last is tried first.
+//! The name is resolved each time, because a restarted container has a new address. But a DNS failure must not make a healthy store unreachable, so
+//! the last known addresses are used if the lookup fails. If there are several addresses, each gets a share of the time, and the one that answered
+//! last is tried first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,13 +16,13 @@ use tokio::time::timeout;
 use crate::clock;
 use crate::mutex::lock;
 
-/// What this process knows of names.
+/// The DNS cache of this process.
 static NAMES: Names = Names(Mutex::new(BTreeMap::new()));
 
 /// Connects to a name or an address within `patience`.
 ///
 /// # Errors
-/// That of the last address, or why there is none.
+/// Returns the error of the last address tried, or the reason why the name has no address.
 pub(super) async fn dial(host: &str, port: u16, patience: Duration) -> io::Result<TcpStream> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return any(&[SocketAddr::new(address, port)], patience).await;
@@ -32,10 +32,10 @@ pub(super) async fn dial(host: &str, port: u16, patience: Duration) -> io::Resul
         .await
 }
 
-/// The parts of `host:port`.
+/// Splits `host:port` into host and port.
 ///
 /// # Errors
-/// It is something else.
+/// Fails if `address` does not have that form.
 #[cfg(any(feature = "raft", feature = "zookeeper"))]
 pub(super) fn parts(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':');
@@ -56,7 +56,7 @@ struct Names(Mutex<BTreeMap<String, Vec<SocketAddr>>>);
 
 impl Names {
     fn known(&self) -> MutexGuard<'_, BTreeMap<String, Vec<SocketAddr>>> {
-        // Every change is one assignment: a panic elsewhere leaves it usable.
+        // Every change is one assignment, so the map stays valid after a panic elsewhere.
         lock(&self.0)
     }
 
@@ -69,7 +69,7 @@ impl Names {
         let deadline = clock::now() + patience;
         let known = self.known().get(host).cloned();
         let name = host.to_owned();
-        // A task of its own: an answer that comes too late for this connection is there for the next one.
+        // The lookup runs in its own task, so that an answer that is too late for this connection is cached for the next one.
         let looking = tokio::spawn(async move {
             let found = look_up.await?;
             Ok::<_, io::Error>(self.learn(name, found))
@@ -98,7 +98,7 @@ impl Names {
         Ok(stream)
     }
 
-    /// Remembers what was found; the result in the order in which it is to be tried.
+    /// Caches the addresses of `name` and returns them in the order in which to try them.
     fn learn(&self, name: String, mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let mut names = self.known();
         let good = names.get(&name).and_then(|known| known.first()).copied();
@@ -110,7 +110,7 @@ impl Names {
     }
 }
 
-/// The first of the addresses that answers.
+/// Connects to the first address that answers. Each address gets an equal share of the remaining time.
 async fn any(addresses: &[SocketAddr], patience: Duration) -> io::Result<TcpStream> {
     let deadline = clock::now() + patience;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
@@ -159,7 +159,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_swallows_everything_leaves_time_for_the_next_one() {
-        // Nobody takes its connections, and its queue is full.
+        // This listener never accepts connections, and its queue is full.
         let silent = TcpSocket::new_v4().unwrap();
         silent.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         let silent = silent.listen(1).unwrap();

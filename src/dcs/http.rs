@@ -1,6 +1,7 @@
-//! HTTP/1.1 as the stores with a JSON interface speak it: one server, connections that are used again, one deadline for an exchange.
+//! An HTTP/1.1 client for the stores with a JSON interface. It talks to one server, reuses connections, and gives each exchange one deadline.
 //!
-//! Knows no store. It tells apart what matters for a write: nobody can have seen the request, or it may have been carried out.
+//! It is independent of any store. Its errors make the distinction that matters for a write: either the request was never sent, or it may have been
+//! carried out.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,22 +25,22 @@ use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;
 
-/// A whole cluster's documents are some kilobytes; more than this is no answer of a store.
+/// The maximum size of an answer. A whole cluster's documents take a few kilobytes, so anything larger does not come from a store.
 const ANSWER_LIMIT: usize = 16 << 20;
-/// Connections kept open for the next request.
+/// The maximum number of idle connections that are kept for reuse.
 const KEPT_OPEN: usize = 2;
 
 /// Why there is no answer.
 #[derive(Debug, Clone)]
 pub(super) enum NoAnswer {
-    /// Nobody can have seen the request.
+    /// The server cannot have received the request.
     NotSent(String),
-    /// It may have been carried out.
+    /// The request may have been carried out.
     Unanswered(String),
 }
 
 impl NoAnswer {
-    /// The server does not accept this client's certificate: it has looked at no request.
+    /// Whether the server rejected this client's certificate, in which case it has not processed the request.
     #[cfg(any(feature = "consul", feature = "etcd"))]
     pub(super) fn is_turned_away(&self) -> bool {
         let (NoAnswer::NotSent(text) | NoAnswer::Unanswered(text)) = self;
@@ -124,20 +125,20 @@ impl Answer {
     }
 }
 
-/// The lines of an answer, as they come.
+/// A streamed answer that is read line by line.
 pub(super) struct Lines {
     pub(super) status: u16,
     body: Incoming,
     buffer: Vec<u8>,
-    /// The answer ends with it.
+    /// Keeps the connection open. Dropping it ends the answer.
     _connection: Sender,
 }
 
 impl Lines {
-    /// The next one; `None` at the end.
+    /// Returns the next line, or `None` at the end of the answer.
     ///
     /// # Errors
-    /// The connection broke, or a line is longer than any that a store writes.
+    /// Fails if the connection breaks, or if a line is longer than any that a store writes.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -165,22 +166,22 @@ type Sender = SendRequest<Full<Bytes>>;
 /// One server and the connections to it.
 pub(super) struct Server {
     url: String,
-    /// Whose certificate is expected.
+    /// The host name that the server's certificate must match.
     host: String,
-    /// Where it is reached.
+    /// The host and port to connect to.
     address: (String, u16),
     authority: HeaderValue,
-    /// Who connects through to it.
+    /// The proxy to tunnel through, if any.
     proxy: Option<Proxy>,
     tls: Option<Arc<Tls>>,
     idle: Mutex<Vec<Sender>>,
 }
 
 impl Server {
-    /// The server behind `http(s)://host[:port]`; `tls` serves the second kind. Nothing is sent yet.
+    /// Creates a server from `http(s)://host[:port]`, without connecting. `tls` is used only for `https`.
     ///
     /// # Errors
-    /// Not such a URL.
+    /// Fails if `url` is not an HTTP or HTTPS URL with a host.
     pub(super) fn new(url: &str, default_port: u16, tls: &Arc<Tls>) -> anyhow::Result<Self> {
         let uri: Uri = url
             .parse()
@@ -229,10 +230,10 @@ impl Server {
         &self.url
     }
 
-    /// One exchange, finished by `deadline` whatever happens.
+    /// Sends a request and reads the whole answer. Always returns by `deadline`.
     ///
     /// # Errors
-    /// No complete answer.
+    /// Fails if no complete answer arrives by `deadline`.
     pub(super) async fn ask(
         &self,
         deadline: Moment,
@@ -269,7 +270,7 @@ impl Server {
     /// Sends a request whose answer is an endless stream of lines. `deadline` applies to the beginning of the answer.
     ///
     /// # Errors
-    /// No answer begins.
+    /// Fails if the answer's headers do not arrive by `deadline`.
     pub(super) async fn listen(
         &self,
         deadline: Moment,
@@ -289,7 +290,7 @@ impl Server {
         })
     }
 
-    /// With what the server has said of this client's certificate.
+    /// Adds to the error the TLS alert that the server sent about this client's certificate, if any.
     fn explain(&self, error: NoAnswer) -> NoAnswer {
         let alert = self.tls.as_ref().and_then(|tls| tls.take_alert());
         let Some(alert) = alert.filter(|alert| !error.says(alert)) else {
@@ -302,11 +303,11 @@ impl Server {
     }
 
     fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Sender>> {
-        // Taken and put back whole: a panic elsewhere leaves it usable.
+        // Connections are taken and put back whole, so the list stays valid after a panic elsewhere.
         lock(&self.idle)
     }
 
-    /// Sends over a kept connection, or over a new one when the server has closed that in the meantime.
+    /// Sends the request over an idle connection, or over a new one if there is none or the server has closed them all.
     async fn send(
         &self,
         deadline: Moment,
@@ -380,7 +381,7 @@ impl Server {
     }
 }
 
-/// The connection is driven by a task of its own, which ends with it.
+/// Sets up HTTP/1.1 on `stream` and spawns the task that drives the connection. The task ends with the connection.
 async fn handshake<S>(stream: S) -> Result<Sender, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -394,17 +395,17 @@ where
     Ok(sender)
 }
 
-/// A long wait for an answer must not outlive the server's machine.
+/// Enables TCP keepalive, so that a long wait for an answer ends if the server's machine dies.
 fn watch_for_death(tcp: &TcpStream) {
     use rustix::net::sockopt;
-    // Hints: a kernel that refuses one of them costs later notice of a dead peer, not the connection.
+    // Errors are ignored: without these options the connection still works, and a dead peer is only noticed later.
     let _ = sockopt::set_socket_keepalive(tcp, true);
     let _ = sockopt::set_tcp_keepidle(tcp, Duration::from_secs(5));
     let _ = sockopt::set_tcp_keepintvl(tcp, Duration::from_secs(2));
     let _ = sockopt::set_tcp_keepcnt(tcp, 3);
 }
 
-/// hyper says "connection error" and keeps the reason one level down.
+/// Formats the error with its cause, because hyper itself says only "connection error".
 fn chain(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {
         Some(cause) => format!("{error}: {cause}"),
@@ -420,7 +421,8 @@ mod tests {
     use super::*;
     use crate::tls::client::Tls;
 
-    /// A proxy that answers `CONNECT` like this, and after that is the server itself; what it was asked.
+    /// Sends a request through a mock proxy that answers `CONNECT` with `verdict` and then acts as the server. Returns the requests that the proxy
+    /// received, and the client's result.
     async fn proxied(verdict: &str) -> (String, Result<u16, String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://me:secret@{}", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! Where things are in the store: path construction (spec/dcs.md §1.1). Pure text; knows no backend and no document's content.
+//! Builds the paths of keys in the store (spec/dcs.md §1.1). It only handles text, and knows neither the backends nor the documents' contents.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl Keys {
         Keys::new(&self.base, None)
     }
 
-    /// What every key of the cluster begins with; ends with a slash.
+    /// The prefix of every key of the cluster. It ends with a slash.
     #[must_use]
     pub fn prefix(&self) -> &str {
         &self.prefix
@@ -82,14 +82,14 @@ impl Keys {
         format!("{}{relative}", self.prefix)
     }
 
-    /// The relative form of an absolute key; `None` when it belongs to somebody else.
+    /// The relative form of an absolute key, or `None` if the key is outside this cluster's prefix.
     #[must_use]
     pub fn relative<'a>(&self, absolute: &'a str) -> Option<&'a str> {
         absolute.strip_prefix(self.prefix.as_str())
     }
 }
 
-/// The snapshots of all Citus groups from keys relative to the *base* path; keys of no group are left out.
+/// Builds the snapshots of all Citus groups from keys relative to the *base* path. Keys outside any group are ignored.
 pub fn assemble_groups<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> BTreeMap<u32, Cluster> {
     let mut groups: BTreeMap<u32, Vec<Entry<'a>>> = BTreeMap::new();
     for entry in entries {
@@ -106,7 +106,7 @@ pub fn assemble_groups<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> BTre
         .collect()
 }
 
-/// Splits a key relative to the *base* path into its Citus group and the rest; `None` when the first part is no group.
+/// Splits a key relative to the *base* path into its Citus group and the rest. Returns `None` if the first part is not a group.
 ///
 /// A group is a decimal number without leading zeros (`^(0|[1-9][0-9]*)$`).
 #[must_use]

@@ -1,20 +1,20 @@
-//! What servers say of a document that is too large for them is a number without a name, or nothing at all: some just end the connection.
+//! Explains the errors for documents that are too large. Servers report only a bare error code for them, or just close the connection.
 
 use super::{Refusal, Write};
 
-/// How large a document a store takes, unless somebody has configured its servers otherwise.
+/// The largest document that a store accepts with the default settings of its servers.
 pub(super) struct Limit {
     pub(super) bytes: usize,
-    /// The store's name, and where the limit comes from.
+    /// The store's name, for the message. `setting` says where the limit comes from.
     pub(super) store: &'static str,
     pub(super) setting: &'static str,
 }
 
-/// What a request has besides the document, roughly.
+/// The approximate size of a request without its document, in bytes.
 const OVERHEAD: usize = 1024;
 
 impl Limit {
-    /// Names the limit where a document above it was not written.
+    /// Adds the limit to the error message if the write failed and the document is near or above the limit.
     pub(super) fn explain<T>(&self, key: &str, value: &str, written: Write<T>) -> Write<T> {
         if value.len() + OVERHEAD <= self.bytes {
             return written;

@@ -1,8 +1,8 @@
-//! The reference store: what the trait means, in its shortest form. Tests and the simulator run on it; nobody deploys it.
+//! The reference store: the shortest implementation of the trait. Tests and the simulator use it, and it is never deployed.
 //!
-//! [`MemoryState`] and [`MemoryNode`] are plain data: every call takes the time, nothing blocks, nothing is shared. The simulator
-//! uses them directly. [`MemoryStore`] puts them behind one mutex, a clock function and the async trait, with switches for the
-//! faults that a real store shows. It never waits and never reads a clock of its own.
+//! [`MemoryState`] and [`MemoryNode`] are plain data: calls take the time as an argument, nothing blocks, and nothing is shared. The simulator uses
+//! them directly. [`MemoryStore`] wraps them in a mutex, a clock function and the async trait, and can inject the faults of a real store. It never
+//! waits and reads no clock but the one it is given.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,7 @@ struct Stored {
     session: Option<u64>,
 }
 
-/// What keeps the ephemeral keys of one node alive.
+/// A session, which keeps the ephemeral keys of one node alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Session {
     ttl: Duration,
@@ -44,7 +44,7 @@ pub struct MemoryState {
     sessions: BTreeMap<u64, Session>,
 }
 
-/// What one node remembers between calls: who it is and which session is its own.
+/// A node's state between calls: its identity and its session.
 #[derive(Debug, Clone)]
 pub struct MemoryNode {
     keys: Keys,
@@ -56,7 +56,7 @@ pub struct MemoryNode {
 }
 
 impl MemoryNode {
-    /// A node that has not spoken to the store yet.
+    /// Creates a node that has no session yet.
     #[must_use]
     pub fn new(identity: &Identity) -> Self {
         MemoryNode {
@@ -68,12 +68,12 @@ impl MemoryNode {
         }
     }
 
-    /// A new time to live; takes effect with the next renewal, on a new session.
+    /// Sets a new time to live. It takes effect with the next renewal, which opens a new session.
     pub fn set_ttl(&mut self, ttl: Duration) {
         self.ttl = ttl;
     }
 
-    /// The session this node believes in, as it appears in snapshots.
+    /// The ID of this node's latest session, as it appears in snapshots. The session may have expired.
     #[must_use]
     pub fn session(&self) -> Option<String> {
         self.session.map(|id| id.to_string())
@@ -93,7 +93,7 @@ impl MemoryNode {
     }
 }
 
-/// A refusal for callers without a name (ctl), who own nothing.
+/// The refusal for a caller without a member name (ctl), which cannot own a key.
 fn nameless<T>() -> Write<T> {
     Write::Refused(Refusal::Rejected(
         "this connection has no member name, so it cannot own a key".to_owned(),
@@ -106,13 +106,14 @@ impl MemoryState {
         MemoryState::default()
     }
 
-    /// Changes with every visible change of any key, expiries that were carried out included.
+    /// A counter that changes with every visible change of any key, including the removal of expired keys.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.revision
     }
 
-    /// Removes what has expired by `now`. Every other call does it first; a watcher calls it to learn of expiries in time.
+    /// Removes the sessions and keys that have expired by `now`. Every store operation does this first. A watcher calls it to notice expiries in
+    /// time.
     pub fn expire(&mut self, now: Moment) {
         let dead: Vec<u64> = self
             .sessions
@@ -125,20 +126,20 @@ impl MemoryState {
         }
     }
 
-    /// When the next session expires if nobody renews it.
+    /// When the next session expires unless it is renewed.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Moment> {
         self.sessions.values().map(|session| session.expires).min()
     }
 
-    /// Ends the session a snapshot shows (`Member::session`, `Leader::session`) at once; its keys go with it.
+    /// Ends a session at once and deletes its keys. `session` is the ID from a snapshot (`Member::session`, `Leader::session`).
     pub fn kill_session(&mut self, session: &str) {
         if let Ok(id) = session.parse() {
             self.end_session(id);
         }
     }
 
-    /// Writes any key below the node's path without conditions: what an operator's or a foreign program's client would do.
+    /// Writes any key below the node's path unconditionally, as an operator or another program would.
     pub fn put_raw(&mut self, node: &MemoryNode, relative: &str, value: &str) -> Revision {
         self.write(node.keys.absolute(relative), value, None)
     }
@@ -164,7 +165,7 @@ impl MemoryState {
         })
     }
 
-    /// Everything below a path, in one form or another.
+    /// Passes all entries below a path to `form` and returns its result.
     fn read<T>(&self, keys: &Keys, form: impl FnOnce(&[Entry<'_>]) -> T) -> T {
         let sessions: Vec<_> = self
             .keys
@@ -192,7 +193,7 @@ impl MemoryState {
         let session = self.keep_session(now, node);
         let key = node.keys.leader();
         if let Some(held) = self.keys.get(&key) {
-            // My own earlier request whose answer was lost is no lost race.
+            // The key may come from this node's earlier request whose answer was lost. That is not a lost race.
             let mine = held.value == name.as_str() && held.session == Some(session);
             return if mine {
                 Write::Done(node.lease(held.revision))
@@ -272,7 +273,7 @@ impl MemoryState {
         Write::Done(())
     }
 
-    /// See [`Dcs::hand_over`]. The lease comes back while it is still ours.
+    /// See [`Dcs::hand_over`]. Returns the lease if this node still holds it.
     pub fn hand_over(
         &mut self,
         now: Moment,
@@ -370,7 +371,7 @@ impl MemoryState {
         Write::Done(())
     }
 
-    /// Whether the leader key shows the node's name on a session that is, or with this lease was, the node's.
+    /// Whether the leader key holds the node's name and is bound to the node's current or previous session, or to the session of `lease`.
     fn holds(&self, node: &MemoryNode, lease: &Lease) -> bool {
         let Some(name) = &node.name else {
             return false;
@@ -443,14 +444,14 @@ impl MemoryState {
     }
 }
 
-/// What goes wrong between one handle and the store.
+/// A simulated fault between one handle and the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fault {
     #[default]
     None,
-    /// Nothing arrives: reads fail, writes do not happen, their outcome is unknown.
+    /// Requests do not arrive. Reads fail, and writes do not happen but report an unknown outcome.
     Unreachable,
-    /// Requests arrive, answers are lost: reads fail, writes happen, their outcome is unknown.
+    /// Requests arrive but the answers are lost. Reads fail, and writes happen but report an unknown outcome.
     AnswersLost,
 }
 
@@ -465,7 +466,7 @@ pub struct MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty store that lives on the given clock.
+    /// Creates an empty store that takes the time from `clock`.
     pub fn new(clock: impl Fn() -> Moment + Send + Sync + 'static) -> Self {
         MemoryStore {
             clock: Arc::new(clock),
@@ -474,7 +475,7 @@ impl MemoryStore {
         }
     }
 
-    /// A handle for one node. Each is a process of its own: a second one of the same name has another session.
+    /// Creates a handle for one node. Each handle acts like a separate process, so two handles with the same name have different sessions.
     #[must_use]
     pub fn handle(&self, identity: &Identity) -> Arc<MemoryDcs> {
         Arc::new(MemoryDcs {
@@ -490,7 +491,7 @@ impl MemoryStore {
         self.handle(identity)
     }
 
-    /// Direct access for tests: look, or change behind everybody's back.
+    /// Gives tests direct access to the state, to inspect it or to change it without going through a handle.
     pub fn with<T>(&self, action: impl FnOnce(&mut MemoryState) -> T) -> T {
         let mut state = lock(&self.shared);
         let result = action(&mut state);
@@ -498,7 +499,7 @@ impl MemoryStore {
         result
     }
 
-    /// Carries out expiries that are due, so that watchers learn of them. To be called after the clock has moved.
+    /// Removes expired keys and notifies the watchers. Call it after advancing the clock.
     pub fn tick(&self) {
         let now = (self.clock)();
         self.with(|state| state.expire(now));
@@ -526,12 +527,12 @@ impl MemoryDcs {
     pub fn set_fault(&self, fault: Fault) {
         *lock(&self.fault) = fault;
         if fault == Fault::None {
-            // A watch that had to restart reports a change; so does this one.
+            // A real store reports a change when its watch has had to restart, so this store does too.
             self.store.version.send_modify(|_| {});
         }
     }
 
-    /// Runs `action` if the fault lets the request through; `Err` if the answer does not come back.
+    /// Runs `action` if the fault lets the request through. Returns `Err` if the request or its answer is lost.
     fn request<T>(
         &self,
         action: impl FnOnce(&mut MemoryState, Moment, &mut MemoryNode) -> T,
@@ -608,7 +609,7 @@ impl Dcs for MemoryDcs {
         let kept = Lease {
             token: lease.token.clone(),
         };
-        // Unknown: the lease may still be ours; the next renewal tells.
+        // If the outcome is unknown, this node may still hold the lease. The next renewal finds out.
         self.request(|state, now, node| state.hand_over(now, node, lease, candidate))
             .unwrap_or_else(|error| (Write::Unknown(error), Some(kept)))
     }

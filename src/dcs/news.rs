@@ -1,7 +1,7 @@
-//! Which changes in the store are news to a node, so that it runs its loop at once (spec/dcs.md §4.5).
+//! Decides which changes in the store are *news* to a node, meaning that they wake its loop at once (spec/dcs.md §4.5).
 //!
-//! The rule every watching backend shows. It must not feed itself: whatever a node writes in every turn is no news to the nodes
-//! that would answer it with a write of their own.
+//! Every backend with a watch follows this rule. It must not cause a feedback loop: what a node writes in every turn is not news to the nodes that
+//! would react with a write of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,12 @@ use super::keys;
 use crate::cluster::{Cluster, Member, wire};
 use crate::types::MemberName;
 
-/// Positions that move all the time; a member document that differs in nothing else is no news.
+/// The WAL positions, which change all the time. A change to a member document that affects only these is not news.
 const POSITIONS: [&str; 3] = ["xlog_location", "replay_lsn", "receive_lsn"];
 
 /// Whether the change of one relative key from `old` to `new` (`None` = absent) is news to `me`.
 ///
-/// My own member document never is. `status` is news to everybody but the leader, who writes it.
+/// A change to this member's own document is never news. `status` is news to every member except the leader, which writes it.
 #[must_use]
 pub fn is_news(
     me: Option<&MemberName>,
@@ -74,7 +74,7 @@ pub fn is_news_between(
             .any(|name| document(&before.members, name) != document(&after.members, name))
 }
 
-/// The document without what moves all the time; text that is no object stands for itself.
+/// Parses a member document and removes its WAL positions. Text that is not a JSON object is returned as a JSON string.
 fn without_positions(text: Option<&str>) -> Option<Value> {
     let text = text?;
     match serde_json::from_str(text) {

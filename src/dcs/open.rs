@@ -6,7 +6,7 @@ use crate::config::{Config, DcsSection};
 /// Opens the configured store for a member. Does not wait until it answers.
 ///
 /// # Errors
-/// Settings that can never work, or a store this binary was built without.
+/// Fails if the settings can never work, or if this binary was built without the store.
 pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> {
     match &config.dcs {
         // This member may be a node of the store itself.
@@ -72,7 +72,7 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
                 .iter()
                 .filter(|row| row.is_built);
             let built: Vec<&str> = built.map(|row| row.section).collect();
-            // A build without any store has no use for it.
+            // `identity` is unused in a build without any store.
             let _ = identity;
             anyhow::bail!(
                 "the store {:?} is not supported by this build, which has {}",

@@ -1,4 +1,4 @@
-//! The way to a server behind an HTTP proxy: a connection that the proxy leads on and does not look into.
+//! Tunnels a connection to a server through an HTTP proxy, which forwards the bytes without inspecting them.
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -20,13 +20,13 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    /// The most that a proxy says before it connects through.
+    /// The maximum number of bytes read of the proxy's response to `CONNECT`.
     const HEAD_LIMIT: usize = 16 << 10;
 
-    /// The proxy behind `http://[user:password@]host[:port]`.
+    /// Parses `http://[user:password@]host[:port]`.
     ///
     /// # Errors
-    /// Another kind of proxy, or no URL.
+    /// Fails if `url` is not an `http://` URL with a host.
     pub(super) fn of(url: &str) -> anyhow::Result<Self> {
         let uri: Uri = url.parse().context("not a URL")?;
         anyhow::ensure!(
@@ -43,7 +43,7 @@ impl Proxy {
         })
     }
 
-    /// Has a fresh connection led on to a server.
+    /// Asks the proxy to tunnel `stream`, a new connection to the proxy, to `host` and `port`.
     pub(super) async fn lead_through(
         &self,
         stream: &mut TcpStream,
@@ -62,7 +62,7 @@ impl Proxy {
         let exchange = async {
             stream.write_all(request.as_bytes()).await?;
             let mut head = Vec::new();
-            // Byte by byte: what follows is the server's.
+            // Read byte by byte, because everything after the headers comes from the server.
             while !head.ends_with(b"\r\n\r\n") && head.len() < Self::HEAD_LIMIT {
                 head.push(stream.read_u8().await?);
             }

@@ -1,4 +1,4 @@
-//! The task that hears of changes for one connection to a store. It ends with the connection.
+//! The task that watches a store for changes on behalf of one connection. It ends when the connection is dropped.
 
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard};
@@ -9,8 +9,8 @@ use crate::mutex::lock;
 
 type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A member watches from the beginning. Everybody else may read once and leave, as ctl does, and watches from the moment at which somebody
-/// asks for changes.
+/// The watch task of a connection. For a member it starts at once. Other clients, such as ctl, may read once and exit, so their watch starts only
+/// when they ask for changes.
 pub(super) struct Watching(Mutex<State>);
 
 enum State {
@@ -19,7 +19,7 @@ enum State {
 }
 
 impl Watching {
-    /// Needs a running tokio runtime.
+    /// Starts `work` at once if `is_member` is set, which needs a running tokio runtime.
     pub(super) fn new(is_member: bool, work: impl Future<Output = ()> + Send + 'static) -> Self {
         let watching = Watching(Mutex::new(State::Wanted(Some(Box::pin(work)))));
         if is_member {
@@ -28,7 +28,7 @@ impl Watching {
         watching
     }
 
-    /// Needs a running tokio runtime, the first time.
+    /// Starts the task unless it has already been started. Starting it needs a running tokio runtime.
     pub(super) fn begin(&self) {
         let mut state = self.state();
         if let State::Wanted(work) = &mut *state

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use crate::config::{Config, Environment};
 
-/// Runs until SIGTERM or SIGINT. SIGHUP changes how it logs.
+/// Runs the witness until SIGTERM or SIGINT. SIGHUP reloads the log settings.
 ///
 /// # Errors
-/// A configuration that cannot be used (then the error is [`crate::config::Faults`]), or a node that cannot start.
+/// Fails with [`crate::config::Faults`] if the configuration is invalid, and with another error if the node cannot start.
 #[cfg(feature = "raft")]
 pub fn main(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
     use crate::config::{DcsSection, Fault, Faults, Purpose};
@@ -81,10 +81,10 @@ fn reload(loaded: &mut crate::config::Loaded) {
     }
 }
 
-/// `howdah healthcheck` beside a witness, which has no REST API: whether it answers where it listens.
+/// `howdah healthcheck` for a witness, which has no REST API: checks that it answers at its listening address.
 ///
 /// # Errors
-/// Why it does not, for people.
+/// Returns a message for the user if no witness is configured or it does not answer.
 #[cfg(feature = "raft")]
 pub fn check(config: &Config) -> Result<(), String> {
     use crate::config::DcsSection;

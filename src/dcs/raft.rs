@@ -1,13 +1,12 @@
-//! The embedded store: a replicated log among the agents themselves (and witnesses), on openraft. No server besides them.
+//! The embedded store: a log that the agents and witnesses replicate among themselves with openraft. It needs no other server.
 //!
-//! Every member that has `raft.self_addr` is a Raft node with a directory of its own; `ctl` is a client of one. Wherever a call
-//! arrives it is passed on to the Raft leader, and reads are linearizable unless a recent copy is good enough. Each ephemeral key
-//! has its own time to live (spec/dcs.md §4.4): every node measures it for itself, the Raft leader proposes what is over, so that
-//! a new one goes on where the last one was. Patroni's own Raft protocol is not spoken
-//! (spec/dcs.md §5.8): members of both kinds cannot share one cluster.
+//! Every member that has `raft.self_addr` is a Raft node with its own directory, and `ctl` is a client of a node. Any node forwards calls to the Raft
+//! leader. Reads are linearizable unless the caller accepts a recent copy. Each ephemeral key has its own time to live (spec/dcs.md §4.4). Every node
+//! measures that time itself and the Raft leader proposes the expiry, so a new Raft leader does not restart the count. Patroni's own Raft protocol is
+//! not supported (spec/dcs.md §5.8), so Patroni and Howdah members cannot share a cluster.
 //!
-//! The leader key carries its holder's name and a random token of the process, so that two processes with one name do not share
-//! a lock. Nothing is renewed by itself: a hung loop loses its lock.
+//! The leader key carries its holder's name and a random token of the process, so that two processes with one name do not share the lock. Nothing is
+//! renewed in the background, so a hung loop loses the lock.
 
 mod client;
 mod disk;
@@ -46,34 +45,34 @@ use crate::mutex::lock;
 use crate::obstacle::outlast;
 use crate::types::{Moment, Revision};
 
-/// `min_timeout`, `max_timeout`, `append_entries_period` as Patroni's defaults.
+/// Patroni's defaults for `min_timeout`, `max_timeout` and `append_entries_period`.
 const DEFAULT_TIMES: (Duration, Duration, Duration) = (
     Duration::from_millis(400),
     Duration::from_millis(1400),
     Duration::from_millis(100),
 );
 
-/// Translates an address before it is dialled; tests put broken networks in between.
+/// Translates an address before it is dialled. Tests use it to simulate faulty networks.
 #[doc(hidden)]
 pub type Detour = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
-/// How a node takes part. Names as in the `raft` section (spec/dcs.md §5.8), whose reader refuses times that cannot work together.
+/// The settings of a Raft node, named as in the `raft` section (spec/dcs.md §5.8). That section's parser rejects inconsistent times.
 #[derive(Clone)]
 pub struct Settings {
-    /// Base path of the PostgreSQL cluster (`/namespace/scope`); nodes of another one are refused. Empty for a witness, which
-    /// serves any.
+    /// The base path of the PostgreSQL cluster (`/namespace/scope`). Nodes of another cluster are refused. Empty for a witness, which serves any
+    /// cluster.
     pub cluster: String,
     /// `host:port` of this node as the others reach it.
     pub self_addr: String,
-    /// `host:port` to listen on; `None` = `self_addr`.
+    /// The `host:port` to listen on, or `None` for `self_addr`.
     pub bind_addr: Option<String>,
     /// The other nodes. Every node is configured with the same set of addresses.
     pub partner_addrs: Vec<String>,
-    /// Where the log lives, in a directory `howdah.raft` of its own.
+    /// The directory under which the node creates `howdah.raft` for its log.
     pub data_dir: PathBuf,
     /// The shared secret.
     pub password: Option<Secret>,
-    /// An election begins when the leader has been silent for a time between this …
+    /// The shortest election timeout.
     pub min_timeout: Duration,
     /// The longest election timeout.
     pub max_timeout: Duration,
@@ -81,7 +80,7 @@ pub struct Settings {
     pub connection_timeout: Duration,
     /// Pause between two heartbeats.
     pub append_entries_period: Duration,
-    /// A node that is in nobody's list any more has no vote after that long a silence.
+    /// How long a node that no other node lists may be silent before it loses its vote.
     pub retire_after: Duration,
     /// Lets tests route connections through a proxy.
     #[doc(hidden)]
@@ -89,7 +88,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The settings of one node, times as Patroni's defaults.
+    /// Returns the settings of one node, with Patroni's default times.
     #[must_use]
     pub fn new(
         cluster: impl Into<String>,
@@ -112,7 +111,7 @@ impl Settings {
         }
     }
 
-    /// The settings that the section `raft` asks for; `self_addr` is the one in it, `cluster` the base path, empty for a witness.
+    /// Builds the settings from the `raft` section. `self_addr` is that section's address. `cluster` is the base path, or empty for a witness.
     #[must_use]
     pub fn from_section(section: &config::Raft, self_addr: &str, cluster: &str) -> Self {
         Settings {
@@ -127,10 +126,10 @@ impl Settings {
         }
     }
 
-    /// The interval of heartbeats that Raft is given. It sends them by a clock that ticks at one and a half of it.
+    /// The heartbeat interval that is passed to openraft, which sends heartbeats at one and a half times this interval.
     ///
-    /// With all times at their defaults there is no need for Patroni's 0.1 s: elections begin 0.9 s after the last heartbeat
-    /// at the earliest, so one each 0.25 s leaves room for two lost ones, and an idle cluster does less. Chosen times are kept.
+    /// With all times at their defaults, Patroni's 0.1 s is not needed. An election begins at least 0.9 s after the last heartbeat, so one heartbeat
+    /// every 0.25 s tolerates two lost ones, and an idle cluster does less work. Other configured times are used unchanged.
     fn heartbeat(&self) -> Duration {
         let times = (
             self.min_timeout,
@@ -144,7 +143,7 @@ impl Settings {
         }
     }
 
-    /// The other nodes, sorted; one's own address in the list does no harm.
+    /// The addresses of the other nodes, sorted. This node's own address is ignored if it is listed.
     fn partners(&self) -> Vec<String> {
         let mut partners: Vec<String> = self
             .partner_addrs
@@ -166,21 +165,21 @@ impl Settings {
     }
 }
 
-/// A running Raft node. It stops with the last clone and the last store on it.
+/// A running Raft node. It stops when its last clone and the last store that uses it are dropped.
 #[derive(Clone)]
 pub struct RaftNode(Arc<Running>);
 
 impl RaftNode {
-    /// Starts a node; it finds its cluster in the background.
+    /// Starts a node, which forms or joins its cluster in the background.
     ///
     /// # Errors
-    /// A directory that is not usable or in use, an address that cannot be bound.
+    /// Fails if the directory is unusable or in use, or if the address cannot be bound.
     pub async fn start(settings: Settings) -> anyhow::Result<RaftNode> {
         let running = node::start(settings, crate::clock::now).await?;
         Ok(RaftNode(Arc::new(running)))
     }
 
-    /// The store as one member sees it from this node.
+    /// Returns the store through which the member `identity` uses this node.
     #[must_use]
     pub fn store(&self, identity: &Identity) -> Store {
         let address = &self.0.node.settings().self_addr;
@@ -192,16 +191,16 @@ impl RaftNode {
     }
 }
 
-/// Starts this member's Raft node and returns the store on it. Returns before a cluster is found: calls wait for it within
-/// their time.
+/// Starts this member's Raft node and returns its store. Returns before the node has found its cluster; store calls wait for that until their
+/// deadline.
 ///
 /// # Errors
-/// As [`RaftNode::start`].
+/// Fails when [`RaftNode::start`] does.
 pub async fn open(settings: Settings, identity: &Identity) -> anyhow::Result<Store> {
     Ok(RaftNode::start(settings).await?.store(identity))
 }
 
-/// The store as seen by somebody who is no Raft node (`ctl`). Connects at the first call, to whichever address answers.
+/// Returns a store for a process that is not a Raft node (`ctl`). It connects at the first call, to whichever address answers.
 #[must_use]
 pub fn client(addresses: Vec<String>, password: Option<Secret>, identity: &Identity) -> Store {
     let name = format!("raft {}", addresses.join(","));
@@ -209,10 +208,10 @@ pub fn client(addresses: Vec<String>, password: Option<Secret>, identity: &Ident
     Arc::new(RaftStore::new(Access::Client(client), identity, name))
 }
 
-/// A voter without PostgreSQL: runs a Raft node until `shutdown` resolves.
+/// Runs a witness, a voting Raft node without PostgreSQL, until `shutdown` resolves.
 ///
 /// # Errors
-/// As [`RaftNode::start`].
+/// Fails like [`RaftNode::start`].
 pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
     let address = settings.self_addr.clone();
     let mut shutdown = std::pin::pin!(shutdown);
@@ -228,10 +227,10 @@ pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> 
     Ok(())
 }
 
-/// Whether a witness answers at this address.
+/// Checks that a witness answers at this address.
 ///
 /// # Errors
-/// Why nobody does, or that it is a member who does.
+/// Fails if the connection or the handshake fails, or if the node that answers is a member.
 pub async fn greet_witness(address: (&str, u16), password: Option<&Secret>) -> io::Result<()> {
     let credentials = Credentials {
         introduction: Introduction {
@@ -268,7 +267,7 @@ impl Access {
             Access::Member(running) => {
                 let outcome = running.node.submit(command, deadline).await?;
                 if let Outcome::Done(index) = outcome {
-                    // What one has written one sees, on a follower too.
+                    // Wait until the write is applied locally, so that a member reads its own writes on a Raft follower too.
                     let left = crate::clock::now().until(deadline);
                     let mut applied = running.node.shared().index.subscribe();
                     let _ = tokio::time::timeout(left, applied.wait_for(|at| *at >= index)).await;
@@ -297,19 +296,19 @@ impl Access {
     }
 }
 
-/// The trait, in terms of commands.
+/// Implements [`Dcs`] with Raft commands.
 struct RaftStore {
     access: Access,
     keys: Keys,
     name: Option<crate::types::MemberName>,
-    /// Random per process: whoever has it owns the keys of this store.
+    /// A random token of this process. It marks the keys that the process owns.
     owner: String,
     timings: Mutex<(Duration, Duration)>,
     /// The name of the store in messages.
     store: String,
 }
 
-/// A refusal for callers without a name (ctl), who own nothing.
+/// The refusal for a caller without a member name (`ctl`), which cannot own a key.
 fn nameless<T>() -> Write<T> {
     Write::Refused(Refusal::Rejected(
         "this connection has no member name, so it cannot own a key".to_owned(),
@@ -377,7 +376,7 @@ impl RaftStore {
         }
     }
 
-    /// The leader key is mine, as this lease says.
+    /// Returns a guard that holds if the leader key has this member's name and the session of `lease`.
     fn mine(&self, lease: &Lease) -> Option<Guard> {
         Some(Guard::Holds {
             key: self.keys.leader(),
@@ -462,7 +461,7 @@ impl Dcs for RaftStore {
         match self.write(absent, vec![change]).await {
             Write::Done(revision) => Write::Done(self.lease(Some(revision))),
             Write::Refused(Refusal::Precondition) => {
-                // My own earlier request whose answer was lost is no lost race.
+                // The key may be this process's own, from an earlier request whose answer was lost. That is not a lost race.
                 let mine = vec![Guard::Holds {
                     key: self.keys.leader(),
                     value: Some(name.as_str().to_owned()),
@@ -554,7 +553,7 @@ impl Dcs for RaftStore {
         let change = self.put_leader(candidate.name.as_str(), session, false);
         match self.write(vec![mine, alive], vec![change]).await {
             Write::Done(_) => (Write::Done(()), None),
-            // Unknown: renewing tells whose it is.
+            // If the outcome is unknown, the next renewal shows who holds the key.
             other => (forget(other), Some(lease)),
         }
     }
@@ -616,7 +615,7 @@ impl Dcs for RaftStore {
     }
 }
 
-/// Somebody else's hands, for the suite that checks every store.
+/// A client that changes the store from outside the cluster, for the test suite that checks every store.
 #[doc(hidden)]
 pub struct Foreigner(Client);
 
@@ -634,10 +633,10 @@ impl Foreigner {
         self.0.submit(&command, deadline).await.map(|_| ())
     }
 
-    /// Writes a key behind everybody's back.
+    /// Writes a key directly, bypassing the members.
     ///
     /// # Errors
-    /// No answer within 20 s.
+    /// Fails if the write is rejected, or if no node answers within 20 s.
     pub async fn put(&self, key: &str, value: &str) -> Result<(), String> {
         self.act(vec![Change::Put {
             key: key.to_owned(),
@@ -652,7 +651,7 @@ impl Foreigner {
     /// Removes every key with this owner.
     ///
     /// # Errors
-    /// No answer within 20 s.
+    /// Fails if no node answers within 20 s.
     pub async fn end_session(&self, owner: &str) -> Result<(), String> {
         let deadline = crate::clock::now() + Duration::from_secs(20);
         let records = self.0.records("/", deadline).await?;

@@ -1,6 +1,6 @@
-//! A way to the store for somebody who is no Raft node: asks any node it is given, which passes the request on.
+//! Access to the store for a process that is not a Raft node. It asks any of the given nodes, which forwards the request.
 //!
-//! Keeps no state of the cluster: every read is linearizable.
+//! The client caches nothing, so every read is linearizable.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -17,13 +17,13 @@ use super::transport::{Credentials, Introduction};
 use crate::config::Secret;
 use crate::types::Moment;
 
-/// One node gets that long for an answer, then the next one is asked.
+/// How long to wait for one node's answer before asking the next node.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A connection attempt may take that long.
+/// The timeout of a connection attempt.
 const CONNECT: Duration = Duration::from_secs(3);
-/// A node answers a watch at the latest after that, news or not: less than the silence that a connection takes for death.
+/// A node answers a watch after this time even if nothing has changed. It is shorter than the silence after which a connection counts as dead.
 pub(crate) const WATCH: Duration = Duration::from_millis(1500);
 
 /// A client of the nodes at some addresses.
@@ -52,7 +52,7 @@ struct Reach {
 }
 
 impl Client {
-    /// Connects to nothing yet.
+    /// Creates a client without connecting yet.
     pub(crate) fn new(addresses: Vec<String>, password: Option<Secret>, cluster: String) -> Client {
         let credentials = Credentials {
             introduction: Introduction {
@@ -88,10 +88,10 @@ impl Client {
         }
     }
 
-    /// As `Node::submit`.
+    /// Submits a command through any node, like `Node::submit`.
     ///
     /// # Errors
-    /// Why there was no answer until `deadline`.
+    /// Fails if the node rejects the command, or if there is no answer by `deadline`.
     pub(crate) async fn submit(
         &self,
         command: &Command,
@@ -109,10 +109,10 @@ impl Client {
         }
     }
 
-    /// The records below a prefix, as new as the last write anywhere.
+    /// Reads the records below a prefix. The read is linearizable.
     ///
     /// # Errors
-    /// Why there was no answer until `deadline`.
+    /// Fails if there is no answer by `deadline`.
     pub(crate) async fn records(
         &self,
         prefix: &str,
@@ -128,7 +128,7 @@ impl Client {
         }
     }
 
-    /// Follows the changes of whichever node answers; begins with the first call.
+    /// Subscribes to the changes that any reachable node reports. The first call starts the watch.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         let (sender, _) = self.watching.get_or_init(|| {
             let sender = watch::Sender::new(0);
@@ -159,7 +159,7 @@ impl Reach {
         Some((address, peer.clone()))
     }
 
-    /// Asks one node after the other until one has an answer or the time is over.
+    /// Asks the nodes in turn until one has an answer or `deadline` passes.
     async fn ask(
         &self,
         request: impl Fn(u64) -> Request,
@@ -177,7 +177,7 @@ impl Reach {
             };
             let attempt = left.min(ATTEMPT);
             let budget = u64::try_from(attempt.as_millis()).unwrap_or(u64::MAX);
-            // The node's own answer, why it could not, is worth a moment more.
+            // Wait a little longer than the node's budget, so that its own explanation of a failure can arrive.
             let patience = left.min(attempt + PAUSE);
             why = match timeout(patience, peer.call(&request(budget))).await {
                 Ok(Ok(Reply::Failed(text))) => format!("{address} says: {text}"),
@@ -203,7 +203,7 @@ async fn follow(reach: Arc<Reach>, changes: watch::Sender<u64>) {
         let request = Request::Watch { after };
         match timeout(WATCH + ATTEMPT, peer.call(&request)).await {
             Ok(Ok(Reply::Changes(number))) => {
-                // Another node, or the first answer after a failure: anything may have happened.
+                // The first answer from another node or after a failure also counts as a change, because changes may have been missed.
                 if after != Some(number) {
                     changes.send_modify(|n| *n = n.wrapping_add(1));
                 }

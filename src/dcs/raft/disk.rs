@@ -1,8 +1,8 @@
-//! What a Raft node keeps on disk: who it is, its log with votes, and one snapshot.
+//! What a Raft node keeps on disk: its identity, its log with votes, and one snapshot.
 //!
-//! Everything that Raft must not forget is synced before it is acknowledged. A write that a crash cut off at the end of the
-//! log was never acknowledged and is dropped at the next start; damage anywhere else is an error, never skipped.
-//! Blocking calls run on the blocking pool, never on the runtime.
+//! Everything that Raft must not forget is synced before it is acknowledged. A write that a crash cut off at the end of the log was never
+//! acknowledged and is dropped at the next start. Damage anywhere else is an error and is never skipped. Blocking calls run on the blocking pool,
+//! never on the runtime.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -29,7 +29,7 @@ use crate::mutex::lock;
 use crate::types::Moment;
 
 openraft::declare_raft_types!(
-    /// The types of our Raft.
+    /// The types with which openraft is instantiated.
     pub(crate) TypeConfig:
         D = Command,
         R = Outcome,
@@ -43,9 +43,9 @@ pub(crate) type Entry = openraft::Entry<TypeConfig>;
 pub(crate) type Membership = StoredMembership<NodeId, openraft::BasicNode>;
 type Result<T, E = StorageError<NodeId>> = std::result::Result<T, E>;
 
-/// Replication and restart read at most that much of the log at once (it has to fit into a frame).
+/// The most bytes of the log that replication and restart read at once. The entries must fit into one frame.
 const READ_BYTES: usize = 1 << 20;
-/// The log file is rewritten with what is still needed when it has grown by that much.
+/// Once the log file has grown by this many bytes, it is rewritten with only the records that are still needed.
 const FILE_BYTES: usize = 4 << 20;
 const MAGIC: &[u8; 4] = b"HWR1";
 const HEADER: usize = 16;
@@ -78,14 +78,14 @@ pub(crate) struct Directory {
     _lock: File,
 }
 
-/// Who this disk is.
+/// The identity of the node that uses this disk, as stored in `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeFile {
-    /// The Raft node id; belongs to this disk, not to the address.
+    /// The Raft node id. It belongs to this disk, not to the address.
     pub(crate) id: NodeId,
-    /// The address at the time.
+    /// The node's address when the file was written.
     pub(crate) address: String,
-    /// Whether this disk took part in the first formation; else it was admitted later, with an id of its own.
+    /// Whether this disk took part in founding the cluster. If not, it was admitted later with a random id.
     pub(crate) founder: bool,
 }
 
@@ -93,7 +93,7 @@ impl Directory {
     /// Creates and locks the node's directory below `data_dir`. Blocking.
     ///
     /// # Errors
-    /// The directory cannot be written, or another process has it.
+    /// Fails if the directory cannot be written, or if another process has locked it.
     pub(crate) fn open(data_dir: &Path) -> anyhow::Result<Directory> {
         let path = data_dir.join("howdah.raft");
         std::fs::DirBuilder::new()
@@ -119,7 +119,7 @@ impl Directory {
         &self.path
     }
 
-    /// Who this disk is; `None` = an empty disk. Blocking.
+    /// Reads the node's identity. Returns `None` for an empty disk. Blocking.
     pub(crate) fn read_node(&self) -> anyhow::Result<Option<NodeFile>> {
         let path = self.path.join("node.json");
         match std::fs::read(&path) {
@@ -158,9 +158,9 @@ fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
 #[derive(Debug, Serialize, Deserialize)]
 enum Line {
     Vote(Vote<NodeId>),
-    /// Entries, consecutive.
+    /// Consecutive entries.
     Append(Vec<Entry>),
-    /// Entries from this one on are void.
+    /// Discards the entries from this one on.
     Truncate(LogId<NodeId>),
     /// Entries up to this one are in the snapshot.
     Purge(LogId<NodeId>),
@@ -186,7 +186,7 @@ fn unframe(bytes: &[u8]) -> Option<&[u8]> {
     (header.starts_with(MAGIC) && Sha256::digest(payload)[..8] == header[8..16]).then_some(payload)
 }
 
-/// What the log file says, in memory.
+/// The contents of the log file, in memory.
 #[derive(Debug, Default)]
 struct LogMemory {
     vote: Option<Vote<NodeId>>,
@@ -195,9 +195,9 @@ struct LogMemory {
     entries: BTreeMap<u64, Entry>,
     /// Size of the file as far as this process has written it.
     file_bytes: usize,
-    /// Its size after the last rewrite: what was needed then.
+    /// The file's size after the last rewrite, when it held only needed records.
     rewritten_bytes: usize,
-    /// `committed` as the file has it.
+    /// The last value of `committed` that was written to the file.
     committed_on_disk: Option<LogId<NodeId>>,
 }
 
@@ -224,7 +224,7 @@ impl LogMemory {
         }
     }
 
-    /// The whole content as a fresh file.
+    /// Serialises the whole log as the contents of a new file.
     fn rewritten(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         if let Some(vote) = self.vote {
@@ -245,7 +245,7 @@ impl LogMemory {
         Ok(bytes)
     }
 
-    /// The bytes for one more record, and whether they replace the file.
+    /// Applies one more record. Returns whether the file must be replaced rather than appended to, and the bytes to write.
     fn next(&mut self, line: Line) -> io::Result<(bool, Vec<u8>)> {
         let mut bytes = Vec::new();
         if self.committed != self.committed_on_disk
@@ -273,7 +273,7 @@ fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
     let mut at = 0;
     while at < bytes.len() {
         let Some(payload) = unframe(&bytes[at..]) else {
-            // A crash cuts off the last write only. Anything whole after the damage means that acknowledged data is lost.
+            // A crash cuts off only the last write. An intact record after the damage means that acknowledged data is lost.
             let whole_after = (at + 1..bytes.len().saturating_sub(HEADER))
                 .any(|next| bytes[next..].starts_with(MAGIC) && unframe(&bytes[next..]).is_some());
             if whole_after {
@@ -320,7 +320,7 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Reads the log of `directory` and starts its writer. `shared` is told when entries are written.
+    /// Reads the log of `directory` and starts its writer. `shared` is notified when entries are written.
     pub(crate) async fn open(
         directory: &Arc<Directory>,
         shared: &Arc<Shared>,
@@ -349,8 +349,9 @@ impl LogStore {
         })
     }
 
-    /// Before Raft starts: a node that led stands for election like all others instead of going on in its term. It does not know how
-    /// much of its log was committed, so it would answer reads without the last of what it has acknowledged.
+    /// Makes a node that led before its restart stand for election like any other, instead of continuing its term. Call it before Raft starts.
+    ///
+    /// The node does not know how much of its log was committed, so its reads could miss the last writes that it acknowledged.
     pub(crate) fn resign(&self, me: NodeId) {
         let mut memory = lock(&self.memory);
         if let Some(vote) = &mut memory.vote
@@ -360,7 +361,7 @@ impl LogStore {
         }
     }
 
-    /// Queues one record. The memory changes at once, in the order of the queue.
+    /// Queues one record for writing. The log in memory is updated at once, in the order of the queue.
     fn queue(&self, line: Line, done: Done) -> io::Result<()> {
         let mut memory = lock(&self.memory);
         let (replaces, bytes) = memory.next(line)?;
@@ -382,8 +383,8 @@ impl LogStore {
     }
 }
 
-/// Carries out the writes, in order, one sync for all that are waiting. After one failure nothing is written any more: what
-/// the disk holds is unknown until it is read again.
+/// Performs the queued writes in order, with one sync per batch. Stops writing after the first failure, because the contents of the disk are unknown
+/// until they are read again.
 async fn write_log(
     directory: Arc<Directory>,
     file: File,
@@ -490,7 +491,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-/// `BTreeMap::range` refuses a range whose end is before its start.
+/// Whether the range is empty. `BTreeMap::range` panics on a range whose end is before its start.
 fn is_empty(bounds: &(Bound<u64>, Bound<u64>)) -> bool {
     let start = match bounds.0 {
         Bound::Included(n) => n,
@@ -520,7 +521,7 @@ fn weight(entry: &Entry) -> usize {
             .sum(),
         _ => 64,
     };
-    // JSON inside JSON: quotes are escaped.
+    // Values are JSON inside JSON, so their quotes are escaped.
     256 + payload * 2
 }
 
@@ -550,7 +551,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(lock(&self.memory).vote)
     }
 
-    /// Only in memory: it rides on the next record. What a crash loses of it, the next leader tells again.
+    /// Saves the position only in memory; it is written with the next record. If a crash loses it, the next leader sends it again.
     async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> Result<()> {
         lock(&self.memory).committed = committed;
         Ok(())
@@ -559,7 +560,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>> {
         let memory = lock(&self.memory);
         let last = memory.entries.last_key_value().map(|(_, e)| e.log_id);
-        // Never beyond what the log holds.
+        // Never report a position beyond the end of the log.
         Ok(memory.committed.min(last.or(memory.purged)))
     }
 
@@ -587,28 +588,28 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The applied state, for everyone who reads it.
+/// The applied state, shared with all its readers.
 pub(crate) struct Shared {
     applied: Mutex<Position>,
-    /// When entries that are not applied yet were written here, by index.
+    /// When each entry that is not applied yet was written to this node's log, by index.
     written: Mutex<BTreeMap<u64, (LogId<NodeId>, Moment)>>,
     clock: fn() -> Moment,
-    /// Counts what a reader can see.
+    /// Counts the changes that are visible to readers.
     pub(crate) changes: watch::Sender<u64>,
     /// Index up to which the log is applied.
     pub(crate) index: watch::Sender<u64>,
-    /// What the disk takes for the log.
+    /// How long the recent flushes of the log took.
     pub(crate) pace: watch::Sender<Pace>,
-    /// What it is to take longer.
+    /// An artificial delay for each write to the log.
     #[cfg(test)]
     pub(crate) lag: Mutex<std::time::Duration>,
 }
 
-/// The state and where it stands.
+/// The applied state and its position in the log.
 #[derive(Default)]
 pub(crate) struct Position {
     pub(crate) state: State,
-    /// When renewals happened, as this node can tell.
+    /// When keys were renewed, as far as this node knows.
     pub(crate) renewals: Renewals,
     /// The last entry in `state`.
     pub(crate) last: Option<LogId<NodeId>>,
@@ -629,7 +630,7 @@ impl Shared {
         })
     }
 
-    /// A look at the state; keep it short.
+    /// Calls `look` with the state locked, so `look` must be quick.
     pub(crate) fn read<T>(&self, look: impl FnOnce(&Position) -> T) -> T {
         look(&lock(&self.applied))
     }
@@ -643,8 +644,8 @@ impl Shared {
         }
     }
 
-    /// Changes the position, notes renewals and wakes whoever waits. `change` says how much of the difference a reader can see.
-    /// `entries`: the entries that it applies, each of which may have been written here; empty for a snapshot.
+    /// Changes the position, records renewals and wakes the waiting tasks. `change` returns the number of changes that are visible to readers.
+    /// `entries` are the entries that `change` applies, and is empty for a snapshot.
     fn update(&self, entries: &[LogId<NodeId>], change: impl FnOnce(&mut Position) -> u64) {
         let index = {
             let mut position = lock(&self.applied);
@@ -657,8 +658,8 @@ impl Shared {
             } = &mut *position;
             let index = last.map_or(0, |last| last.index);
             let mut written = lock(&self.written);
-            // Invariant: only the very entry that is applied counts, not one of another term that was written in its place
-            // before and has been replaced: that one may be older than the renewal.
+            // Invariant: only the write time of the applied entry counts. A replaced entry of another term at the same index may be older than the
+            // renewal.
             renewals.note(state, (self.clock)(), |renewed| {
                 let (id, at) = written.get(&renewed)?;
                 entries.contains(id).then_some(*at)
@@ -673,21 +674,21 @@ impl Shared {
     }
 }
 
-/// A snapshot as the file holds it.
+/// The contents of the snapshot file.
 #[derive(Serialize, Deserialize)]
 struct SnapshotFile {
     meta: SnapshotMeta<NodeId, openraft::BasicNode>,
     state: State,
 }
 
-/// The state machine of one life of the node.
+/// The state machine. A new one is opened each time the node starts Raft.
 pub(crate) struct Machine {
     shared: Arc<Shared>,
     directory: Arc<Directory>,
 }
 
 impl Machine {
-    /// Puts the snapshot on disk into `shared`.
+    /// Loads the snapshot from disk into `shared`.
     pub(crate) async fn open(
         directory: &Arc<Directory>,
         shared: &Arc<Shared>,
@@ -737,7 +738,7 @@ impl Machine {
     }
 }
 
-/// Writes a snapshot durably and returns its bytes as they travel.
+/// Writes a snapshot durably and returns the bytes that are sent to other nodes.
 async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::Result<Vec<u8>> {
     blocking(move || {
         let payload = serde_json::to_vec(&stored)?;
@@ -756,7 +757,7 @@ async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::R
     .await
 }
 
-/// Builds one snapshot of the state as it was when this was made.
+/// Builds one snapshot of the state as it was when the builder was created.
 pub(crate) struct Builder {
     directory: Arc<Directory>,
     stored: Option<SnapshotFile>,
@@ -939,7 +940,7 @@ mod tests {
         scratch.join("howdah.raft/log")
     }
 
-    /// Reopens the log; the old writer has to let go of the directory first.
+    /// Reopens the log, once the old writer has released the directory.
     async fn reopen(scratch: &Path, old: Option<(LogStore, Machine)>) -> anyhow::Result<LogStore> {
         drop(old);
         let mut tries = 0;
@@ -1017,7 +1018,7 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let (log, _machine) = open(scratch.path()).await.unwrap();
         let mut written = 0;
-        // Votes only: what a node without quorum writes for days.
+        // A node without a quorum writes only votes, possibly for days.
         let mut memory = lock(&log.memory);
         for term in 0..200_000 {
             let (replaces, bytes) = memory.next(Line::Vote(Vote::new(term, 1))).unwrap();
@@ -1105,7 +1106,7 @@ mod tests {
             let next = shared.read(|position| position.renewals.due(&position.state, now).next);
             next.map(|at| at.0.as_secs())
         };
-        // Written at 100; that it is committed is learned later.
+        // The entry is written at 100. The node learns later that it is committed.
         set_clock(100);
         shared.written(&[entry(1, 1)]);
         set_clock(107);
@@ -1125,7 +1126,7 @@ mod tests {
         machine.apply([entry(2, 3)]).await.unwrap();
         assert_eq!(next(121), Some(150));
         assert!(lock(&shared.written).is_empty());
-        // After a restart everything counts from then on.
+        // After a restore from a snapshot, every time to live counts from the restore.
         let snapshot = machine
             .get_snapshot_builder()
             .await

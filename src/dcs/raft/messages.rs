@@ -1,4 +1,4 @@
-//! What nodes ask each other and answer, as JSON.
+//! The requests and replies that nodes exchange, as JSON.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
@@ -16,45 +16,45 @@ pub(crate) enum Request {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<NodeId>),
     Snapshot(SnapshotPart),
-    /// Where are you in forming a cluster?
+    /// Asks how far the node is in forming a cluster.
     Status,
-    /// Make me a voter.
+    /// Asks to be made a voter.
     Admit {
-        /// Who asks.
+        /// The id of the requesting node.
         id: NodeId,
-        /// Where it listens.
+        /// The address of the requesting node.
         address: String,
-        /// Already passed on once.
+        /// Whether another node has already forwarded this request.
         forwarded: bool,
     },
-    /// Carry out a command.
+    /// Asks to execute a command.
     Propose {
         command: Command,
-        /// How long the caller waits, milliseconds.
+        /// How long the caller waits, in milliseconds.
         budget: u64,
-        /// Already passed on once.
+        /// Whether another node has already forwarded this request.
         forwarded: bool,
     },
-    /// I lead in this term and stop: stand for election.
+    /// Asks the receiver to stand for election, because the sender leads in `term` and is stopping.
     Stand {
         term: u64,
     },
-    /// Up to which index must I have applied the log to read the latest state?
+    /// Asks for the log index that a node must have applied to read the latest state.
     ReadIndex,
-    /// Tell when something visible has changed since `after`; `None` = at once.
+    /// Waits for a visible change since `after`. With `None`, the node answers at once.
     Watch {
-        /// The number of the last answer.
+        /// The change counter from the last reply.
         after: Option<u64>,
     },
-    /// The records below a prefix.
+    /// Asks for the records below a prefix.
     Read {
         prefix: String,
-        /// How long the caller waits, milliseconds.
+        /// How long the caller waits, in milliseconds.
         budget: u64,
     },
 }
 
-/// A part of a snapshot; `data` as base64.
+/// A part of a snapshot, with `data` in base64.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotPart {
     vote: Vote<NodeId>,
@@ -95,60 +95,60 @@ impl TryFrom<SnapshotPart> for InstallSnapshotRequest<TypeConfig> {
 /// How far a node is in forming a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// Its disk is empty.
+    /// The node's disk is empty.
     Empty,
-    /// It has taken its place in the first formation and waits for the others.
+    /// The node has become a founder and waits for the other founders.
     Founding,
-    /// It is part of a cluster that has had a leader.
+    /// The node is part of a cluster that has had a leader.
     Formed,
 }
 
 /// The answer to [`Request::Status`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Status {
-    /// How far it is.
+    /// How far the node is in forming a cluster.
     pub(crate) stage: Stage,
-    /// `self_addr` and `partner_addrs` of its configuration, sorted.
+    /// The node's `self_addr` and `partner_addrs`, sorted.
     pub(crate) configured: Vec<String>,
 }
 
 /// What a node answers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// To `Append`.
+    /// Answers `Append`.
     Append(AppendEntriesResponse<NodeId>),
-    /// To `Vote`.
+    /// Answers `Vote`.
     Vote(VoteResponse<NodeId>),
-    /// To `Snapshot`.
+    /// Answers `Snapshot`.
     Snapshot(InstallSnapshotResponse<NodeId>),
-    /// To `Snapshot`: the parts do not fit together; the sender starts over.
+    /// Answers `Snapshot` if the parts do not fit together. The sender starts over.
     SnapshotMismatch(openraft::error::SnapshotMismatch),
-    /// To `Status`.
+    /// Answers `Status`.
     Status(Status),
-    /// To `Admit`: done.
+    /// Answers `Admit` if the node is a voter.
     Admitted,
-    /// To `Admit`: not yet, because of this.
+    /// Answers `Admit` if the node is not a voter yet, with the reason.
     Pending(String),
-    /// To `Propose`.
+    /// Answers `Propose`.
     Outcome(Outcome),
-    /// To `Stand`: the election has begun.
+    /// Answers `Stand` once the election has begun.
     Standing,
-    /// To `ReadIndex`.
+    /// Answers `ReadIndex`.
     Index(u64),
-    /// To `Watch`: the number to wait for the next change with.
+    /// Answers `Watch` with the change counter to pass as the next `after`.
     Changes(u64),
-    /// To `Read`.
+    /// Answers `Read`.
     Records(Vec<(String, Record)>),
     /// This node does not lead; the request was not carried out.
     NotLeader,
-    /// It could not be done, or it is unknown whether it was.
+    /// The request failed, or its outcome is unknown.
     Failed(String),
-    /// To `Propose`: it was not done and never will be. Only for clients: nodes that forward a command have looked at it, or are older than
-    /// this answer.
+    /// Answers `Propose` if the command was not executed and never will be. Only clients get this reply. A node that forwards a command has either
+    /// checked it already or is too old to know this variant.
     Rejected(String),
 }
 
-/// A request or reply with the number that connects them.
+/// A request or a reply, with the number that matches one to the other.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Numbered<T> {
     /// Number of the request.

@@ -1,9 +1,7 @@
-//! A Raft node at work: it forms or joins the cluster, serves its peers, passes requests on to the leader, and as the leader
-//! measures when keys expire.
+//! A running Raft node. It forms or joins the cluster, serves its peers and forwards requests to the leader. As the leader, it expires keys.
 //!
-//! A disk has a node id of its own. Whoever lost the disk is a new node to Raft and cannot vote twice; it votes again once the
-//! leader has put it in the place of the old one. Only disks that were empty together, and have seen each other empty, found
-//! a cluster.
+//! The node id belongs to the disk. A node that has lost its disk is a new node to Raft, so it cannot vote twice. It votes again once the leader has
+//! replaced the old node with it. A cluster is founded only by nodes that have all seen each other with empty disks.
 
 mod formation;
 mod network;
@@ -38,28 +36,28 @@ use crate::mutex::lock;
 use crate::obstacle;
 use crate::types::Moment;
 
-/// One try to get a command through the present leader, on a disk that is fast enough; then the leader is looked up again.
+/// The timeout of one request to the current leader, on a disk that is fast enough. After it, the leader is looked up again.
 const ATTEMPT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A departing leader waits that long for each step of handing over.
+/// How long a departing leader waits for each step of the leadership transfer.
 const DEPARTURE: Duration = Duration::from_millis(600);
-/// A node whose disk failed tries again after that.
+/// How long a node whose disk has failed waits before it tries again.
 const REVIVE: Duration = Duration::from_secs(5);
-/// The log is compacted after that many entries.
+/// The log is compacted after this many entries.
 const SNAPSHOT_EVERY: u64 = 500;
 /// Entries kept behind the snapshot for followers that lag a little.
 const KEEP_ENTRIES: u64 = 100;
-/// Connections in the handshake; a further one replaces the oldest.
+/// The limit on connections in the handshake. One more replaces the oldest.
 const GREETING: usize = 32;
-/// Connections after the handshake.
+/// The limit on connections that have completed the handshake.
 const CONNECTIONS: usize = 128;
-/// Requests of one connection that are worked on at the same time.
+/// The limit on concurrent requests per connection.
 const PARALLEL: usize = 64;
-/// An incoming connection without a request is closed after that.
+/// An incoming connection is closed after this long without a request.
 const SILENT: Duration = Duration::from_secs(120);
 
-/// The parts of a node that others may hold without keeping it alive.
+/// The parts of a node that other tasks may hold without keeping the node alive.
 struct Who {
     settings: Settings,
     id: Mutex<Option<NodeId>>,
@@ -81,12 +79,12 @@ impl Who {
     }
 }
 
-/// What this node last knew of the others, to judge whether its own state is recent.
+/// This node's last contact with the other nodes, used to judge whether its own state is recent.
 #[derive(Default)]
 struct Contact {
-    /// As a follower: when the leader was last heard, and up to where it had committed then.
+    /// On a follower: when the leader was last heard, and its commit index at that time.
     leader: Option<(Moment, u64)>,
-    /// As the leader: per node, when the last request was sent that it has acknowledged, and in which term.
+    /// On the leader: for each node, the term and the send time of the last request that the node acknowledged.
     followers: HashMap<NodeId, (u64, Moment)>,
 }
 
@@ -100,9 +98,9 @@ pub(crate) struct Node {
     troubles: Arc<Troubles>,
     contact: Mutex<Contact>,
     admission: tokio::sync::Mutex<()>,
-    /// Held while this node stands in the place of a leader that is gone.
+    /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
-    /// Set for good by [`Node::depart`]: as the leader this node takes nothing on any more.
+    /// Set by [`Node::depart`] and never cleared. The node then accepts no more requests as the leader.
     departing: AtomicBool,
     origin: u64,
     requests: AtomicU64,
@@ -125,10 +123,10 @@ impl Drop for Running {
     }
 }
 
-/// Starts a node: takes the directory, listens, and lets it find its cluster in the background.
+/// Starts a node: locks the directory, listens, and forms or joins the cluster in the background.
 ///
 /// # Errors
-/// A directory that is not usable or in use, an address that cannot be bound.
+/// Fails if the directory is unusable or in use, or if the address cannot be bound.
 pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::Result<Running> {
     let data_dir = settings.data_dir.clone();
     let (directory, file) = tokio::task::spawn_blocking(move || {
@@ -175,8 +173,8 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
 }
 
 async fn shut_down(raft: Raft<TypeConfig>) {
-    // It hears that it has to stop once no tick is waiting for it. Where each begins an election, and with it a flush that takes longer
-    // than the next tick is away, that is never.
+    // Raft handles the shutdown only when no tick is pending. That would never happen if each tick began an election whose flush lasts beyond the
+    // next tick.
     raft.runtime_config().elect(false);
     let _ = raft.shutdown().await;
 }
@@ -189,7 +187,6 @@ enum Route {
 }
 
 impl Node {
-    /// The settings it was started with.
     pub(crate) fn settings(&self) -> &Settings {
         &self.who.settings
     }
@@ -254,7 +251,7 @@ impl Node {
 
     // ------------------------------------------------------------------ life
 
-    /// Finds out who this disk is and keeps its Raft running; a disk that fails is tried again.
+    /// Determines this node's identity and keeps Raft running. After a disk failure, Raft is started again.
     async fn live(self: Arc<Self>, directory: Arc<Directory>, file: Option<NodeFile>) {
         let me = match file {
             Some(file) => file,
@@ -279,8 +276,8 @@ impl Node {
                     self.life.send_replace(None);
                     shut_down(raft).await;
                     if outpaced {
-                        // A Raft that starts does not know when it last heard a leader, and votes for another one at once. Until the
-                        // present one's lease is over, that one answers reads by itself.
+                        // A restarted Raft does not know when it last heard a leader, and would vote for another one at once. Wait for the current
+                        // leader's lease to end, because until then it answers reads without asking the others.
                         sleep(self.usual().max).await;
                         continue;
                     }
@@ -300,28 +297,27 @@ impl Node {
         }
     }
 
-    /// What suits the disk as it is now.
+    /// The election timeout that suits the disk's current speed.
     fn patience(&self) -> ElectionTimeout {
         ElectionTimeout::with(&self.who.shared.pace.borrow(), self.usual())
     }
 
-    /// How long one try to get a command through may take. On a slow disk nothing is committed earlier, and each further try is one more
-    /// entry for that disk.
+    /// The timeout of one attempt at a request. It is longer on a slow disk, where nothing commits sooner and each retry is one more entry to write.
     fn attempt(&self) -> Duration {
         ATTEMPT.max(self.patience().min)
     }
 
-    /// Resolves when Raft has to be started again because its patience does not suit the disk any more; it cannot change it while it
-    /// runs. A leader goes on: the patience is that of those who wait for one.
+    /// Resolves when Raft must be restarted because its election timeout no longer suits the disk. Raft cannot change the timeout while it runs. A
+    /// leader is not restarted, because the timeout matters only to nodes that wait for a leader.
     async fn outpaced(&self, raft: &Raft<TypeConfig>, patience: ElectionTimeout) {
         let mut pace = self.who.shared.pace.subscribe();
         let mut metrics = raft.server_metrics();
-        // It was started without elections: first it listens whether there is a leader.
+        // Raft was started with elections disabled, so that it first listens for an existing leader.
         sleep(patience.min).await;
         loop {
             let outdated = patience.is_outdated(&pace.borrow_and_update(), self.usual());
-            // With too little patience each tick is an election, and each election a flush in which the next tick falls: this Raft would
-            // not even tell that it leads no more.
+            // If the timeout is too short, each tick begins an election whose flush lasts beyond the next tick. Raft would then not even report that
+            // it has stopped leading.
             raft.runtime_config().elect(!outdated);
             if outdated && metrics.borrow_and_update().state != ServerState::Leader {
                 let now = self.patience();
@@ -382,13 +378,13 @@ impl Node {
             membership.voter_ids().collect::<BTreeSet<_>>() == alone
         });
         if alone.await? {
-            // There is nobody else's silence to wait for.
+            // The only voter need not wait for an election timeout.
             raft.trigger().elect().await?;
         }
         Ok(raft)
     }
 
-    /// What falls to the leader: giving the cluster an identity, and expiry. Never returns.
+    /// Does the Raft leader's duties: gives the cluster an identity and expires keys. Never returns.
     async fn lead(&self, raft: &Raft<TypeConfig>) {
         let mut metrics = raft.server_metrics();
         let mut index = self.who.shared.index.subscribe();
@@ -405,7 +401,7 @@ impl Node {
                 let nodes = metrics.membership_config.membership().nodes().count();
                 (vote, vote.is_some() && nodes == 1)
             };
-            // A leader without anybody else has no heartbeats to send.
+            // A leader without other nodes has no heartbeats to send.
             raft.runtime_config().tick(!alone);
             let now = (self.clock)();
             let mut actions = Vec::new();
@@ -415,8 +411,8 @@ impl Node {
             {
                 let term = vote.leader_id().term;
                 let due = self.who.shared.read(|position| {
-                    // Invariant: nothing is expired before the first entry of this node's own term is applied here: by then
-                    // everything is that any leader before has committed, so no acknowledged renewal is overlooked.
+                    // Invariant: nothing expires before this node has applied the first entry of its own term. By then it has applied everything that
+                    // earlier leaders committed, so it overlooks no acknowledged renewal.
                     if position.last.is_none_or(|last| last.leader_id.term != term) {
                         return Due::default();
                     }
@@ -455,9 +451,11 @@ impl Node {
         self.departing.load(Ordering::SeqCst)
     }
 
-    /// Before a planned stop: if this node leads, the follower that has most of the log is asked to stand for election at once,
-    /// so that the others need not wait for this node's silence. It needs no vote but the ones that Raft's rules give it; if
-    /// it does not win, the others elect somebody in their time. Returns when there is another leader, or within three seconds.
+    /// Transfers the Raft leadership before a planned stop, if this node leads. Returns when there is another leader, or after at most three seconds
+    /// with the default timeouts.
+    ///
+    /// The follower with the longest log is asked to stand for election at once, so that the others need not wait for an election timeout. It gets
+    /// votes only by Raft's normal rules. If it does not win, the others elect a leader after their usual timeout.
     pub(crate) async fn depart(&self) {
         let (Some(raft), Some(me)) = (self.raft(), self.id()) else {
             return;
@@ -483,11 +481,10 @@ impl Node {
         let Some((successor, address)) = successor else {
             return;
         };
-        // What is taken on no more here is sent again by the others, to the next leader.
+        // The other nodes resend the requests that this node refuses from here on to the next leader.
         self.departing.store(true, Ordering::SeqCst);
         if voters.len() > 3 {
-            // This node's vote and the successor's are no majority, and the others grant none as long as they have heard a
-            // leader within its lease.
+            // This node and the successor are not a majority, and the others grant no vote until the lease of the last heartbeat has ended.
             raft.runtime_config().heartbeat(false);
             sleep(self.settings().max_timeout / 2 + PAUSE).await;
         }
@@ -535,7 +532,7 @@ impl Node {
         }
     }
 
-    /// Resolves when the node this request was sent to leads no more, or again (as far as this node knows).
+    /// Resolves when this node learns that `leader` no longer leads, or that a new term has begun.
     async fn deposed(&self, leader: Option<NodeId>) {
         let Some(raft) = self.raft() else { return };
         let mut metrics = raft.server_metrics();
@@ -546,7 +543,7 @@ impl Node {
         let _ = metrics.wait_for(over).await;
     }
 
-    /// A pause between two tries, cut short by a new leader.
+    /// Pauses between two attempts. A change of leader ends the pause early.
     async fn breathe(&self) {
         let mut life = self.life.subscribe();
         let raft = life.borrow_and_update().clone();
@@ -565,11 +562,10 @@ impl Node {
         let _ = timeout(PAUSE, news).await;
     }
 
-    /// Gets one command carried out by whoever leads. The same request id travels with every try, so that it is carried
-    /// out once however often it is sent.
+    /// Has the current leader execute one command. Every attempt carries the same request id, so the command is executed only once.
     ///
     /// # Errors
-    /// Why there was no answer until `deadline`. The command may be carried out later.
+    /// Fails if there is no answer by `deadline`. The command may still be executed later.
     pub(crate) async fn submit(
         &self,
         command: &Command,
@@ -582,7 +578,7 @@ impl Node {
                 return Err(why.unwrap_or_else(|| "no time left".to_owned()));
             }
             match self.route() {
-                // It is in the leader's log now, and no sooner committed if it is there twice: a large one would only keep itself waiting.
+                // Wait for all the remaining time. A second copy in the leader's log would not commit sooner, and a large one would only add delay.
                 Route::Here(raft) => {
                     let id = self.id();
                     let reply = tokio::select! {
@@ -620,10 +616,10 @@ impl Node {
         }
     }
 
-    /// Waits until the state here is as new as the last write anywhere.
+    /// Waits until this node has applied every write that was committed before the call.
     ///
     /// # Errors
-    /// Why that could not be established until `deadline`.
+    /// Fails if that cannot be confirmed by `deadline`.
     pub(crate) async fn catch_up(&self, deadline: Moment) -> Result<(), String> {
         let mut why = None;
         loop {
@@ -671,13 +667,13 @@ impl Node {
         }
     }
 
-    /// Whether the state here was complete a moment ago: the leader has been heard within its lease and everything it had
-    /// committed by then is applied; or this node leads and a majority has confirmed it within the lease.
+    /// Whether this node's state was up to date a moment ago. A follower must have heard the leader within `max_timeout`, and have applied all that
+    /// was committed by then. A leader must have been confirmed by a majority within its lease.
     pub(crate) fn is_recent(&self) -> bool {
         let Some(raft) = self.raft() else {
             return false;
         };
-        // Voters grant no new leader a vote for that long after they heard the present one.
+        // After hearing the current leader, voters refuse to vote for another one for this long.
         let lease = self.settings().max_timeout / 2;
         let now = (self.clock)();
         let applied = self.who.shared.read(|p| p.last);
@@ -686,7 +682,7 @@ impl Node {
         let contact = lock(&self.contact);
         if metrics.state == ServerState::Leader {
             let term = metrics.vote.leader_id().term;
-            // Its own first entry is applied: so is everything that was committed before.
+            // Once the first entry of this term is applied, so is everything that was committed before.
             if applied.is_none_or(|last| last.leader_id.term != term) {
                 return false;
             }
@@ -717,7 +713,7 @@ impl Node {
             .is_some_and(|raft| raft.server_metrics().borrow().state == ServerState::Leader)
     }
 
-    /// Writes without a limit, as released versions do for everybody who asks a node.
+    /// Writes without the size limit, as released versions do for any client of a node.
     #[cfg(test)]
     pub(super) async fn force(&self, action: Action) -> Option<Outcome> {
         let command = self.command(action);
@@ -747,7 +743,7 @@ impl Node {
         formation::is_voter_at(membership, id, &self.settings().self_addr)
     }
 
-    /// How many nodes vote, as this one knows it.
+    /// The number of voters that this node knows of.
     #[cfg(test)]
     pub(super) fn voters(&self) -> usize {
         let raft = self.raft();
@@ -886,7 +882,7 @@ impl Node {
         }
     }
 
-    /// The records below a prefix, as applied here.
+    /// Returns the records below a prefix from this node's applied state.
     pub(crate) fn records(&self, prefix: &str) -> Vec<(String, Record)> {
         self.who.shared.read(|position| {
             position
@@ -912,7 +908,7 @@ impl Node {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, from)) => {
-                        // Whoever says nothing must not keep others out: the oldest stranger goes first.
+                        // Silent connections must not lock others out, so drop the oldest one that is still in the handshake.
                         if greeting.len() >= GREETING
                             && let Some((_, oldest)) = greeting.pop_front()
                         {

@@ -1,32 +1,32 @@
-//! How long this node's disk takes, and how patient that makes Raft.
+//! Measures the latency of this node's disk and derives the election timeout from it.
 //!
-//! A vote counts once it is on disk, and a node that waits for its disk hears nobody. Where a flush takes as long as an election, every
-//! vote comes too late: once the leader is gone there is none again for as long as the disk is slow.
+//! A vote counts only once it is on disk, and a node handles no messages while it waits for its disk. If a flush takes as long as the election
+//! timeout, every vote comes too late. A lost leader would then not be replaced for as long as the disk is slow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Of so many flushes the one in the middle counts. A single slow one is no slow disk.
+/// The number of recent flushes whose median is used. A single slow flush does not mean a slow disk.
 const LAST: usize = 5;
-/// Whoever asks for a vote waits for two flushes, of which one may have begun before, and half as long again.
+/// The election timeout, in flushes. A candidate waits for two flushes, one of which may have begun earlier, and half as much is added as a margin.
 const FLUSHES: u32 = 3;
-/// There is no point in more patience: the store does not answer within any `retry_timeout` then.
+/// The limit on the time that an election is assumed to need. More is pointless, because the store would not answer within any `retry_timeout`.
 const LONGEST: Duration = Duration::from_secs(10);
 
-/// What the last flushes took.
+/// The durations of the most recent flushes.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     last: VecDeque<Duration>,
 }
 
 impl Pace {
-    /// A flush took that long.
+    /// Records the duration of a flush.
     pub(crate) fn note(&mut self, took: Duration) {
         self.last.truncate(LAST - 1);
         self.last.push_front(took);
     }
 
-    /// The shortest time that an election needs on this disk; none is known before there were some flushes.
+    /// The shortest time that an election needs on this disk, or zero until a few flushes have been measured.
     fn needed(&self) -> Duration {
         let mut sorted: Vec<Duration> = self.last.iter().copied().collect();
         sorted.sort_unstable();
@@ -35,7 +35,7 @@ impl Pace {
     }
 }
 
-/// From when to when, after the last word of a leader or candidate, a node stands for election.
+/// How long a node waits after the last message from a leader or candidate before it stands for election, as a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ElectionTimeout {
     pub(crate) min: Duration,
@@ -43,7 +43,7 @@ pub(crate) struct ElectionTimeout {
 }
 
 impl ElectionTimeout {
-    /// `usual` as long as the disk allows it.
+    /// Returns `usual`, or a longer timeout if the disk is too slow for it.
     pub(crate) fn with(pace: &Pace, usual: ElectionTimeout) -> ElectionTimeout {
         let needed = pace.needed();
         if needed <= usual.min {
@@ -55,7 +55,7 @@ impl ElectionTimeout {
         }
     }
 
-    /// Whether it no longer suits the disk: votes come too late, or the leader's end is noticed much later than it could be.
+    /// Whether this timeout no longer suits the disk: votes come too late, or a lost leader is noticed much later than necessary.
     pub(crate) fn is_outdated(self, pace: &Pace, usual: ElectionTimeout) -> bool {
         let now = ElectionTimeout::with(pace, usual).min;
         now * 2 > self.min * 3 || now * 3 < self.min

@@ -1,7 +1,6 @@
-//! The outgoing side: one connection to one address, opened when it is needed, shared by all requests, opened anew after a
-//! failure with growing pauses.
+//! The outgoing connection to one address. It is opened on demand, shared by all requests, and reopened with backoff after a failure.
 //!
-//! A request is never sent twice. Its caller bounds how long it waits.
+//! A request is never sent twice. The caller limits how long it waits.
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -20,11 +19,11 @@ use crate::types::Moment;
 
 /// The first pause after a failed attempt; doubles up to [`LONGEST_PAUSE`].
 const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
-/// A peer that comes back is seen that soon.
+/// The longest pause between connection attempts. It limits how late a returning peer is noticed.
 const LONGEST_PAUSE: Duration = Duration::from_millis(800);
 /// How often a recurring problem with one address is logged.
 const REPEAT_LOG: Duration = Duration::from_secs(60);
-/// An unused connection is closed after that.
+/// An unused connection is closed after this time.
 const IDLE: Duration = Duration::from_secs(60);
 
 /// Why there is no reply.
@@ -33,7 +32,7 @@ pub(crate) enum CallError {
     /// The request has not left this node.
     #[error("{0}")]
     NotSent(String),
-    /// It may have arrived.
+    /// The request may have arrived.
     #[error("{0}")]
     Lost(String),
 }
@@ -50,26 +49,26 @@ pub(crate) struct Peer {
     calls: mpsc::Sender<Call>,
 }
 
-/// What the connection needs to know.
+/// The settings of the connection to one address.
 #[derive(Clone)]
 pub(crate) struct PeerSettings {
     /// `host:port`.
     pub(crate) address: String,
-    /// What is really dialled; the same except in tests.
+    /// The address that is dialled. It differs from `address` only in tests.
     pub(crate) dialled: String,
-    /// The node that must answer there.
+    /// The node that must answer at the address, or `None` for any node.
     pub(crate) wanted: Option<NodeId>,
-    /// Who this side is, asked at each attempt.
+    /// Returns this side's credentials. It is called for each connection attempt.
     pub(crate) credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
     /// Limit for connecting, and for silence while requests wait.
     pub(crate) timeout: Duration,
     pub(crate) clock: fn() -> Moment,
-    /// Trouble that has been logged, by address.
+    /// The problems that have been logged, by address.
     pub(crate) troubles: Arc<Troubles>,
 }
 
 impl Peer {
-    /// A handle and the work of the connection, to be spawned by the caller. Nothing is connected yet.
+    /// Returns a handle and the connection's task, which the caller must spawn. Does not connect yet.
     pub(crate) fn new(settings: PeerSettings) -> (Peer, impl Future<Output = ()> + Send) {
         let (calls, queue) = mpsc::channel(256);
         (Peer { calls }, run(settings, queue))
@@ -89,16 +88,16 @@ impl Peer {
     }
 }
 
-/// Remembers what has been said about an address, so that the log has each trouble once (and a reminder per minute).
+/// Remembers what was logged about each address, so that a problem is logged once and then repeated at most once a minute.
 #[derive(Default)]
 pub(crate) struct Troubles {
     said: Mutex<HashMap<String, (String, Moment)>>,
-    /// Peers that know the first protocol only.
+    /// The peers that support only the first protocol.
     outdated: Mutex<HashSet<String>>,
 }
 
 impl Troubles {
-    /// Logs `text` about `subject` unless it has just been said.
+    /// Logs `text` about `subject`, unless the same text was logged recently.
     pub(crate) fn say(&self, subject: &str, text: &str, now: Moment) {
         let mut said = lock(&self.said);
         let fresh = match said.get(subject) {
@@ -114,14 +113,14 @@ impl Troubles {
         }
     }
 
-    /// The trouble is over.
+    /// Clears the problem with `subject`, and logs that if there was one.
     pub(crate) fn over(&self, subject: &str) {
         if lock(&self.said).remove(subject).is_some() {
             tracing::info!("raft: {subject}: connected");
         }
     }
 
-    /// Logs that a peer, which has proven the secret, knows the first protocol only: once, until it has been updated.
+    /// Warns if an authenticated peer supports only the first protocol. The warning is not repeated until the peer has been seen updated.
     pub(crate) fn met(&self, peer: &Introduction) {
         if self.is_news(peer) {
             tracing::warn!(
@@ -139,7 +138,7 @@ impl Troubles {
             }
             return outdated.insert(peer.address.clone());
         }
-        // All clients have one name.
+        // All clients share one name, so an updated client says nothing about the others.
         if peer.node.is_some() {
             outdated.remove(&peer.address);
         }
@@ -182,7 +181,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
                     "{}: {trouble}",
                     settings.address
                 ))));
-                // Not in step with the other nodes.
+                // Add jitter, so that the nodes do not retry in step.
                 resume = now + pause.mul_f64(rand::random_range(0.7..1.3));
                 pause = (pause * 2).min(LONGEST_PAUSE);
             }
@@ -202,7 +201,7 @@ async fn connect(settings: &PeerSettings) -> io::Result<Connection> {
     .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
-/// Carries requests until the connection breaks (`Some`) or nobody needs it (`None`). Fails what waits then.
+/// Sends requests until the connection breaks (`Some`) or is no longer needed (`None`). Then fails the requests that are still waiting.
 async fn serve(
     settings: &PeerSettings,
     connection: Connection,
@@ -217,7 +216,7 @@ async fn serve(
     let mut waiting: HashMap<u64, oneshot::Sender<Result<Reply, CallError>>> = HashMap::new();
     let mut number = 0u64;
     let mut next = Some(first);
-    // When the other side was last heard, or could first have been.
+    // The start of the current silence: the last frame received, or the first request after an idle period.
     let mut heard = (settings.clock)();
     let error = loop {
         if let Some(call) = next.take()
@@ -227,7 +226,7 @@ async fn serve(
             if waiting.is_empty() {
                 heard = (settings.clock)();
             }
-            // Spelled by hand: the body is JSON already.
+            // Build the frame by hand, because the body is already JSON.
             let frame = format!("{{\"number\":{number},\"body\":{}}}", call.body);
             waiting.insert(number, call.reply);
             match tokio::time::timeout(settings.timeout, writer.send(frame.as_bytes())).await {

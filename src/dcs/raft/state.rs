@@ -1,8 +1,7 @@
-//! What the Raft log means: keys with revision, owner and time to live, and the commands that change them.
+//! The state machine of the Raft log: keys with revision, owner and time to live, and the commands that change them.
 //!
-//! Pure and deterministic: no clock, no I/O. Time passes only through the log: the Raft leader proposes
-//! [`Action::Expire`] and every node then removes the key at the same place in the history. What each node knows of times is
-//! kept beside the state, in [`Renewals`].
+//! It is pure and deterministic, with no clock and no I/O. Keys expire only through the log: the Raft leader proposes [`Action::Expire`], and every
+//! node removes the key at the same log index. Each node keeps its own record of times outside the state, in [`Renewals`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -11,17 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Moment;
 
-/// How many answered requests are remembered, so that a request sent twice (a Raft leader died before it could answer)
-/// is carried out once.
+/// How many answered requests are remembered, so that a repeated request is executed only once. A request is repeated if the Raft leader died before
+/// it could answer.
 const REMEMBERED: usize = 512;
 
-/// No command may bring more bytes of values: Raft carries each one in memory several times, and everything behind it waits.
+/// The limit on the total size of one command's values, in bytes. Raft holds several copies of a command in memory, and all later commands wait for
+/// it.
 pub(crate) const LARGEST_VALUE: usize = 1 << 20;
 
-/// Of keys and other names.
+/// The limit on the total size of one command's keys and other names, in bytes.
 const LARGEST_KEYS: usize = 1 << 16;
 
-/// Identifies one request of one process; a repetition carries the same one.
+/// Identifies one request of one process. A retry carries the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestId {
     /// A random number that identifies the requesting process.
@@ -39,7 +39,7 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    /// Why the store does not take this command on; `None`: it does. Asked where a command enters, never of what is in the log.
+    /// Returns why this command is too large for the store, or `None` if it fits. Only incoming commands are checked, never those in the log.
     pub(crate) fn excess(&self) -> Option<String> {
         let (mut names, mut values) = (Vec::new(), Vec::new());
         match &self.action {
@@ -94,22 +94,22 @@ impl Command {
 /// What an entry does.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Action {
-    /// Gives the cluster its identity, once; nodes with another identity are refused from then on.
+    /// Sets the cluster's identity, once. From then on, nodes with another identity are refused.
     Form {
         /// Random text.
         identity: String,
     },
-    /// All changes if all guards hold, else nothing.
+    /// Applies all changes if all guards hold, and none otherwise.
     Write {
         /// Preconditions.
         guards: Vec<Guard>,
         /// Changes, in order.
         changes: Vec<Change>,
     },
-    /// Removes a key whose time is over, unless it has been renewed in between.
+    /// Removes an expired key, unless it has been renewed in the meantime.
     Expire {
         key: String,
-        /// The renewal that the proposer saw.
+        /// The log index of the last renewal that the proposer saw.
         renewed: u64,
     },
 }
@@ -119,7 +119,7 @@ pub(crate) enum Action {
 pub(crate) enum Guard {
     /// The key does not exist.
     Absent(String),
-    /// The key exists and has what is named here.
+    /// The key exists and matches each field that is `Some`.
     Holds {
         key: String,
         value: Option<String>,
@@ -130,21 +130,21 @@ pub(crate) enum Guard {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// Creates or replaces.
+    /// Creates or replaces a key.
     Put {
         key: String,
         value: String,
-        /// Lives that long without renewal, in milliseconds; `None` = for ever.
+        /// The time to live in milliseconds, or `None` if the key never expires.
         ttl: Option<u64>,
-        /// Who may renew it.
+        /// The session that may renew the key.
         owner: Option<String>,
-        /// With the same value and owner as before this is only a renewal: the revision stays.
+        /// If set, a write with an unchanged value and owner only renews the key and keeps its revision.
         renews: bool,
     },
-    /// Another full time to live.
+    /// Restarts a key's time to live.
     Renew {
         key: String,
-        /// The new time to live, milliseconds.
+        /// The new time to live, in milliseconds.
         ttl: u64,
     },
     /// Removes a key, if it is there.
@@ -153,10 +153,10 @@ pub(crate) enum Change {
     DeleteBelow(String),
 }
 
-/// What became of a command.
+/// The result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Outcome {
-    /// It happened, at this place of the log.
+    /// The command was executed at this log index.
     Done(u64),
     /// A guard did not hold; nothing changed.
     Refused,
@@ -170,9 +170,9 @@ pub(crate) struct Record {
     pub(crate) revision: u64,
     /// Log index of the last renewal.
     pub(crate) renewed: u64,
-    /// Milliseconds; `None` = for ever.
+    /// The time to live in milliseconds, or `None` if the key never expires.
     pub(crate) ttl: Option<u64>,
-    /// Who may renew it.
+    /// The session that may renew the key.
     pub(crate) owner: Option<String>,
 }
 
@@ -180,16 +180,16 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
-    /// Whether a reader can see a difference (a renewal alone is none).
+    /// Whether readers can see a change. A renewal alone is not visible.
     pub(crate) visible: bool,
 }
 
-/// Everything the log has built.
+/// The state that results from applying the log.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct State {
     /// Identity of this cluster of nodes, once formed.
     pub(crate) identity: Option<String>,
-    /// Full key → record.
+    /// The records, by full key.
     pub(crate) records: BTreeMap<String, Record>,
     answered: VecDeque<(RequestId, Outcome)>,
 }
@@ -268,7 +268,7 @@ impl State {
         }
     }
 
-    /// Whether a reader can see the difference.
+    /// Applies one change. Returns whether it is visible to readers.
     fn change(&mut self, index: u64, change: Change) -> bool {
         match change {
             Change::Put {
@@ -314,24 +314,24 @@ impl State {
     }
 }
 
-/// When the renewals in the state happened, as far as this process can tell: each node keeps this for itself, whoever leads.
-/// Volatile; on this node's own clock since boot, which is never compared with another node's.
+/// When each key was last renewed, as far as this process knows. Every node keeps its own record, whether it leads or not. The record is only in
+/// memory and uses this node's time since boot, which is never compared with another node's.
 ///
-/// Invariant: the time noted for a renewal is never before the renewal was sent. A node notes when it wrote the renewal's
-/// entry to its log (the entry was sent before), or, if it did not see that (the entry was in the log when the process
-/// started, or came in a snapshot), when it applied it. Hence no node thinks that a key is over earlier than its time to live
-/// after its holder sent the renewal, and a new Raft leader needs no time of its own before it judges: what a lagging
-/// node notes is later, and errs in favour of the holder. That a renewal which this node does not have yet may exist does no
-/// harm: it either comes into the log before the [`Action::Expire`], which names the renewal it means and then does nothing,
-/// or after it, and then it was never acknowledged and finds the key gone.
+/// Invariant: the time recorded for a renewal is never before the renewal was sent. A node records when it wrote the renewal's entry to its log. If
+/// the entry was already in the log at start-up or came in a snapshot, the node records when it applied it. So no node considers a key expired
+/// earlier than one time to live after its holder sent the renewal, and a new Raft leader needs no grace period. A lagging node records a later time,
+/// which favours the holder.
+///
+/// A renewal that this node has not received yet does no harm. If it enters the log before the [`Action::Expire`], the expiry names an older renewal
+/// and does nothing. If it enters the log afterwards, it was never acknowledged and finds the key gone.
 #[derive(Debug, Default)]
 pub(crate) struct Renewals {
     seen: HashMap<String, (u64, Moment)>,
 }
 
 impl Renewals {
-    /// Notes renewals that are new in `state` and forgets keys that are gone. Called after every application. `written`: when
-    /// the entry at an index was written to the log here, where that is known; `now` where it is not.
+    /// Records the renewals that are new in `state` and forgets keys that are gone. Called each time entries are applied. `written` returns when the
+    /// entry at an index was written to this node's log. If that is unknown, `now` is used.
     pub(crate) fn note(
         &mut self,
         state: &State,
@@ -349,7 +349,7 @@ impl Renewals {
             .retain(|key, _| state.records.get(key).is_some_and(|r| r.ttl.is_some()));
     }
 
-    /// What a Raft leader has to expire `now`, and when to look again.
+    /// Returns the keys that a Raft leader must expire at `now`, and when to check again.
     pub(crate) fn due(&self, state: &State, now: Moment) -> Due {
         let mut due = Due::default();
         for (key, record) in &state.records {
@@ -372,9 +372,9 @@ impl Renewals {
 /// See [`Renewals::due`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
-    /// Keys to expire, with the renewal they had.
+    /// The keys to expire, each with the log index of its last renewal.
     pub(crate) expired: Vec<(String, u64)>,
-    /// The next deadline of the others.
+    /// The earliest deadline of the keys that have not expired.
     pub(crate) next: Option<Moment>,
 }
 
@@ -544,12 +544,12 @@ mod tests {
         let due = |renewals: &Renewals, run: &Run, now| renewals.due(&run.state, at(now));
         assert_eq!(due(&renewals, &run, 129).next, Some(at(130)));
         assert_eq!(due(&renewals, &run, 130).expired, [("leader".into(), 1)]);
-        // A renewal moves the deadline; noting again what is known does not.
+        // A renewal moves the deadline. Recording a known renewal again does not.
         run.write(vec![], vec![put("leader", "a", Some(30_000), Some("x"))]);
         renewals.note(&run.state, at(125), |_| None);
         renewals.note(&run.state, at(139), |_| None);
         assert_eq!(due(&renewals, &run, 140).next, Some(at(155)));
-        // Nothing known about the renewal: it counts from now.
+        // A renewal without a recorded time counts from now.
         assert_eq!(
             Renewals::default().due(&run.state, at(500)).next,
             Some(at(530))
@@ -568,12 +568,12 @@ mod tests {
             });
             renewals.due(&run.state, at(100)).next
         };
-        // The time of writing counts, however late it was applied: that it was committed was only learned later.
+        // The write time counts even if the entry was applied later, when the node learned that it was committed.
         assert_eq!(deadline(100, Some(100)), Some(at(130)));
         assert_eq!(deadline(109, Some(100)), Some(at(130)));
-        // What was written late is over late.
+        // An entry that was written late expires late.
         assert_eq!(deadline(109, Some(108)), Some(at(138)));
-        // Nobody saw it written: when it was applied.
+        // Without a write time, the time of applying counts.
         assert_eq!(deadline(109, None), Some(at(139)));
     }
 }

@@ -13,7 +13,7 @@ use super::*;
 use crate::cluster::Initialize;
 use crate::types::MemberName;
 
-/// Nothing here may take longer; what is waited for usually takes a fraction of it.
+/// The timeout of every wait in these tests. Most take a fraction of it.
 const LIMIT: Duration = Duration::from_secs(30);
 const STEP: Duration = Duration::from_millis(20);
 
@@ -38,7 +38,7 @@ async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl F
     }
 }
 
-/// Addresses nobody listens on at the moment, below the ports that outgoing connections get.
+/// Returns addresses that are currently free, with ports below the range used for outgoing connections.
 async fn addresses(count: usize) -> Vec<String> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let mut free = Vec::new();
@@ -53,8 +53,8 @@ async fn addresses(count: usize) -> Vec<String> {
     free
 }
 
-/// In memory where there is such a place: beside a program that writes a lot a flush took up to 1.3 s, longer than an election, and
-/// then neither a hand-over nor a large write is done in the time that is asked for here.
+/// Creates a node's directory, in memory if possible. On a busy disk a flush can take 1.3 s, which is longer than an election. A leadership transfer
+/// or a large write would then miss the time limits of these tests.
 fn disk() -> TempDir {
     tempfile::tempdir_in("/dev/shm")
         .or_else(|_| tempfile::tempdir())
@@ -64,7 +64,7 @@ fn disk() -> TempDir {
 /// Nodes that can be stopped, started and cut off from each other.
 struct Nodes {
     addresses: Vec<String>,
-    /// How many of them are in the lists of those that start from now on.
+    /// How many of the addresses are in `partner_addrs` of the nodes that are started from here on.
     listed: usize,
     disks: Vec<TempDir>,
     running: Vec<Option<RaftNode>>,
@@ -115,7 +115,7 @@ impl Nodes {
 
     async fn up(&mut self, index: usize) {
         let settings = self.settings(index);
-        // The node before lets go of its directory and port in its own time.
+        // The previous node releases its directory and port asynchronously.
         let node = until("start", || async {
             RaftNode::start(settings.clone()).await.ok()
         })
@@ -141,7 +141,7 @@ impl Nodes {
         all.filter_map(|(index, node)| Some((index, node.as_ref()?)))
     }
 
-    /// The node that leads, as a majority of the running ones sees it.
+    /// Waits until a running node considers itself the Raft leader, and returns its index.
     async fn leader(&self) -> usize {
         until("a Raft leader", || async {
             self.running()
@@ -193,7 +193,7 @@ async fn a_single_node_works_at_once_and_keeps_everything() {
     assert_eq!(optime(&a).await, Some(7));
     let cluster = a.load(Freshness::Recent).await.unwrap();
     let leader = cluster.leader.unwrap();
-    // Another process: the old lease is not its own, but the key is.
+    // The restarted process cannot renew with another session's lease, but it can adopt the key, which has its name.
     assert!(matches!(
         a.renew(&a_lease("nobody")).await,
         Write::Refused(_)
@@ -256,7 +256,7 @@ async fn three_nodes_survive_the_death_of_their_leader() {
     assert_eq!(optime(&nodes.store(survivor, "b")).await, Some(3));
 }
 
-/// Raft itself waits for 0.9 s at the least.
+/// Without the fast election, Raft would wait at least 0.9 s.
 #[tokio::test]
 async fn a_leader_whose_process_has_ended_is_replaced_at_once() {
     let mut nodes = Nodes::start(3).await;
@@ -264,7 +264,7 @@ async fn a_leader_whose_process_has_ended_is_replaced_at_once() {
     for round in 0..3 {
         let dead = nodes.leader().await;
         let survivor = nodes.store((dead + 1) % 3, "b");
-        // The survivors have heard it a moment ago.
+        // The write ensures that the survivors have just heard the leader.
         written(&survivor, &format!("before {round}")).await;
         let begun = crate::clock::now();
         nodes.running[dead] = None;
@@ -279,7 +279,7 @@ async fn a_leader_whose_process_has_ended_is_replaced_at_once() {
     }
 }
 
-/// Where to reach `address` by a way on which nothing arrives any more once it is `mute`; connections stay open.
+/// Starts a proxy to `address` and returns its address. Once `mute` is set, the proxy stops passing requests on but keeps connections open.
 async fn muted_way(address: &str, mute: &Arc<AtomicBool>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let entrance = listener.local_addr().unwrap().to_string();
@@ -309,7 +309,7 @@ async fn muted_way(address: &str, mute: &Arc<AtomicBool>) -> String {
     entrance
 }
 
-/// What was asked of a leader that stands still is asked of the next one as soon as there is one.
+/// A read that was sent to a hung leader is sent to the next leader as soon as there is one.
 #[tokio::test]
 async fn a_read_does_not_wait_for_a_leader_that_is_none_any_more() {
     let mut nodes = Nodes::prepare(3).await;
@@ -376,7 +376,7 @@ async fn all_nodes_restart_and_keep_everything() {
         .await
     };
     let before = term(&nodes, 0).await;
-    // The leader last, and first again: nobody stands for election meanwhile.
+    // Stop the leader last and start it first, so that no node stands for election in between.
     let leader = nodes.leader().await;
     for others in [1, 2, 0] {
         nodes.down((leader + others) % 3).await;
@@ -385,7 +385,7 @@ async fn all_nodes_restart_and_keep_everything() {
         nodes.up((leader + others) % 3).await;
     }
     assert_eq!(optime(&nodes.store(1, "b")).await, Some(19));
-    // Who led before does not go on where it was: it could miss the last of it.
+    // The former leader must not continue its term, because it could miss the last committed entries.
     term(&nodes, before).await;
 }
 
@@ -427,12 +427,12 @@ async fn a_node_that_lost_its_disk_joins_again_as_another_voter() {
     .await;
     let file = read_node(nodes.disks[lost].path());
     assert_eq!(file["founder"], false);
-    // It counts: without one of the others there is still a majority.
+    // The new node's vote counts: there is still a majority without one of the others.
     nodes.down((lost + 1) % 3).await;
     let store = nodes.store(lost, "c");
     written(&store, "after").await;
     drop((store, joined));
-    // And it stays who it is.
+    // The node keeps its identity across a restart.
     nodes.down(lost).await;
     nodes.up(lost).await;
     assert_eq!(read_node(nodes.disks[lost].path()), file);
@@ -444,7 +444,7 @@ fn read_node(disk: &Path) -> serde_json::Value {
     serde_json::from_slice(&bytes).unwrap()
 }
 
-/// Five nodes become three: those that are taken out of the lists and stop do not count as lost for ever.
+/// Five nodes become three. Nodes that are removed from the lists and stopped do not count as failed for ever.
 #[tokio::test]
 async fn nodes_that_are_taken_out_of_the_lists_and_stop_have_no_vote() {
     let mut nodes = Nodes::start(5).await;
@@ -465,12 +465,12 @@ async fn nodes_that_are_taken_out_of_the_lists_and_stop_have_no_vote() {
         .await;
     };
     voters(&nodes, 3).await;
-    // One more may be lost than before.
+    // With three voters, the cluster survives the loss of one more node.
     let leader = nodes.leader().await;
     nodes.down(leader).await;
     written(&nodes.store((leader + 1) % 3, "a"), "after").await;
     nodes.up(leader).await;
-    // Who comes back after all is a voter again, and stays one although nobody lists it.
+    // A retired node that returns is a voter again, and stays one although no other node lists it.
     nodes.up(4).await;
     voters(&nodes, 4).await;
     written(&nodes.store(4, "a"), "at last").await;
@@ -487,7 +487,7 @@ async fn an_empty_disk_alone_founds_nothing() {
     nodes.disks[lost] = disk();
     nodes.up(lost).await;
     nodes.up(kept).await;
-    // Two of three are up, but one of them has forgotten its votes: no majority of the old voters, no cluster.
+    // Two of three nodes are up, but one has forgotten its votes. Without a majority of the old voters, the cluster cannot work.
     let mut identity = identity("a");
     identity.retry_timeout = Duration::from_secs(3);
     for index in [lost, kept] {
@@ -632,12 +632,12 @@ async fn a_change_of_the_raft_leader_in_the_middle_of_a_ttl_does_not_prolong_it(
     let Write::Done(lease) = store.acquire().await else {
         panic!("not acquired")
     };
-    // Not the creation's time counts.
+    // The ttl must count from the renewal, not from the key's creation.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let sent = crate::clock::now();
     assert!(matches!(store.renew(&lease).await, Write::Done(())));
     drop(store);
-    // With the time begun anew by the next Raft leader it would be gone a whole ttl after the kill.
+    // If the next Raft leader restarted the count, the key would last a whole ttl after the kill.
     tokio::time::sleep(Duration::from_millis(800)).await;
     nodes.running[leader] = None;
     let killed = crate::clock::now();
@@ -661,11 +661,11 @@ async fn a_leader_that_stops_hands_over_without_an_outage() {
     let leader = nodes.leader().await;
     let survivor = nodes.store((leader + 1) % 3, "b");
     let leaving = nodes.store(leader, "a");
-    // A leader grants nobody a vote right after it has been elected itself.
+    // A leader grants no vote right after its own election.
     tokio::time::sleep(Duration::from_millis(800)).await;
     let begun = crate::clock::now();
     leaving.leave().await;
-    // What an election of its own accord takes at the least, whatever the load: the others wait that long for the leader.
+    // An election without the transfer takes at least this long under any load, because the others first wait for the leader.
     let took = crate::clock::now().since(begun);
     assert!(took < Duration::from_millis(600), "left after {took:?}");
     assert!(!nodes.running[leader].as_ref().unwrap().0.node.leads());
@@ -702,8 +702,8 @@ async fn silent_connections_keep_nobody_out() {
 async fn a_large_document_is_refused_and_a_big_one_travels() {
     let mut nodes = Nodes::prepare(3).await;
     for index in 0..3 {
-        // All three share one thread here and the program is not optimised: whoever copies the big one keeps the others from hearing
-        // their leader, for longer than an election when other programs want the processor, too. This is not about elections.
+        // The three nodes share one thread and the build is not optimised. On a busy machine, copying the big document can block heartbeats for
+        // longer than an election timeout. This test is not about elections.
         let settings = Settings {
             min_timeout: Duration::from_secs(20),
             max_timeout: LIMIT,
@@ -725,7 +725,7 @@ async fn a_large_document_is_refused_and_a_big_one_travels() {
     assert!(matches!(outcome, Write::Done(_)), "{outcome:?}");
 }
 
-/// Members refuse what is too large before they ask a node; whoever else asks is refused by the node.
+/// Members refuse an oversized command before they send it. The node refuses it for any other client.
 #[tokio::test]
 async fn a_node_refuses_at_once_what_its_members_would() {
     let nodes = Nodes::start(1).await;
@@ -753,7 +753,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
         .unwrap();
 }
 
-/// The nodes of released versions take larger values from whoever asks them.
+/// Nodes of released versions accept larger values from any client.
 #[tokio::test]
 async fn what_is_stored_above_the_limit_is_kept() {
     let mut nodes = Nodes::start(1).await;
@@ -781,12 +781,12 @@ async fn what_is_stored_above_the_limit_is_kept() {
         config.data["x"].as_str().map(str::len),
         Some(LARGEST_VALUE * 2)
     );
-    // Whoever has it can make it smaller.
+    // An oversized document can be replaced with a smaller one.
     let put = store.put(Document::Config, "{}", Expect::At(config.revision));
     assert!(matches!(put.await, Write::Done(_)));
 }
 
-/// Where to reach `address` by a way that carries 64 KiB in 40 ms.
+/// Starts a proxy to `address` that carries 64 KiB in 40 ms, and returns its address.
 async fn narrow(address: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let entrance = listener.local_addr().unwrap().to_string();
@@ -832,7 +832,7 @@ async fn a_document_that_travels_for_longer_than_a_heartbeat_arrives() {
     let store = nodes.store(leader, "a");
     written(&store, "before").await;
     let text = format!(r#"{{"x":"{}"}}"#, "y".repeat(400_000));
-    // The second one is written while the first is on its way, and must not be taken for part of it.
+    // The second document is written while the first is in flight, and must not count as delivered with it.
     let (large, small) = tokio::join!(history(&store, &text), put(&store, "behind it"));
     assert!(matches!(large, Write::Done(_)), "{large:?}");
     assert!(matches!(small, Write::Done(_)), "{small:?}");

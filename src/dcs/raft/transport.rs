@@ -1,18 +1,18 @@
-//! Who is at the other end of a connection between nodes and clients: introductions, then proofs of the shared secret on both sides. From
-//! there on everything is encrypted with keys of this connection. Without a secret all is plain.
+//! The handshake of a connection between nodes and clients. Both sides introduce themselves, then prove that they know the shared secret. After that,
+//! everything is encrypted with keys of this connection. Without a secret, nothing is encrypted.
 //!
 //! # Two protocols
 //!
-//! In the first one the keys come from the secret and what was said in the open, so whoever has recorded a connection can guess at a weak
-//! secret. It is all that the released version b649a89 knows. In the second one they also come from a key agreement ([`noise`]). Each side offers
-//! that in its introduction, where the first protocol overlooks it, and two that offer it use it: no peer is dialled twice to find out.
+//! The first protocol derives the keys from the secret and the cleartext messages, so a recorded connection allows guessing a weak secret. The
+//! released version b649a89 supports only this protocol. The second protocol also uses a key agreement ([`noise`]). Each side offers it in a field of
+//! its introduction that the first protocol ignores. It is used if both offer it, so no peer is dialled twice to find out.
 //!
-//! Nobody on the way can make two nodes fall back unnoticed, so none has to remember who spoke what, and a peer that was downgraded is
-//! understood at once. In both protocols the proofs cover both introductions byte for byte: if an offer was struck out, they do not fit, and
-//! there is no connection. Whoever does that learns what a caller says to prove himself, and can guess at the secret with it; he could have
-//! had as much by answering in the node's place, in either protocol. Against that only a secret helps that cannot be guessed.
+//! An attacker on the path cannot force the first protocol unnoticed. So no node has to remember which protocol a peer used, and a peer that was
+//! downgraded to an older version works at once. In both protocols the proofs cover both introductions byte for byte. If an offer was removed, the
+//! proofs do not match and the connection fails. The attacker still learns the caller's proof and can use it to guess the secret, but could get the
+//! same in either protocol by impersonating the node. Only a secret that cannot be guessed protects against that.
 //!
-//! Nothing is believed before the handshake is complete; sizes and times are bounded throughout.
+//! Nothing is trusted before the handshake is complete. All sizes and times are limited.
 
 mod frames;
 mod noise;
@@ -32,7 +32,7 @@ use self::proofs::{Matter, hex, unhex};
 use super::disk::NodeId;
 use crate::config::Secret;
 
-/// The first word of a connection, in both protocols.
+/// The protocol name that opens a connection. It is the same in both protocols.
 const PROTOCOL: &str = "howdah-raft/1";
 /// Why a proof is refused.
 const ANOTHER_SECRET: &str = "its secret (raft.password) is another one";
@@ -42,27 +42,28 @@ const ANOTHER_SECRET: &str = "its secret (raft.password) is another one";
 pub(crate) struct Introduction {
     /// [`PROTOCOL`].
     pub(crate) protocol: String,
-    /// Base path of the PostgreSQL cluster; empty = serves any (a witness).
+    /// The base path of the PostgreSQL cluster. Empty for a witness, which serves any cluster.
     pub(crate) cluster: String,
     /// Identity of the cluster of nodes, once known.
     pub(crate) formation: Option<String>,
-    /// Raft node id; `None`: a client, or a node that has none yet.
+    /// The Raft node id, or `None` for a client or a node that has no id yet.
     pub(crate) node: Option<NodeId>,
-    /// Its `self_addr`, or a word for a client.
+    /// The node's `self_addr`, or a fixed label for a client.
     pub(crate) address: String,
-    /// The node the caller wants to speak to, where it must be that one.
+    /// The node that the caller expects to answer, or `None` for any node.
     pub(crate) wanted: Option<NodeId>,
-    /// Whether it has a secret.
+    /// Whether the sender has a secret.
     pub(crate) secured: bool,
-    /// Random, fresh.
+    /// A random value that is new for each connection.
     pub(crate) nonce: String,
-    /// This side's first message of the key agreement: the second protocol. Only with a secret, and from the callee only if the caller had one.
+    /// The sender's first message of the key agreement, which offers the second protocol. It is sent only with a secret, and the callee sends it only
+    /// if the caller did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) agreement: Option<String>,
 }
 
 impl Introduction {
-    /// Whether the secret was proven in the first protocol, because this side knows no other.
+    /// Whether the sender has a secret but supports only the first protocol.
     pub(crate) fn is_outdated(&self) -> bool {
         self.secured && self.agreement.is_none()
     }
@@ -76,16 +77,16 @@ enum Answer {
     Refused(String),
 }
 
-/// Who this side is and what it insists on.
+/// This side's identity and secret, against which it also checks the other side.
 #[derive(Clone, Default)]
 pub(crate) struct Credentials {
-    /// As said to the other side; nonce and protocol are filled in.
+    /// The introduction to send. The handshake fills in the nonce and the protocol.
     pub(crate) introduction: Introduction,
     /// The shared secret.
     pub(crate) secret: Option<Secret>,
 }
 
-/// The other side refused, or is not who it should be.
+/// The error for a peer that refuses this side, or that this side refuses.
 fn refused(text: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text.into())
 }
@@ -102,7 +103,7 @@ fn invalid(text: impl std::fmt::Display) -> io::Error {
 pub(crate) struct Connection {
     pub(crate) reader: FrameReader,
     pub(crate) writer: FrameWriter,
-    /// Who is at the other end.
+    /// The introduction of the other side.
     pub(crate) peer: Introduction,
 }
 
@@ -118,7 +119,7 @@ impl Credentials {
         }
     }
 
-    /// Why the other side is not one of ours.
+    /// Returns why the other side must be refused, or `None` if it is acceptable.
     fn objection(&self, peer: &Introduction) -> Option<String> {
         let mine = &self.introduction;
         if peer.protocol != PROTOCOL {
@@ -148,10 +149,10 @@ impl Credentials {
         }
     }
 
-    /// The caller's side of the handshake. `wanted`: the node that must answer.
+    /// Performs the caller's side of the handshake. `wanted` is the node that must answer.
     ///
     /// # Errors
-    /// `PermissionDenied` when one side refuses the other; the text says which and why.
+    /// Returns `PermissionDenied` if one side refuses the other. The message says which side and why.
     pub(crate) async fn connect(
         &self,
         stream: TcpStream,
@@ -212,7 +213,7 @@ impl Credentials {
     /// The accepting side of the handshake.
     ///
     /// # Errors
-    /// As [`Credentials::connect`]; the caller has been told why.
+    /// Fails like [`Credentials::connect`]. A caller that is refused is sent the reason.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Connection> {
         let (mut reader, mut writer) = split(stream)?;
         let (peer, first) = reader.greeting::<Introduction>().await?;
@@ -222,7 +223,7 @@ impl Credentials {
             why = Some("it looks for another node at this address".to_owned());
         }
         if let Some(why) = why {
-            // The text speaks about the other side; for its reader "it" is this node's view of it.
+            // The reason is worded from this node's point of view, so "it" means the caller that receives it.
             writer.greet(&Answer::Refused(why.clone())).await?;
             return Err(refused(format!("{:?}: {why}", printable(&peer.address))));
         }
@@ -266,7 +267,7 @@ impl Credentials {
     }
 }
 
-/// Text from the other side, fit for a log line.
+/// Makes text from the other side safe for a log line.
 fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(200).collect()
 }

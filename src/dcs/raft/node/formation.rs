@@ -1,4 +1,4 @@
-//! Who founds the cluster, who joins it, and where its nodes are.
+//! Cluster membership: founding the cluster, admitting and retiring nodes, and tracking their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{ATTEMPT, KEEP_ENTRIES, Node, PAUSE, REVIVE};
 
 use crate::mutex::lock;
 
-/// A voter that sees no leader for that long asks whether it still is one.
+/// A voter that sees no leader for this long asks whether it is still a voter.
 const LEADERLESS: Duration = Duration::from_secs(5);
 
 /// The id of a founding node: the same on every node that computes it.
@@ -25,8 +25,8 @@ fn founder_id(address: &str) -> NodeId {
 }
 
 impl Node {
-    /// An empty disk decides who it is: a founder if every configured node is there and none is part of a cluster, else a
-    /// new node that asks for admission. The decision is durable before anyone hears of it.
+    /// Chooses the identity of a node with an empty disk. The node is a founder if every configured node answers and none is part of a cluster. If
+    /// one is, the node is new and asks for admission. The choice is durable before any other node learns of it.
     pub(super) async fn settle(&self, directory: &Directory) -> NodeFile {
         let address = &self.settings().self_addr;
         let founder = loop {
@@ -61,7 +61,7 @@ impl Node {
         }
         *lock(&self.who.id) = Some(id);
         *lock(&self.founder) = founder;
-        // Connections made so far introduced a node without id.
+        // The existing connections introduced this node without an id.
         lock(&self.peers).clear();
         file
     }
@@ -75,7 +75,7 @@ impl Node {
             .say(&self.settings().self_addr, &text, (self.clock)());
     }
 
-    /// Asks every partner how far it is.
+    /// Asks every partner how far it is in forming a cluster.
     async fn survey(&self) -> Survey {
         let mut survey = Survey::default();
         let configured = self.settings().configured();
@@ -111,7 +111,7 @@ impl Node {
         survey
     }
 
-    /// A founder starts the cluster once all founders have taken their places. Never returns.
+    /// On a founder, initialises the cluster once all partners have become founders too. Never returns.
     pub(super) async fn found(&self, raft: &Raft<TypeConfig>, me: &NodeFile) {
         if me.founder {
             let mut seen = BTreeSet::new();
@@ -148,7 +148,7 @@ impl Node {
         std::future::pending().await
     }
 
-    /// A node that is not in the membership, or has moved, asks to be admitted. Never returns.
+    /// Asks for admission whenever this node is not a voter at its current address. Never returns.
     pub(super) async fn seek_admission(&self, raft: &Raft<TypeConfig>, me: &NodeFile) {
         let mut metrics = raft.server_metrics();
         let address = &self.settings().self_addr;
@@ -169,7 +169,7 @@ impl Node {
                 if std::mem::take(&mut outside) {
                     tracing::info!("raft: this node has been admitted as {address} and votes");
                 }
-                // A disk that was replaced by another one in the meantime is not told; it only sees no leader.
+                // A node whose disk was replaced by another one in the meantime is not notified. It only sees that there is no leader.
                 let now = (self.clock)();
                 let patience = if led || !formed {
                     leaderless = None;
@@ -216,10 +216,9 @@ impl Node {
         std::future::pending().await
     }
 
-    /// As the leader: takes their votes from nodes that are gone for good, so that they do not count as lost for ever. Never returns.
+    /// On the leader, removes voters that are gone for good, so that they do not count as failed nodes for ever. Never returns.
     ///
-    /// Gone is who has been silent for long and is in no list of the others. Should it come back after all, it is admitted as it was
-    /// the first time.
+    /// A node is gone if it has been silent for `retire_after` and no remaining node lists it. If it returns, it is admitted like a new node.
     pub(super) async fn retire(&self, raft: &Raft<TypeConfig>) {
         let patience = self.settings().retire_after;
         let mut reign = None;
@@ -232,7 +231,7 @@ impl Node {
                 reign = None;
                 continue;
             }
-            // Who says nothing in this term may have said something right before it.
+            // Count silence from the start of this term, because a node may have answered just before it.
             let since = match reign {
                 Some((same, since)) if same == term => since,
                 _ => reign.insert((term, now)).1,
@@ -296,8 +295,7 @@ impl Node {
         }
     }
 
-    /// As the leader: makes a new node a voter in the place of the one that had its address. One step per call; the new
-    /// node asks again.
+    /// On the leader, makes a new node a voter, replacing the node that had its address. Each call takes one step, and the new node asks again.
     pub(super) async fn admit(&self, raft: &Raft<TypeConfig>, id: NodeId, address: &str) -> Reply {
         let Ok(_busy) = self.admission.try_lock() else {
             return Reply::Pending("another membership change is under way".to_owned());
@@ -376,7 +374,7 @@ impl Node {
 struct Survey {
     /// A partner that is part of a cluster.
     formed: Option<String>,
-    /// Partners that have taken their place in a formation, or are beyond it.
+    /// The partners that have become founders or are already part of a cluster.
     founding: BTreeSet<String>,
     /// Why the cluster cannot be formed yet.
     obstacles: Vec<String>,

@@ -1,8 +1,8 @@
 //! Raft's outgoing requests.
 //!
-//! Raft waits one heartbeat for an answer to what it appends, then hands the same entries over again. Entries that need longer
-//! (a large document, a slow link, no processor to spare) would never arrive if they were also sent again, each time behind
-//! the ones before. So [`Link`] keeps what is on its way and waits on for its answer.
+//! Raft waits one heartbeat interval for the answer to an append, then passes the same entries again. Entries may take longer because of a large
+//! document, a slow link or a busy processor. They would never arrive in time if each retry were queued behind the previous ones. So [`Link`] keeps
+//! the request that is in flight and goes on waiting for its answer.
 
 use std::future::Future;
 use std::io;
@@ -44,7 +44,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
 type Rpc<T, E = RaftError<NodeId>> = Result<T, RPCError<NodeId, BasicNode, E>>;
 
-/// What Raft says to one node.
+/// Carries Raft's requests to one node.
 pub(super) struct Link {
     way: Way,
     shipment: Option<Shipment>,
@@ -53,24 +53,24 @@ pub(super) struct Link {
 /// Entries that were sent and have no answer yet.
 struct Shipment {
     vote: Vote<NodeId>,
-    /// The entry before the first of them.
+    /// The entry that precedes the sent entries.
     after: Option<LogId<NodeId>>,
     last: LogId<NodeId>,
     answer: Pin<Box<dyn Future<Output = Rpc<AppendEntriesResponse<NodeId>>> + Send + Sync>>,
 }
 
-/// The way to one node. Cheap; the connection behind it is shared.
+/// The route to one node. Cheap to clone, because the connection is shared.
 #[derive(Clone)]
 struct Way {
     target: NodeId,
-    /// Where it was when the link was made.
+    /// The node's address when the link was created.
     address: String,
     node: Arc<Node>,
 }
 
 impl Way {
     async fn call<E: std::error::Error>(&self, request: Request) -> Rpc<Reply, E> {
-        // Nodes move: the membership has the present address.
+        // A node's address can change. The membership has the current one.
         let moved = self.node.raft().and_then(|raft| {
             let metrics = raft.server_metrics();
             let metrics = metrics.borrow();
@@ -130,7 +130,7 @@ fn unexpected<E: std::error::Error>() -> RPCError<NodeId, BasicNode, E> {
 }
 
 impl RaftNetwork<TypeConfig> for Link {
-    /// May be dropped by the caller and called again for the same entries, perhaps with more behind them.
+    /// The caller may drop the future and call again with the same entries, possibly followed by more.
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
@@ -143,7 +143,7 @@ impl RaftNetwork<TypeConfig> for Link {
         let on_its_way = |shipment: &Shipment| shipment.vote == vote && shipment.after == after;
         let answer = match &mut self.shipment {
             Some(shipment) if on_its_way(shipment) => {
-                // The other node must go on hearing from its leader.
+                // The other node must keep receiving heartbeats while the entries are in flight.
                 let heartbeat = AppendEntriesRequest {
                     entries: Vec::new(),
                     ..rpc

@@ -1,8 +1,8 @@
-//! A leader whose process has ended is replaced at once, and not after it has been silent for an election's time.
+//! Starts an election at once when the Raft leader's process has ended, without waiting for the election timeout.
 //!
-//! A process that ends closes its connections, and nobody answers at its address then. One that lives closes them only when it has heard
-//! nothing for longer than it answers reads by itself ([`Node::is_recent`]), so nobody who reads there is misled. This decides when the
-//! followers stand for election, not who wins: that is Raft's.
+//! A process that ends closes its connections, and nothing listens at its address afterwards. A live leader closes them only after a silence that is
+//! longer than the time for which it answers reads on its own ([`Node::is_recent`]), so its readers get no stale data. This module decides only when
+//! the followers stand for election. Raft decides who wins.
 
 use std::time::Duration;
 
@@ -18,19 +18,19 @@ use crate::dcs::dial;
 
 type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 
-/// A host that lives accepts a connection within this time.
+/// A live host accepts a connection within this time.
 const ANSWER: Duration = Duration::from_millis(100);
-/// From when to when a node that has not won stands again, on a disk that is fast enough. A voter that has just heard the leader grants
-/// nobody a vote before it has stood itself, so the first attempts may all fail.
+/// The range of the delay before a node that has not won stands again, on a disk that is fast enough. A voter that has just heard the leader grants
+/// no vote until it has stood itself, so the first attempts may all fail.
 const AGAIN: ElectionTimeout = ElectionTimeout {
     min: Duration::from_millis(20),
     max: Duration::from_millis(80),
 };
-/// After so many the others are not there either, and Raft's own times will do.
+/// The limit on fast election attempts. If they all fail, the other nodes are down too, and Raft's own timeouts suffice.
 const ATTEMPTS: u32 = 6;
 
-/// One after the other they stand again: whoever stands while another one is being elected ends that. Of two first attempts the higher id
-/// wins, and goes first.
+/// Returns the factor for this node's delay between attempts. Nodes stand again one after the other, because a new candidate aborts an election in
+/// progress. The higher id wins between two first attempts, so it goes first.
 fn turn_of(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
     let membership = metrics.membership_config.membership();
     let before = membership
@@ -54,9 +54,10 @@ async fn keeps_listening(host: &str, port: u16) -> bool {
 }
 
 impl Node {
-    /// A connection from this node has ended. If it led, and its process is gone, this one stands for election until somebody leads.
+    /// Handles the end of a connection from the node `ended`. If that node led and its process is gone, this node stands for election until there is
+    /// a new leader.
     pub(super) async fn succeed(&self, ended: &Introduction) {
-        // It had more than one connection.
+        // The leader may have had several connections, and only one call needs to act.
         let (Some(raft), Ok(_once)) = (self.raft(), self.succession.try_lock()) else {
             return;
         };
@@ -68,7 +69,7 @@ impl Node {
         tracing::info!("raft: {}, which led the store, is gone", ended.address);
         let turn = turn_of(self.id(), led, &metrics.borrow());
         for _ in 0..ATTEMPTS {
-            // Its own vote is on the disk once Raft answers the question behind it.
+            // Raft answers the state query after the election request, so this node's vote is on disk by then.
             let stands = raft.trigger().elect().await.is_ok();
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
@@ -79,7 +80,7 @@ impl Node {
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {
                 return;
             }
-            // Whoever has this node's vote now is about to lead, and would have to begin again if it stood once more.
+            // If this node has voted for another one, that node is about to lead. Standing again would force it to start over.
             let vote = raft.with_raft_state(|state| state.vote_ref().leader_id().voted_for());
             if vote.await.ok().flatten() != self.id() {
                 let _ = timeout(self.patience().min, metrics.wait_for(elected)).await;

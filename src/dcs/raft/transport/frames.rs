@@ -1,4 +1,4 @@
-//! Frames over TCP: a length, and as much content, encrypted and authenticated (ChaCha20-Poly1305) as soon as there is a key.
+//! Length-prefixed frames over TCP. Once there is a key, they are encrypted and authenticated with ChaCha20-Poly1305.
 
 use std::io;
 
@@ -12,9 +12,9 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use super::invalid;
 use super::proofs::Session;
 
-/// Limit of a frame before the peer is known.
+/// The limit on a frame's size during the handshake.
 const GREETING_BYTES: usize = 4096;
-/// Limit of a frame after that.
+/// The limit on a frame's size after the handshake.
 const FRAME_BYTES: usize = 16 << 20;
 
 fn key(session: Option<&Session>, sender: &str) -> io::Result<Option<LessSafeKey>> {
@@ -25,14 +25,14 @@ fn key(session: Option<&Session>, sender: &str) -> io::Result<Option<LessSafeKey
     Ok(Some(LessSafeKey::new(key)))
 }
 
-/// The frame's number, so that frames cannot be repeated, dropped or reordered either.
+/// Makes the nonce from the frame's number, so that frames cannot be repeated, dropped or reordered unnoticed.
 fn nonce(count: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
     bytes[NONCE_LEN - 8..].copy_from_slice(&count.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Both halves of a fresh connection, for a handshake: plain, and with little patience for large frames.
+/// Splits a new connection into its two halves for the handshake. They do not encrypt yet, and the reader accepts only small frames.
 pub(super) fn split(stream: TcpStream) -> io::Result<(FrameReader, FrameWriter)> {
     stream.set_nodelay(true)?;
     let (reader, writer) = stream.into_split();
@@ -68,14 +68,14 @@ pub(crate) struct FrameWriter {
 }
 
 impl FrameReader {
-    /// The handshake is over: what comes now is encrypted by `sender`, if there is a session, and may be large.
+    /// Ends the handshake. Later frames may be large. If there is a session, they are decrypted with the key of `sender`.
     pub(super) fn open(&mut self, session: Option<&Session>, sender: &str) -> io::Result<()> {
         (self.key, self.count) = (key(session, sender)?, 0);
         self.limit = FRAME_BYTES;
         Ok(())
     }
 
-    /// The next frame; `None` = closed by the other side.
+    /// Reads the next frame. Returns `None` if the other side has closed the connection.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         loop {
             if let Some(frame) = self.take()? {
@@ -120,7 +120,7 @@ impl FrameReader {
         Ok(Some(frame))
     }
 
-    /// A message of the handshake, and the frame that it came in.
+    /// Reads a message of the handshake. Returns it with its raw bytes.
     pub(super) async fn greeting<T: DeserializeOwned>(&mut self) -> io::Result<(T, Vec<u8>)> {
         let bytes = self
             .next()
@@ -133,7 +133,7 @@ impl FrameReader {
 }
 
 impl FrameWriter {
-    /// The handshake is over: what is sent now is encrypted by `sender`, which is this side, if there is a session.
+    /// Ends the handshake. If there is a session, later frames are encrypted with the key of `sender`, which is this side.
     pub(super) fn open(&mut self, session: Option<&Session>, sender: &str) -> io::Result<()> {
         (self.key, self.count) = (key(session, sender)?, 0);
         Ok(())
@@ -159,7 +159,7 @@ impl FrameWriter {
         self.stream.write_all(&frame).await
     }
 
-    /// Sends a message of the handshake; the frame that it went in.
+    /// Sends a message of the handshake and returns its raw bytes.
     pub(super) async fn greet<T: Serialize>(&mut self, value: &T) -> io::Result<Vec<u8>> {
         let bytes = serde_json::to_vec(value)?;
         self.send(&bytes).await?;

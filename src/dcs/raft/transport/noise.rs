@@ -1,4 +1,4 @@
-//! A key agreement that nobody can follow by listening: Noise, revision 34 (noiseprotocol.org).
+//! A key agreement that an eavesdropper cannot follow: Noise, revision 34 (noiseprotocol.org).
 //!
 //! ```text
 //! -> e
@@ -6,16 +6,16 @@
 //! -> s, se, psk
 //! ```
 //!
-//! From the token `psk` on, everything that is encrypted depends on the secret (section 9.2), so a tag behind it tells whether a guess at the
-//! secret is right. Where it stands is the modifier's matter (9.4), and 9.3 asks no more than that the sender's own `e` comes first, lest a key
-//! is used twice. That does not suit a secret that people choose, which has less than the 256 bits that section 14 assumes:
+//! From the token `psk` on, everything that is encrypted depends on the secret (section 9.2), so any later tag can be used to test a guess at the
+//! secret. The modifier decides where the token stands (9.4). Section 9.3 requires only that the sender's own `e` comes first, so that no key is used
+//! twice. That is not enough for a secret that people choose, which has less than the 256 bits that section 14 assumes:
 //!
-//! - `psk0` would put it before all of `ee`, and whoever has recorded the first message could guess at it.
-//! - `psk2`, in the patterns of two messages, puts it behind `ee`, which a listener does not know. But the callee would be the first to
-//!   use it, and so tell every stranger who calls enough to guess with.
-//! - `psk3` has the caller use it first. He has chosen whom he calls.
+//! - `psk0` would put the token before `ee`, so a recording of the first message would allow guessing.
+//! - `psk2`, in the patterns with two messages, puts it after `ee`, which an eavesdropper does not know. But the callee would use the secret first,
+//!   and so give any caller enough to guess with.
+//! - `psk3` makes the caller use the secret first, and the caller has chosen which node it calls.
 //!
-//! Of the patterns with a third message XN is the smallest. Its `s` names nobody here: it is as fresh as the `e`.
+//! XN is the smallest pattern with a third message. Its `s` is not an identity here: it is generated for each connection, like `e`.
 
 use std::io;
 
@@ -25,19 +25,19 @@ use snow::{Builder, HandshakeState};
 use super::{ANOTHER_SECRET, invalid, refused};
 
 const PATTERN: &str = "Noise_XNpsk3_25519_ChaChaPoly_SHA256";
-/// Which of the places for a secret `psk3` is.
+/// The index of the pre-shared key that `psk3` uses.
 const PLACE: usize = 3;
-/// More than any of the messages has.
+/// A buffer size that is larger than any of the messages.
 const MESSAGE_BYTES: usize = 256;
 
-/// What both sides have in common in the end, and nobody else.
+/// The keys that result from the agreement. Only the two sides know them.
 pub(super) type Common = ([u8; 32], [u8; 32]);
 
 /// One side of an agreement, between its first message and its end.
 pub(super) struct Agreement(HandshakeState);
 
 impl Agreement {
-    /// Begins as the caller, with the first message.
+    /// Begins the agreement as the caller, and returns the first message.
     pub(super) fn call() -> io::Result<(Agreement, Vec<u8>)> {
         let builder = builder()?;
         let own = builder.generate_keypair().map_err(invalid)?;
@@ -49,7 +49,7 @@ impl Agreement {
         Ok((agreement, message))
     }
 
-    /// Takes the first message as the callee, and has the second.
+    /// Reads the first message as the callee, and returns the second.
     pub(super) fn answer(first: &[u8]) -> io::Result<(Agreement, Vec<u8>)> {
         let mut agreement = Agreement(builder()?.build_responder().map_err(invalid)?);
         agreement.read(first).map_err(invalid)?;
@@ -57,7 +57,7 @@ impl Agreement {
         Ok((agreement, message))
     }
 
-    /// Takes the second message as the caller, and has the third: the proof that he knows the secret.
+    /// Reads the second message as the caller. Returns the keys and the third message, which proves that the caller knows the secret.
     pub(super) fn prove(
         mut self,
         second: &[u8],
@@ -69,10 +69,10 @@ impl Agreement {
         Ok((self.0.dangerously_get_raw_split(), message))
     }
 
-    /// Takes the third message as the callee.
+    /// Verifies the third message as the callee, and returns the keys.
     ///
     /// # Errors
-    /// `PermissionDenied`: it was made with another secret.
+    /// Returns `PermissionDenied` if the message was made with another secret.
     pub(super) fn examine(mut self, third: &[u8], secret: &[u8; 32]) -> io::Result<Common> {
         self.0.set_psk(PLACE, secret).map_err(invalid)?;
         self.read(third).map_err(|_| refused(ANOTHER_SECRET))?;
@@ -93,7 +93,7 @@ impl Agreement {
 }
 
 fn builder<'a>() -> io::Result<Builder<'a>> {
-    // ring has all but the agreement itself.
+    // ring provides every primitive except the key exchange.
     let resolver = FallbackResolver::new(Box::new(RingResolver), Box::new(DefaultResolver));
     let pattern = PATTERN.parse().map_err(invalid)?;
     Ok(Builder::with_resolver(pattern, Box::new(resolver)))
@@ -106,7 +106,7 @@ mod tests {
     const SECRET: [u8; 32] = [1; 32];
     const WRONG: [u8; 32] = [2; 32];
 
-    /// Whether the messages make sense to somebody with keys of his own who takes `guess` for the secret, wherever the pattern asks for it.
+    /// Returns, for each message, whether a third party with its own keys can read it when it uses `guess` as the secret.
     fn fit(mut state: HandshakeState, messages: &[&[u8]], guess: &[u8; 32]) -> Vec<bool> {
         for place in 0..=PLACE {
             state.set_psk(place, guess).unwrap();

@@ -1,4 +1,4 @@
-//! Proofs that both sides have the same secret, and the keys that come of it, in both protocols.
+//! Proofs that both sides have the same secret, and the keys derived from it, for both protocols.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use super::noise::Agreement;
 use super::{ANOTHER_SECRET, invalid, refused};
 use crate::config::Secret;
 
-/// What a proof is about: the secret, and everything that was said before, byte for byte.
+/// What a proof covers: the secret and both introductions, byte for byte.
 pub(super) struct Matter<'a> {
     pub(super) secret: &'a Secret,
     /// The caller's introduction.
@@ -24,7 +24,7 @@ impl Matter<'_> {
         derive(secret, label, &[self.first, self.second])
     }
 
-    /// The caller's proof, and what follows if the callee takes it. `agreement` comes with the callee's message; `None` is the first protocol.
+    /// Returns the session and the caller's proof. `agreement` includes the callee's message, and is `None` in the first protocol.
     pub(super) fn prove(
         &self,
         agreement: Option<(Agreement, &str)>,
@@ -43,10 +43,10 @@ impl Matter<'_> {
         }
     }
 
-    /// What follows from the caller's proof.
+    /// Verifies the caller's proof and returns the session.
     ///
     /// # Errors
-    /// It was made with another secret, or somebody has changed what was said before.
+    /// Fails if the proof was made with another secret, or if an introduction was altered in transit.
     pub(super) fn examine(&self, agreement: Option<Agreement>, proof: &str) -> io::Result<Session> {
         match agreement {
             Some(agreement) => {
@@ -62,7 +62,7 @@ impl Matter<'_> {
     }
 }
 
-/// What the keys of one connection come from.
+/// The secret from which the keys of one connection are derived.
 pub(super) struct Session([u8; 32]);
 
 impl Session {
@@ -80,13 +80,15 @@ impl Session {
         derive(&self.0, sender, &[])
     }
 
-    /// Shows to the other side that this one has come to the same session.
+    /// Returns a proof that this side has derived the same session as the other.
     pub(super) fn proof(&self, label: &str) -> io::Result<String> {
         Ok(hex(&derive(&self.0, label, &[])?))
     }
 
+    /// Verifies the other side's proof.
+    ///
     /// # Errors
-    /// The other side has come to another one.
+    /// Fails if the other side has derived a different session.
     pub(super) fn check(&self, label: &str, proof: &str) -> io::Result<()> {
         mac(&self.0, &[label.as_bytes()])?
             .verify_slice(&unhex(proof)?)
@@ -108,7 +110,7 @@ fn derive(key: &[u8], label: &str, parts: &[&[u8]]) -> io::Result<[u8; 32]> {
     Ok(mac(key, &all)?.finalize().into_bytes().into())
 }
 
-/// Bytes as text.
+/// Encodes bytes as hexadecimal text.
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
@@ -116,7 +118,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 /// Decodes hexadecimal text.
 ///
 /// # Errors
-/// `InvalidData`.
+/// Returns `InvalidData` unless the text consists of pairs of hexadecimal digits.
 pub(super) fn unhex(text: &str) -> io::Result<Vec<u8>> {
     let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
     let bytes = digits.and_then(|digits| {

@@ -1,4 +1,4 @@
-//! Handshakes of this version with itself, with the released one, and with somebody on the way.
+//! Handshakes of this version with itself, with the released version, and through a proxy that records or alters them.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -127,7 +127,7 @@ async fn garbage_is_refused_before_it_takes_memory() {
     }
 }
 
-/// Where to reach `callee` by a way that notes each frame, and passes on what `change` makes of it.
+/// Starts a proxy to `callee` that records each frame and forwards it as altered by `change`. Returns its address and the recording.
 async fn way(callee: SocketAddr, change: fn(String) -> String) -> (SocketAddr, Recording) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let entrance = listener.local_addr().unwrap();
@@ -203,7 +203,7 @@ async fn the_released_version_is_understood_as_caller_and_callee() {
     }
 }
 
-/// Something in both directions; or both have refused for the secret's sake.
+/// Exchanges frames in both directions if `is_expected`. Otherwise checks that both sides failed because of the secret.
 async fn talk(
     released: Result<Released, String>,
     connection: io::Result<Connection>,
@@ -237,7 +237,7 @@ async fn a_recorded_connection_gives_nothing_to_guess_with() {
     assert_eq!(lock(&recording).len(), 5);
     assert!(!released::fits(&lock(&recording), "s3cret"));
 
-    // In the first protocol the same means are enough.
+    // With the first protocol, the same recording is enough to test a guess.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, recording) = way(listener.local_addr().unwrap(), |frame| frame).await;
     let mine = credentials("/a", Some("s3cret"));

@@ -1,4 +1,4 @@
-//! The handshake of the released version b649a89, written down once more: what it says must not change with the code beside it.
+//! A separate implementation of the handshake of the released version b649a89, so that it does not change with the current code.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
@@ -21,7 +21,7 @@ fn session(secret: &str, first: &[u8], second: &[u8]) -> Vec<u8> {
     mac(secret.as_bytes(), &[b"session", first, second])
 }
 
-/// Whether a guess at the secret explains a recorded connection: all that its frames can be compared with.
+/// Whether a guess at the secret reproduces one of the proofs in a recorded connection. Nothing else in the recording can be compared.
 pub(super) fn fits(recording: &[Vec<u8>], guess: &str) -> bool {
     let session = session(guess, &recording[0], &recording[1]);
     recording[2] == format!("\"{}\"", proof(&session, "caller")).as_bytes()
@@ -52,7 +52,7 @@ impl Way {
     }
 }
 
-/// A node of that version with a connection.
+/// A connected node of the released version.
 pub(super) struct Released {
     stream: TcpStream,
     sends: Way,
@@ -60,7 +60,7 @@ pub(super) struct Released {
 }
 
 impl Released {
-    /// Calls another node; an error is what that one has said last.
+    /// Performs the handshake as the caller. The error is the other node's last message.
     pub(super) async fn call(mut stream: TcpStream, secret: &str) -> Result<Released, String> {
         write(&mut stream, INTRODUCTION.as_bytes()).await;
         let answer = read(&mut stream).await;
@@ -79,7 +79,7 @@ impl Released {
         })
     }
 
-    /// Answers another node; an error is what that one is told.
+    /// Performs the handshake as the callee. The error is the reason that the other node is sent.
     pub(super) async fn answer(mut stream: TcpStream, secret: &str) -> Result<Released, String> {
         let first = read(&mut stream).await;
         assert!(first.starts_with(b"{\"protocol\":\"howdah-raft/1\","));

@@ -1,8 +1,8 @@
-//! PgBouncer beside the router: clients keep their sessions while the server behind them is replaced.
+//! Runs PgBouncer beside the router, so that clients keep their sessions while the server behind them is replaced.
 //!
-//! It is a child of the router's process, which is its server and hears where the primary is. Before a primary stops it says that it drains;
-//! PgBouncer is told to pause then, and to go on once there is a primary that serves (`pause`). Whoever paused it cannot leave it so: it ends
-//! with the router, and the next one begins unpaused.
+//! PgBouncer is a child of the router's process and connects through the router, which knows where the primary is. A primary reports that it is
+//! draining before it stops. PgBouncer is then paused, and resumed once a primary serves again (`pause`). It cannot be left paused by a dead router,
+//! because it exits with the router and the next one starts unpaused.
 
 mod pause;
 mod program;
@@ -33,46 +33,46 @@ use pause::{AdminCommand, Pause};
 pub use program::{LEASHED, leash};
 use settings::Settings;
 
-/// Before it is started again: at first, and at most.
+/// The first and the longest delay before PgBouncer is restarted.
 const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// After this time an end counts as the first.
+/// After PgBouncer has run for this long, the restart delay is reset.
 const STEADY: Duration = Duration::from_secs(60);
-/// Between two looks at one that is starting.
+/// How often a starting PgBouncer is checked for readiness.
 const STARTING: Duration = Duration::from_millis(50);
-/// Time for the last lines of one that has ended.
+/// How long to wait for each remaining log line after PgBouncer has exited.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Before a session that has ended is opened again: at first, and at most. A new cluster has the role a moment after its primary.
+/// The first and the longest delay before the pooler's own session is reopened. In a new cluster, its role appears shortly after the primary.
 const PRESENCE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 /// How long to sleep when nothing is scheduled.
 const NEVER: Duration = Duration::from_secs(86_400);
 
-/// One pooler, and what it goes by.
+/// Supervises one PgBouncer.
 pub(crate) struct Pooler {
-    /// The configuration, which a SIGHUP has read again.
+    /// The configuration. A SIGHUP reloads it.
     pub(crate) loaded: Loaded,
-    /// The router's listener for it.
+    /// The address of the router's listener for PgBouncer.
     pub(crate) server: SocketAddr,
     /// What the router knows of the primary.
     pub(crate) primary: watch::Receiver<Primary>,
-    /// SIGHUP.
+    /// The stream of SIGHUP signals.
     pub(crate) hangups: tokio::signal::unix::Signal,
 }
 
 impl Pooler {
-    /// Keeps it running, for ever.
+    /// Keeps PgBouncer running. Never returns.
     pub(crate) async fn run(mut self) {
         let (mut wait, mut is_first) = (AGAIN.0, true);
         loop {
             let started = clock::now();
             match self.serve().await {
-                // Other settings, for which it has to be started anew.
+                // PgBouncer was stopped because its new settings need a restart.
                 Ok(()) => continue,
                 Err(error) => {
                     if clock::now().since(started) >= STEADY {
                         wait = AGAIN.0;
                     }
                     let (error, seconds) = (causes::line(&error), wait.as_secs_f32());
-                    // What the first attempt lacks may be about to come: a port that a predecessor has, passwords that the member makes.
+                    // The first failure may be temporary: a predecessor may still hold the port, or the member may still be generating passwords.
                     if std::mem::take(&mut is_first) {
                         tracing::info!("no pooler yet: {error}");
                     } else {
@@ -105,7 +105,7 @@ impl Pooler {
         settings.context("pooler.listen is not set")
     }
 
-    /// Takes up the configuration as it is now; a faulty one changes nothing.
+    /// Reloads the configuration. An invalid one is logged and ignored.
     fn read_again(&mut self) {
         match self.loaded.reload() {
             Ok(loaded) => self.loaded = loaded,
@@ -113,7 +113,7 @@ impl Pooler {
         }
     }
 
-    /// From its start to its end. Fine: it was ended for other settings.
+    /// Runs PgBouncer from its start to its exit. Returns `Ok` if it was stopped to apply new settings.
     async fn serve(&mut self) -> anyhow::Result<()> {
         let mut settings = self.settings()?;
         let (program, title) = program::find().await?;
@@ -181,7 +181,7 @@ impl Pooler {
                         child.kill().await?;
                         return Ok(());
                     }
-                    // Also for the same settings: certificates may have been renewed.
+                    // Reload even if the settings are unchanged, because certificates may have been renewed.
                     home.write(&wanted, self.server)?;
                     process.signal(Signal::HUP)?;
                     presence.set(show_presence(wanted.own_session(&home.0)));
@@ -192,7 +192,8 @@ impl Pooler {
     }
 }
 
-/// Keeps a session of the pooler's own, for ever: whoever is about to stop the server sees by it that there is a pooler, and that it has paused.
+/// Keeps a session of the pooler's own open for ever. By this session, an agent that is about to stop the server sees that there is a pooler and
+/// whether it has paused.
 async fn show_presence(session: tokio_postgres::Config) -> Infallible {
     let mut wait = PRESENCE.0;
     loop {
@@ -218,7 +219,7 @@ fn announce(title: &str, settings: &Settings, home: &Home) {
     }
 }
 
-/// The signals do what `PAUSE` and `RESUME` do on its console.
+/// Pauses or resumes PgBouncer. The signals do what `PAUSE` and `RESUME` do on its console.
 fn give(order: AdminCommand, primary: Primary, process: &Process) {
     let (signal, what) = match (order, primary) {
         (AdminCommand::Pause, _) => (Signal::USR1, "clients wait: the primary is about to stop"),
@@ -236,11 +237,11 @@ fn give(order: AdminCommand, primary: Primary, process: &Process) {
     }
 }
 
-/// The directory of its files and its socket, which nobody else may enter. It goes with the pooler.
+/// The private directory for PgBouncer's files and socket. It is deleted on drop.
 struct Home(PathBuf);
 
 impl Home {
-    /// In memory, as a rule; a path must be short enough for a socket.
+    /// Creates the directory in the first usable location. That is usually in memory, and its path must be short enough for a socket.
     fn prepare(settings: &Settings) -> anyhow::Result<Home> {
         let listen = settings.listen();
         let port = listen.port.unwrap_or_default();
@@ -271,7 +272,7 @@ impl Home {
         self.0.join("pgbouncer.ini")
     }
 
-    /// Whether it listens: this comes last.
+    /// Whether PgBouncer's Unix socket exists. PgBouncer creates it last, so it is listening by then.
     fn has_socket(&self, settings: &Settings) -> bool {
         let port = settings.listen().port.unwrap_or_default();
         self.0.join(format!(".s.PGSQL.{port}")).exists()
@@ -287,12 +288,12 @@ impl Home {
 
 impl Drop for Home {
     fn drop(&mut self) {
-        // There is a password in it.
+        // The directory contains a password.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// Makes a directory for this user alone, or finds that it is there.
+/// Creates a directory that only this user can access, or checks that an existing one is such a directory.
 fn own_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}

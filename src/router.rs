@@ -1,10 +1,11 @@
-//! One address that follows the primary, and one for replicas: a router of TCP connections that knows of a failover when the members do.
+//! A TCP router with one address that follows the primary and one for the replicas. It learns of a failover as soon as the members do.
 //!
-//! A process of its own. Beside an agent PID 1 starts it and starts it again; it runs on while the agent does not, and holds up nothing that
-//! keeps the lease. Two threads: this one hears the members (`follow`) and works out where connections go (`routing`, which is pure), the
-//! other carries them (`forward`) and knows nothing else. What clients and servers say to each other passes through as it is, but for two
-//! things: a server that is starting or stopping does not get to say so to a new client while another may come, and whoever loses a server
-//! is told why, if nothing is encrypted (`protocol`).
+//! The router is a separate process. Beside an agent, init starts and restarts it. It keeps running while the agent is down, and never delays
+//! anything that keeps the lease. It has two threads. The main thread receives the members' reports (`follow`) and computes the routes (`routing`,
+//! which is pure). The other thread only forwards connections (`forward`).
+//!
+//! Traffic passes through unchanged, with two exceptions on unencrypted connections (`protocol`). The refusal of a server that is starting or
+//! stopping is withheld from a new client while another server may become available. A client that loses its server is sent the reason.
 
 mod cancel;
 pub mod figures;
@@ -43,17 +44,17 @@ use forward::{Forwarder, Limits};
 use routing::{Port, Rules};
 use status::{Known, Status};
 
-/// Descriptors for everything but sessions.
+/// The file descriptors that are reserved for everything except sessions.
 const OTHER_DESCRIPTORS: usize = 128;
-/// Between two looks at the figures.
+/// How often the counters are checked for changes to send to the agent.
 const SHOW: Duration = clock::BEAT.saturating_mul(4);
-/// So many of them later figures that have not changed are handed over again.
+/// Unchanged counters are sent again after this many checks.
 const SHOW_AGAIN: u32 = 8;
-/// How readily the kernel ends this process when memory is short: before PostgreSQL and the agent.
+/// The router's `oom_score_adj`. When memory is short, the kernel kills the router before PostgreSQL and the agent.
 const EXPENDABLE: &str = "500";
 
-/// What the router beside an agent depends on: another text, another router. `None`: none is wanted. Behind a space is what its pooler
-/// depends on, for which a SIGHUP is enough.
+/// Returns a hash of the settings of the router beside an agent, or `None` if no router is configured. If it changes, the router must be restarted.
+/// With a pooler, a space and a hash of the pooler's settings follow. A change in that part needs only a SIGHUP.
 #[must_use]
 pub fn fingerprint(config: &Config) -> Option<String> {
     use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -93,7 +94,7 @@ pub fn fingerprint(config: &Config) -> Option<String> {
 /// Runs the router of a member until SIGTERM or SIGINT, or until init is gone.
 ///
 /// # Errors
-/// A configuration that cannot be used (then the error is [`config::Faults`]), a port that cannot be had.
+/// Fails with [`config::Faults`] if the configuration is invalid, and with another error if a port cannot be bound.
 pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))?;
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", EXPENDABLE) {
@@ -101,18 +102,18 @@ pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyho
     }
     let loaded = Config::load_for(Purpose::Client, path, environment)?;
     let mut config = loaded.config.clone();
-    // The agent has the file for itself.
+    // Only the agent writes to the log file.
     config.log.dir = None;
     let seeds = BTreeSet::from([config.local_api_url()]);
     let agent = config.local_api_url();
     run(&config, &config.router, seeds, Some(agent), loaded)
 }
 
-/// `howdah router`: runs beside no member until SIGTERM or SIGINT. It finds the cluster as `patronictl` does, or through some members'
-/// REST API.
+/// `howdah router`: runs a router without a member until SIGTERM or SIGINT. It finds the cluster as `patronictl` does, or through the REST API of the
+/// configured members.
 ///
 /// # Errors
-/// As [`beside_agent`].
+/// Fails like [`beside_agent`].
 pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
     let loaded = Config::load_for(Purpose::Client, path, environment)?;
     let config = loaded.config.clone();
@@ -157,7 +158,7 @@ fn api_url(member: &str) -> String {
     }
 }
 
-/// `agent`: the REST API that shows the figures. `loaded`: what the pooler goes by.
+/// Runs the router. `agent` is the URL of the REST API that publishes its counters. `loaded` is the configuration for the pooler.
 fn run(
     config: &Config,
     settings: &config::Router,
@@ -180,7 +181,7 @@ fn run(
             listeners.push((port, listener));
         }
     }
-    // The pooler has its own listener: whatever else there is, it reaches the primary, and nobody but this machine comes in there.
+    // The pooler gets its own listener, which reaches the primary whichever other ports are configured. It is open only to this machine.
     let mut server = None;
     if config.pooler.listen.is_some() {
         let listener = open(&HostPort {
@@ -246,7 +247,7 @@ fn run(
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        // Left alone it would end the process, and every session with it.
+        // Without a handler, SIGHUP would end the process and every session with it.
         let hangups = signal(SignalKind::hangup())?;
         let pooler = server.map(|server| Pooler {
             loaded,
@@ -271,7 +272,7 @@ fn run(
     outcome
 }
 
-/// The port at which a router beside no member says how it is. It does without one that nobody has asked for.
+/// Opens the status port of a router without a member. Failing to bind it is an error only if the port was configured explicitly.
 fn open_page(settings: &config::Router) -> anyhow::Result<Option<TcpListener>> {
     let address = settings.status_address();
     let listener = listen::bind(&address.to_string(), 0);
@@ -286,7 +287,7 @@ fn open_page(settings: &config::Router) -> anyhow::Result<Option<TcpListener>> {
     }
 }
 
-/// Has a pooler, if one is wanted, for ever.
+/// Runs the pooler, if one is configured. Never returns.
 async fn pool(pooler: Option<Pooler>) {
     match pooler {
         Some(pooler) => pooler.run().await,
@@ -294,7 +295,7 @@ async fn pool(pooler: Option<Pooler>) {
     }
 }
 
-/// Says how this router is, for ever.
+/// Serves the status page, metrics and health checks. Never returns.
 async fn serve(status: Status, page: Option<TcpListener>) {
     match page.map(tokio::net::TcpListener::from_std) {
         Some(Ok(listener)) => status.serve(listener).await,
@@ -304,7 +305,7 @@ async fn serve(status: Status, page: Option<TcpListener>) {
     std::future::pending().await
 }
 
-/// Hands the figures to the agent's REST API whenever they have changed, for ever.
+/// Sends the counters to the agent's REST API whenever they have changed. Never returns.
 async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
     let Some(agent) = agent else {
         return std::future::pending().await;
@@ -313,7 +314,7 @@ async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
     for look in 0_u32.. {
         tokio::time::sleep_until(clock::beat(SHOW)).await;
         let counters = figures.counters();
-        // An agent that has been started anew knows none.
+        // Unchanged counters are repeated now and then, because a restarted agent has none.
         if shown.as_ref() == Some(&counters) && look % SHOW_AGAIN != 0 {
             continue;
         }
@@ -333,7 +334,7 @@ async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
     }
 }
 
-/// As whoever only reads.
+/// The identity of a store client that only reads.
 fn identity(config: &Config) -> Identity {
     let timings = config::Dynamic::default();
     Identity {
@@ -345,7 +346,7 @@ fn identity(config: &Config) -> Identity {
     }
 }
 
-/// Clients may be silent for hours, and may be away for a while; one whose host is gone is noticed after some minutes.
+/// Opens a listener for clients. A client may be idle for hours or briefly unreachable. Keepalives detect a dead host after a few minutes.
 fn open(address: &config::HostPort) -> anyhow::Result<TcpListener> {
     let listener = listen::bind(&address.to_string(), 0)?;
     sockopt::set_tcp_nodelay(&listener, true)?;
@@ -356,7 +357,7 @@ fn open(address: &config::HostPort) -> anyhow::Result<TcpListener> {
     Ok(listener)
 }
 
-/// How many clients there may be: fewer than wanted where the process may not have two descriptors for each.
+/// Returns the limit on clients. It is lower than `wanted` if the process cannot get two file descriptors for each.
 fn connections(wanted: usize) -> usize {
     let needed = (wanted * 2 + OTHER_DESCRIPTORS) as u64;
     let mut limit = getrlimit(Resource::Nofile);

@@ -1,10 +1,10 @@
-//! When clients are held back: while the primary ends its sessions in order to stop, until there is one that goes on.
+//! Decides when PgBouncer holds clients back: from when the primary drains its sessions before a stop until a primary serves again.
 
 use std::time::Duration;
 
 use crate::types::Moment;
 
-/// No pause is longer. Who stops without a successor is no reason to keep clients waiting for ever; they get an error then, from the router.
+/// The longest pause. Clients must not wait for ever if a primary stops without a successor. They then get an error from the router.
 const LONGEST: Duration = Duration::from_secs(30);
 
 /// What is known of the primary.
@@ -14,32 +14,32 @@ pub(crate) enum Primary {
     #[default]
     Absent,
     Serves,
-    /// It is about to stop, and waits for its sessions to end.
+    /// The primary is about to stop, and waits for its sessions to end.
     Drains,
 }
 
-/// What to tell PgBouncer.
+/// A command for PgBouncer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdminCommand {
-    /// Let go of the server as soon as no transaction is open, and let clients wait.
+    /// Release each server connection once its transaction has ended, and make clients wait.
     Pause,
     Resume,
 }
 
-/// What PgBouncer was told last.
+/// The pause state, according to the last command sent to PgBouncer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Pause {
     /// PgBouncer is not paused.
     #[default]
     Off,
-    /// To pause, at this moment.
+    /// PgBouncer was paused at this moment.
     Since(Moment),
-    /// To go on, although no other primary had come: it is not paused again for the same one.
+    /// The pause timed out and PgBouncer was resumed. It is not paused again until a primary has served.
     Over,
 }
 
 impl Pause {
-    /// What is to be told, if anything.
+    /// Advances the state, and returns the command to send, if any.
     pub(super) fn next(&mut self, primary: Primary, now: Moment) -> Option<AdminCommand> {
         let (next, order) = match (*self, primary) {
             (Pause::Off, Primary::Drains) => (Pause::Since(now), Some(AdminCommand::Pause)),
@@ -54,7 +54,7 @@ impl Pause {
         order
     }
 
-    /// When it ends at the latest.
+    /// When the current pause times out, if there is one.
     pub(super) fn ends(self) -> Option<Moment> {
         match self {
             Pause::Since(since) => Some(since + LONGEST),
@@ -67,7 +67,7 @@ impl Pause {
 mod tests {
     use super::*;
 
-    /// Each line: the second, what is known of the primary then, and what PgBouncer is told.
+    /// Each step has the time in seconds, the state of the primary, and the expected command.
     fn check(story: &[(u64, Primary, Option<AdminCommand>)]) {
         let mut pause = Pause::default();
         for (second, primary, order) in story {

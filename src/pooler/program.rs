@@ -1,4 +1,4 @@
-//! PgBouncer's program: where it is, what it can, how it is started, and what it says.
+//! The PgBouncer binary: finding it, checking its version, starting it, and relaying its log.
 
 use std::path::{Path, PathBuf};
 
@@ -10,15 +10,15 @@ use crate::config::env::search_path;
 use crate::postgres::process::binaries::{self, ChildKind};
 
 const NAME: &str = "pgbouncer";
-/// Debian puts it where only root looks.
+/// Debian installs PgBouncer here, which is only in root's `PATH`.
 const PACKAGED: &str = "/usr/sbin";
-/// From this version on it keeps the statements that clients prepare, and looks users up in one database for all.
+/// The oldest supported version. It is the first to keep clients' prepared statements and to look up users in one database for all.
 const OLDEST: (u32, u32) = (1, 21);
 
-/// The argument of `howdah router` that makes it PgBouncer. Between the two, not for people.
+/// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
 pub const LEASHED: &str = "--become-pooler";
 
-/// The program, and what it calls itself.
+/// Finds PgBouncer and checks its version. Returns its path and the first line of `--version`.
 pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
     let mut places = search_path().into_iter().chain([PathBuf::from(PACKAGED)]);
     let Some(program) = places.find_map(|place| Some(place.join(NAME)).filter(|it| it.is_file()))
@@ -43,14 +43,14 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
     }
 }
 
-/// Of `PgBouncer 1.24.1`.
+/// Parses the major and minor version from a title such as `PgBouncer 1.24.1`.
 fn version(title: &str) -> Option<(u32, u32)> {
     let mut numbers = title.split_whitespace().nth(1)?.split('.');
     let mut number = || numbers.next()?.parse().ok();
     Some((number()?, number()?))
 }
 
-/// What starts it with this configuration: this very program first, which sees to it that it ends with whoever started it.
+/// Builds the command that starts PgBouncer. It runs Howdah's own binary first, which ensures that PgBouncer dies with the router.
 pub(super) fn command(program: &Path, configuration: &Path) -> Command {
     let mut command = binaries::command("/proc/self/exe", ChildKind::Tool);
     command
@@ -61,24 +61,24 @@ pub(super) fn command(program: &Path, configuration: &Path) -> Command {
     command
 }
 
-/// Prepares this process for becoming PgBouncer. `parent`: the pid of the one that started it.
+/// Prepares this process to become PgBouncer. `parent` is the PID of the router that started it.
 ///
 /// # Errors
-/// That one is gone already.
+/// Fails if that router has already exited, or if the death signal or the limit of open files cannot be set.
 pub fn leash(parent: &str) -> anyhow::Result<()> {
-    // Asked to end it would wait for its clients.
+    // Use SIGKILL, because on SIGTERM PgBouncer would wait for its clients.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let above = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().to_string());
     if above.as_deref() != Some(parent) {
         bail!("the router that wanted a pooler is gone");
     }
-    // One for each client and each connection to the server; it does not ask for more by itself.
+    // PgBouncer needs a descriptor for each client and each server connection, and does not raise the limit itself.
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("raise the limit of open files")
 }
 
-/// Whether it waits for the signals that pause it: one that comes earlier would end it.
+/// Whether PgBouncer has installed its handlers for the pause and resume signals. An earlier signal would kill it.
 pub(super) fn takes_orders(pid: i32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
@@ -87,7 +87,7 @@ pub(super) fn takes_orders(pid: i32) -> bool {
     caught.is_some_and(|caught| orders.iter().all(|order| caught & order != 0))
 }
 
-/// Passes a line of its log on to ours.
+/// Copies a line of PgBouncer's log to the router's log.
 pub(super) fn pass_on(line: &str) {
     // 2026-01-31 12:00:00.000 UTC [77] WARNING text
     let said = line.split_once("] ").map_or(line, |(_, said)| said);

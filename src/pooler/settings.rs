@@ -1,4 +1,4 @@
-//! What PgBouncer is told: its configuration, and the file with the password of the role that looks users up.
+//! PgBouncer's configuration file, and the file with the password of the role that looks up users.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,24 +8,24 @@ use std::time::Duration;
 use crate::config::{HostPort, Pooler, Secret};
 use crate::postgres::pooler::{LOOK_UP, ROLE};
 
-/// What holds unless somebody says otherwise.
+/// Defaults that the user's parameters override.
 const PRESETS: [(&str, &str); 7] = [
     ("pool_mode", "transaction"),
-    // Without it the statements that drivers prepare fail in this mode.
+    // Without this, the statements that drivers prepare fail in transaction mode.
     ("max_prepared_statements", "200"),
-    // pgjdbc sends it, and the server's own value suits it.
+    // pgjdbc sends this parameter, and the server's own value works for it.
     ("ignore_startup_parameters", "extra_float_digits"),
-    // The router lets a connection wait until there is a server, so that one that fails is worth another try.
+    // The router holds a connection until there is a server, so a failed one can be retried soon.
     ("server_login_retry", "1"),
     ("log_connections", "0"),
     ("log_disconnections", "0"),
     ("log_stats", "0"),
 ];
 
-/// How much longer a connection to the server may take than the router lets it wait for one.
+/// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Settings that PgBouncer takes up only when it starts.
+/// Settings that PgBouncer reads only at start-up.
 const FOR_LIFE: [&str; 14] = [
     "disable_pqexec",
     "job_name",
@@ -43,18 +43,18 @@ const FOR_LIFE: [&str; 14] = [
     "user",
 ];
 
-/// One pooler as it is to run.
+/// The settings with which PgBouncer is to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Settings {
     listen: HostPort,
-    /// Where users are looked up. PgBouncer has it under the role's name as well.
+    /// The database in which users are looked up. PgBouncer also serves it under the name of the look-up role.
     database: String,
     all: BTreeMap<String, String>,
     password: Secret,
 }
 
 impl Settings {
-    /// `None`: there is to be none. `database`: where the role may look users up. `wait`: how long the router lets a connection wait.
+    /// Returns `None` if no pooler is configured. `database` is where users are looked up. `wait` is how long the router lets a connection wait.
     pub(super) fn new(
         pooler: &Pooler,
         database: &str,
@@ -92,7 +92,7 @@ impl Settings {
         })
     }
 
-    /// Where clients come in.
+    /// The address on which PgBouncer listens for clients.
     pub(super) fn listen(&self) -> &HostPort {
         &self.listen
     }
@@ -102,12 +102,13 @@ impl Settings {
         self.all["pool_mode"] != "session"
     }
 
-    /// Whether PgBouncer has to be started anew to follow these.
+    /// Whether PgBouncer must be restarted to change from `before` to these settings.
     pub(super) fn need_restart(&self, before: &Settings) -> bool {
         (FOR_LIFE.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
     }
 
-    /// A session of its role's by this socket directory. While there is one, PgBouncer keeps a connection of that role to the server.
+    /// The parameters for a session of the look-up role through the socket in `home`. While that session is open, PgBouncer keeps a server connection
+    /// of that role.
     pub(super) fn own_session(&self, home: &Path) -> tokio_postgres::Config {
         let mut session = tokio_postgres::Config::new();
         session.host_path(home);
@@ -117,7 +118,7 @@ impl Settings {
         session
     }
 
-    /// The configuration file. `home`: the directory of its files and its socket. `server`: the router's listener for it.
+    /// Renders the configuration file. `home` is the directory of PgBouncer's files and socket. `server` is the router's listener for PgBouncer.
     pub(super) fn configuration(&self, home: &Path, server: SocketAddr) -> String {
         let (home, host, port) = (home.display(), server.ip(), server.port());
         let database = self.database.replace('\'', "''");
@@ -130,14 +131,14 @@ impl Settings {
         text
     }
 
-    /// The file of users. Whoever is not in it is looked up.
+    /// Renders the `auth_file`. Users that it does not list are looked up in the database.
     pub(super) fn users(&self) -> String {
         let password = self.password.expose().replace('"', "\"\"");
         format!("\"{ROLE}\" \"{password}\"\n")
     }
 }
 
-/// The name of the file of users.
+/// The name of the `auth_file`.
 pub(super) const USERS: &str = "users.txt";
 
 #[cfg(test)]

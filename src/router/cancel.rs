@@ -1,5 +1,5 @@
-//! Requests to cancel a query. Each comes on a connection of its own and names no server, only a secret that one of them knows: all that may
-//! be meant get it, and those that do not know the secret do nothing.
+//! Query cancellation. A cancel request arrives on its own connection and names no server, only a secret key that one server knows. It is sent to
+//! every server that could be meant, and those that do not know the key ignore it.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -7,22 +7,23 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Requests on their way to one server at once; more are dropped, as on a network.
+/// The limit on requests in flight to one server. Further requests are dropped, as a network might drop them.
 const AT_ONCE: usize = 32;
-/// Time for one server to accept, and to do what is asked.
+/// The timeout for a server to accept the connection, and again for it to handle the request.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Of a thread, which has little to do.
+/// The stack size of a delivery thread, which needs little.
 const STACK: usize = 128 << 10;
 
-/// Carry requests, each on a short-lived thread: a server that hangs holds up none that is for another.
+/// Delivers cancel requests, each on a short-lived thread, so that a hung server does not delay the requests for another.
 #[derive(Default)]
 pub(super) struct CancelRequests {
-    /// By a server's first address; each request on its way has a share.
+    /// The requests in flight, by a server's first address. Each request holds a clone of the `Arc`.
     busy: BTreeMap<SocketAddr, Arc<()>>,
 }
 
 impl CancelRequests {
-    /// `servers`: the addresses of each. Whoever asked waits until the connection ends; by then the request has arrived.
+    /// Sends `request` to `servers`, each given as a list of its addresses. The client waits for its connection to close, which happens once all
+    /// deliveries have ended.
     pub(super) fn send(
         &mut self,
         client: TcpStream,
@@ -58,7 +59,7 @@ impl CancelRequests {
     }
 }
 
-/// To the first of the server's addresses that answers.
+/// Sends the request to the first of the server's addresses that accepts a connection.
 fn deliver(addresses: &[SocketAddr], request: &[u8]) -> io::Result<()> {
     let mut failure = io::Error::from(ErrorKind::AddrNotAvailable);
     for address in addresses {
@@ -66,7 +67,7 @@ fn deliver(addresses: &[SocketAddr], request: &[u8]) -> io::Result<()> {
             Ok(mut server) => {
                 server.set_read_timeout(Some(PATIENCE))?;
                 server.write_all(request)?;
-                // It closes the connection when it has done what was asked.
+                // The server closes the connection when it has handled the request.
                 return server.read(&mut [0]).map(drop);
             }
             Err(error) => failure = error,

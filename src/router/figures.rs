@@ -1,4 +1,4 @@
-//! What a router counts, and how it tells its agent, whose REST API shows it.
+//! The router's counters, and the form in which it sends them to its agent, whose REST API publishes them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,14 +13,14 @@ use super::routing::Port;
 pub(super) enum Ending {
     /// The client left.
     Client,
-    /// The server ended it.
+    /// The server closed the connection.
     Server,
-    /// Its server is not the one any more that the port leads to.
+    /// The port no longer leads to the session's server.
     Deposed,
-    /// No server was there in time.
+    /// No server became available in time.
     NoServer,
     TooMany,
-    /// The network, or a client that does not speak.
+    /// A network failure, or a client that stayed silent.
     Broken,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Counts {
     pub(super) waiting: AtomicU64,
     /// Connections that had to wait for a server.
     pub(super) waited: AtomicU64,
-    /// How long all of them did.
+    /// The total time that connections have waited.
     pub(super) waited_micros: AtomicU64,
     ended: [AtomicU64; Ending::ALL.len()],
 }
@@ -70,7 +70,7 @@ impl Counts {
     }
 }
 
-/// Of both; written by one thread, read by others.
+/// The counters of both ports. One thread writes them, and others read them.
 #[derive(Debug, Default)]
 pub(super) struct Figures {
     primary: Counts,
@@ -93,17 +93,17 @@ impl Figures {
     }
 }
 
-/// The figures of both ports at one moment: the body of `POST /router`.
+/// A snapshot of the counters of both ports: the body of `POST /router`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RouterCounters {
-    /// Where connections reach the primary.
+    /// The counters of the port for the primary.
     pub primary: PortCounters,
-    /// Where they reach a replica.
+    /// The counters of the port for replicas.
     pub replica: PortCounters,
 }
 
 impl RouterCounters {
-    /// In Prometheus' text format; `labels` come before those of a port, with a comma behind each.
+    /// Renders the counters in Prometheus' text format. `labels` precede the port's label, and each must end with a comma.
     #[must_use]
     pub fn metrics(&self, labels: &str) -> String {
         let ports = [("primary", &self.primary), ("replica", &self.replica)];
@@ -162,7 +162,7 @@ impl RouterCounters {
     }
 }
 
-/// The figures of one port.
+/// A snapshot of the counters of one port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 // The API repeats this name in its answer to a malformed body.
 #[serde(expecting = "struct PortTally")]
@@ -173,9 +173,9 @@ pub struct PortCounters {
     pub open: u64,
     /// Open connections that wait for a server.
     pub waiting: u64,
-    /// Connections that had to wait, the waiting ones not included.
+    /// Connections that had to wait for a server, not counting those that are still waiting.
     pub waited: u64,
-    /// How long all of them did.
+    /// The total time that connections have waited, in milliseconds.
     pub waited_millis: u64,
     /// Ended connections by reason.
     pub ended: BTreeMap<String, u64>,

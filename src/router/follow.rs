@@ -1,7 +1,7 @@
-//! Hears what members say, from all of them at once, and tells the forwarding thread where connections go.
+//! Receives the reports of all members at once, and sends the resulting routes to the forwarding thread.
 //!
-//! Nobody is asked in intervals: each member that speaks our REST API sends its report when it changes. One that cannot be heard is tried
-//! again, and what it said last still counts.
+//! Reports are not polled: each Howdah member streams its report whenever it changes. An unreachable member is retried, and its last report still
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -21,41 +21,41 @@ use super::report::{self, Report, Seen};
 use super::routing::{Backend, Routes, RoutingState, Rules, STORE};
 use super::status::Known;
 
-/// Pause before a member is tried again that cannot be heard.
+/// The pause before an unreachable member is tried again.
 const AGAIN: Duration = Duration::from_millis(250);
-/// A watch that hangs tells as little as one that has nothing to tell: the store is read after that, news or not.
+/// The store is read again after this time even without a notification, because a hung watch looks the same as a quiet one.
 const READ_AGAIN: Duration = Duration::from_secs(10);
-/// Between two questions whose an address is.
+/// How often to ask which member answers at an address that streams no reports.
 const WHOSE: Duration = Duration::from_secs(2);
-/// Time for a member to end sessions: they are named again in the next round.
+/// The timeout for a member to end idle sessions. The sessions that remain are named again in a later round.
 const END: Duration = Duration::from_secs(2);
-/// Time to look a name up, or to hear whose an address is.
+/// The timeout for resolving a host name, or for asking which member answers at an address.
 const LOOK_UP: Duration = Duration::from_secs(5);
 
-/// What there is to hear.
+/// An event for the follower's loop.
 enum News {
-    /// Somebody speaks there, who may have been started anew, under another address.
+    /// A member's stream has connected. The member may have been restarted with another IP address.
     Voice,
     Report(String, Report),
-    /// The store's; `None`: it does not answer.
+    /// A snapshot of the store, or `None` if the store does not answer.
     Store(Option<Seen>),
-    /// Nobody speaks at this address.
+    /// The stream from this URL has ended or cannot be opened.
     Silence(String),
-    /// Who answers at this address, where nobody tells anything by itself.
+    /// The identity of the member at a URL that streams no reports.
     Owner(String, Introduction),
-    /// Where a name leads; empty: nowhere.
+    /// The addresses of a host name. Empty if the lookup failed.
     Address((String, u16), Vec<SocketAddr>),
 }
 
-/// Whom to follow, and how.
+/// Follows the members' reports and publishes the routes.
 pub(super) struct Follower {
-    /// The cluster; empty: that of whoever speaks.
+    /// The cluster's name. If it is empty, it is taken from the members' reports.
     pub(super) scope: String,
-    /// REST addresses of some members; they know the others.
+    /// The REST URLs of some members, through which the others are found.
     pub(super) seeds: BTreeSet<String>,
-    /// The store that knows them, where this is nobody's neighbour.
+    /// The store, through which the members are found if there are no seeds.
     pub(super) store: Option<Store>,
-    /// The agent beside this router.
+    /// The REST URL of the agent beside this router.
     pub(super) agent: Option<String>,
     pub(super) client: Client,
     pub(super) rules: Rules,
@@ -66,7 +66,7 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Follows for ever, and does what the forwarding thread requests.
+    /// Follows the members for ever, and serves the requests of the forwarding thread.
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
         let (sender, mut news) = mpsc::unbounded_channel();
         let judge = (self.store.is_some().then(|| STORE.to_owned())).or_else(|| self.agent.clone());
@@ -161,7 +161,7 @@ fn take(news: News, routing: &mut RoutingState, names: &mut Names) {
     }
 }
 
-/// Has a member end those of these sessions that are idle. One that runs Patroni, or does not know this router, leaves them as they are.
+/// Asks a member to end those of `sessions` that are idle. A member that runs Patroni, or does not know this router, leaves them open.
 async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
     let body = report::readers_text(&sessions);
     let call = member.call(Method::DELETE, &url, "router", Some(&body), END);
@@ -196,7 +196,7 @@ fn log_change(before: &Routes, after: &Routes) {
     }
 }
 
-/// Reads the store whenever it says that something has changed.
+/// Reads the store whenever it reports a change.
 async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
     let mut changes = store.changes();
     let mut complaint = None;
@@ -233,7 +233,7 @@ async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
     }
 }
 
-/// Hears one member for ever. One that does not speak by itself, as Patroni's, is asked now and then whose it is.
+/// Receives one member's reports for ever. If the member streams none, as with Patroni, asks it for its identity now and then.
 async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<News>) {
     let (mut complaint, mut asked) = (None, None);
     loop {
@@ -271,7 +271,7 @@ async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<News>) 
     }
 }
 
-/// Where names lead. They are looked up beforehand: a failover does not wait for a name server.
+/// A cache of resolved host names. Names are resolved in advance, so that a failover does not wait for a name server.
 struct Names {
     known: BTreeMap<(String, u16), Vec<SocketAddr>>,
     asked: BTreeSet<(String, u16)>,
@@ -315,7 +315,7 @@ impl Names {
                 Err(_) => Vec::new(),
             };
             if found.is_empty() {
-                // It will be asked for again at once.
+                // Delay the empty result, because the name is looked up again as soon as it arrives.
                 tokio::time::sleep(AGAIN).await;
             }
             let _ = news.send(News::Address(name, found));
@@ -329,7 +329,7 @@ impl Names {
         }
     }
 
-    /// What was known stays when nothing is found.
+    /// Records the result of a lookup. An empty result keeps the previous addresses.
     fn learn(&mut self, name: (String, u16), addresses: Vec<SocketAddr>) {
         self.asked.remove(&name);
         if !addresses.is_empty() {

@@ -1,7 +1,7 @@
-//! The thread that carries connections. It knows nothing of the cluster but the [`Routes`] that it is told, and asks nobody.
+//! The thread that forwards connections. It knows nothing of the cluster except the [`Routes`] that it is sent, and makes no queries.
 //!
-//! One epoll set, told of edges: each descriptor is registered once, and a query and its answer cost one read and one write each. Memory is
-//! bounded by the limit of connections, since of what a slow reader has not taken no more than one buffer is kept.
+//! It uses one edge-triggered epoll set. Each descriptor is registered once, and a query and its answer cost one read and one write each. The
+//! connection limit bounds the memory, because at most one buffer is kept for a slow reader.
 
 mod closing;
 mod entrance;
@@ -30,18 +30,18 @@ use super::session::{Carried, End, Session, Stage};
 use super::table::{Key, Table};
 use rounds::ROUND;
 
-/// Read at once, and kept at most of what a slow reader has not taken.
+/// The size of one read, and so the most that is kept for a slow reader.
 const BUFFER: usize = 64 << 10;
 /// Time for a server to accept a connection, before another of its addresses or another server is tried.
 const CONNECTING: Duration = Duration::from_secs(1);
-/// Pause before a server is tried again that refused.
+/// The pause before a server that refused is tried again.
 const AGAIN: Duration = Duration::from_millis(50);
-/// From this many servers on that close without an answer, the time spent on them counts as the client's waiting time.
+/// Once this many connections to servers have closed without an answer, the time spent on them counts as the client's waiting time.
 const LOST: u8 = 3;
-/// Time after which a host that answers nothing is gone, unless the cluster knows it earlier.
+/// A host that answers nothing for this long counts as gone, unless the cluster reports that earlier.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 
-/// What it may do.
+/// The limits of the forwarding thread.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     /// How long a new connection waits for a server.
@@ -52,7 +52,7 @@ pub(super) struct Limits {
     pub(super) silence: Duration,
 }
 
-/// The way to tell it where connections go.
+/// Sends new routes to the forwarding thread and wakes it.
 #[derive(Debug, Clone)]
 pub(super) struct RouteSender {
     news: mpsc::Sender<Routes>,
@@ -61,22 +61,22 @@ pub(super) struct RouteSender {
 
 impl RouteSender {
     pub(super) fn tell(&self, routes: Routes) {
-        // It only ends with the process.
+        // The forwarding thread ends only with the process, so errors can be ignored.
         let _ = self.news.send(routes);
         let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
     }
 }
 
-/// What this thread leaves to others.
+/// Work that the forwarding thread delegates to the main thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ForwarderRequest {
-    /// To look again where this member is: it cannot be reached where it is said to be.
+    /// Resolve this member's host name again, because the member is unreachable at its known addresses.
     Find(MemberName),
-    /// To end those of these sessions that this member's server has nothing to do for, by the address that it sees.
+    /// Ask this member to end those of these sessions that are idle. Each is identified by the client address that the server sees.
     EndIdle(MemberName, Vec<SocketAddr>),
 }
 
-/// In the place of a session's number: the listener with that index could not accept a connection.
+/// The key number that marks a timer of a listener instead of a session. The listener at index `place` failed to accept and is tried again.
 const LISTENER: u32 = 0;
 
 /// Whose socket an event is about.
@@ -86,7 +86,7 @@ enum Side {
     Server,
 }
 
-/// What an event is about, as the kernel keeps it.
+/// The source of an epoll event, which is encoded in the event's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Bell,
@@ -95,7 +95,7 @@ enum Source {
 }
 
 impl Source {
-    /// Sessions have numbers from 1 on.
+    /// Encodes the source. Session numbers start at 1, so 0 is free for the other sources.
     fn data(self) -> epoll::EventData {
         epoll::EventData::new_u64(match self {
             Source::Bell => 0,
@@ -135,26 +135,26 @@ pub(super) struct Forwarder {
     limits: Limits,
     figures: Arc<Figures>,
     sessions: Table,
-    /// Sessions that count as clients.
+    /// The number of sessions that count against the client limit.
     clients: usize,
-    /// Sessions in the order in which something is due.
+    /// The pending timers, earliest first.
     due: BTreeSet<(Moment, Key)>,
-    /// A round is among them.
+    /// Whether `due` holds the timer for the next round.
     makes_rounds: bool,
-    /// Sessions with more to carry than their share.
+    /// The sessions that have more data to forward than they may in one pass.
     busy: Vec<(Key, Side)>,
-    /// Sessions at each replica, and the last time that it got one.
+    /// For each replica, its number of sessions and the value of `given` when it last got one.
     load: BTreeMap<MemberName, (usize, u64)>,
-    /// Sessions that replicas got.
+    /// The total number of sessions that were assigned to replicas.
     given: u64,
     cancel_requests: CancelRequests,
-    /// Whether the servers speak TLS, by what the last one said who was asked.
+    /// Whether the servers support TLS, according to the last server that was asked.
     speaks_tls: Option<bool>,
     buffer: Vec<u8>,
 }
 
 impl Forwarder {
-    /// Ready to run on a thread of its own.
+    /// Creates the forwarder, which must then run on its own thread.
     pub(super) fn new(
         listeners: Vec<(Port, TcpListener)>,
         limits: Limits,
@@ -203,7 +203,7 @@ impl Forwarder {
         Ok((forwarder, route_sender))
     }
 
-    /// Carries until something is wrong with the process itself.
+    /// Forwards connections. Returns only if epoll itself fails.
     pub(super) fn run(mut self) -> io::Result<()> {
         let mut events: Vec<epoll::Event> = Vec::with_capacity(256);
         loop {
@@ -237,7 +237,7 @@ impl Forwarder {
         } else {
             Duration::ZERO
         };
-        // Whole milliseconds, upwards: it must not wake up a moment too early, again and again.
+        // Round up to whole milliseconds, so that the thread does not wake repeatedly just before the timer is due.
         let left = left.as_nanos().div_ceil(1_000_000);
         Some(Timespec {
             tv_sec: i64::try_from(left / 1000).unwrap_or(i64::MAX),
@@ -245,7 +245,7 @@ impl Forwarder {
         })
     }
 
-    /// New routes: who waits may go, and who is where nobody should be has to.
+    /// Applies the latest routes. Waiting sessions look for a server, and sessions on a server that is no longer allowed are moved or ended.
     fn hear(&mut self) {
         let _ = rustix::io::read(&self.waker, &mut [0; 8]);
         let Some(routes) = self.news.try_iter().last() else {
@@ -324,7 +324,7 @@ impl Forwarder {
                     self.carry(key, side);
                 }
                 if is_behind && flags.contains(Flags::OUT) {
-                    // Nothing was read for it while it was behind.
+                    // Nothing was read from the other side while this side had a backlog.
                     let other = match side {
                         Side::Client => Side::Server,
                         Side::Server => Side::Client,
@@ -342,8 +342,8 @@ impl Forwarder {
         }
     }
 
-    /// Hands the request to every server at which its session may be: another router may have that session, and only the right server knows
-    /// its key.
+    /// Sends a cancel request to every server that may have the session. The session may go through another router, and only its server knows its
+    /// key.
     fn cancel(&mut self, key: Key) {
         let Some(asking) = self.take_out(key, Ending::Client) else {
             return;
@@ -366,7 +366,7 @@ impl Forwarder {
         }
     }
 
-    /// Connects a session to where its port leads now, or lets it wait.
+    /// Connects a session to the server that its port currently leads to, or makes it wait.
     fn find_server(&mut self, key: Key) {
         self.leave_server(key);
         let Some(session) = self.sessions.get(key) else {
@@ -414,7 +414,7 @@ impl Forwarder {
         }
     }
 
-    /// The next address of the server; when there is none left, the server is one that cannot be reached.
+    /// Connects to the server's next address. If none is left, the server counts as unreachable.
     fn dial(&mut self, key: Key) {
         loop {
             let Some(session) = self.sessions.get(key) else {
@@ -446,7 +446,7 @@ impl Forwarder {
         self.find_server(key);
     }
 
-    /// An attempt to connect has ended.
+    /// Handles the end of an attempt to connect to a server.
     fn connected(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -458,7 +458,7 @@ impl Forwarder {
             return self.dial(key);
         }
         if server.stream.peer_addr().is_err() {
-            // Not yet.
+            // The connection is still being established.
             return;
         }
         session.stage = Stage::Open;
@@ -477,12 +477,12 @@ impl Forwarder {
         if !can_be_repeated {
             self.stop_waiting(key);
         }
-        // What came meanwhile has been told already.
+        // Events for data that arrived in the meantime have already fired and are not repeated.
         self.carry(key, Side::Server);
         self.carry(key, Side::Client);
     }
 
-    /// Carries what one side has said to the other.
+    /// Forwards the data from one side to the other.
     fn carry(&mut self, key: Key, from: Side) {
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -501,7 +501,7 @@ impl Forwarder {
             Side::Server => session.answer(&mut self.buffer),
         };
         if protocol::opening(&session.unanswered) == Opening::Cancel {
-            // It has asked for encryption first, which this server does not have.
+            // The client first asked for encryption, which this server declined, and then sent a cancel request.
             return self.cancel(key);
         }
         if session.is_leaving && session.dialogue.is_at_rest() && !session.client.is_behind() {
@@ -527,7 +527,8 @@ impl Forwarder {
         }
     }
 
-    /// Whether the server has given its first answer, which is passed on; one that takes nobody now is left for another.
+    /// Reads the server's first answer and forwards it. Returns whether there was one. If the server does not accept connections at present, the
+    /// session looks for another server instead.
     fn is_answered(&mut self, key: Key) -> bool {
         let Some(session) = self.sessions.get(key) else {
             return false;
@@ -637,7 +638,7 @@ impl Forwarder {
         }
     }
 
-    /// The session has no server any more, or not this one.
+    /// Detaches the session from its server, if it has one.
     fn leave_server(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -670,12 +671,12 @@ impl Forwarder {
         };
         let client = &session.client.stream;
         let _ = client.shutdown(Shutdown::Write);
-        // What it has said would otherwise turn the end into a reset, which can overtake the last words.
+        // Unread data from the client would turn the close into a reset, which can overtake the last message.
         let _ = { client }.read(&mut self.buffer);
     }
 }
 
-/// Begins to connect. The kernel notices a host that is gone while nothing is said; what is unanswered is looked at in rounds.
+/// Starts a non-blocking connect. Keepalives detect a dead host on an idle connection. The periodic rounds detect it when data is unacknowledged.
 fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let family = if address.is_ipv4() {
         AddressFamily::INET

@@ -1,29 +1,29 @@
-//! As much of PostgreSQL's protocol as a router has to know: what the first packet of a client asks for, where one message of the server
-//! ends and the next begins, and how to say no. Pure.
+//! The parts of PostgreSQL's protocol that the router needs: a client's first packet, the boundaries of messages, and error responses. This module is
+//! pure.
 
-/// Codes in the place of the protocol's version.
+/// The request codes that a first packet has in place of the protocol version.
 const CANCEL: u32 = 80_877_102;
 const TLS: u32 = 80_877_103;
 const GSSAPI: u32 = 80_877_104;
-/// PostgreSQL takes no longer ones.
+/// The longest first packet that PostgreSQL accepts.
 const PACKET_LIMIT: usize = 10_000;
-/// A TLS handshake that was not asked for first.
+/// The first byte of a direct TLS handshake, which has no request before it.
 const HANDSHAKE: u8 = 0x16;
 
-/// What the beginning of a conversation is.
+/// The kind of a client's first packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Opening {
-    /// More of it is to come.
+    /// The packet is incomplete.
     Unfinished,
-    /// To end what another session does.
+    /// A request to cancel another session's query.
     Cancel,
-    /// Whether the server speaks TLS; it answers with one byte.
+    /// The client asks whether the server speaks TLS. The server answers with one byte.
     AsksTls,
     /// The client asks whether the server speaks GSSAPI encryption. The server answers with one byte.
     AsksGssapi,
-    /// User, database and options, in the clear.
+    /// An unencrypted startup packet with user, database and options.
     Startup,
-    /// TLS at once, or nothing that PostgreSQL knows.
+    /// A direct TLS handshake, or something that PostgreSQL does not know.
     Other,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn opening(bytes: &[u8]) -> Opening {
     }
 }
 
-/// Why a router ends a session or begins none, as PostgreSQL would say it.
+/// Why the router ends or refuses a session. Each reason maps to a PostgreSQL error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// `cannot_connect_now`.
@@ -64,7 +64,7 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    /// The message that ends a conversation.
+    /// Builds the FATAL error message that ends a session.
     pub(super) fn message(self, text: &str) -> Vec<u8> {
         let code = match self {
             Refusal::NoServer => "57P03",
@@ -87,15 +87,15 @@ impl Refusal {
     }
 }
 
-/// The server's first answer says that it takes no connections now.
+/// Whether the server's first answer is the error `cannot_connect_now`.
 pub(super) fn is_not_now(answer: &[u8]) -> bool {
     answer.first() == Some(&b'E') && answer.windows(7).any(|part| part == b"C57P03\0")
 }
 
-/// Where a conversation is, by what went through.
+/// The protocol state of a session, as inferred from the forwarded bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dialogue {
-    /// The client says what it wants.
+    /// The client's first packet is expected.
     Opening,
     /// The server will answer with one byte whether it encrypts.
     Asked,
@@ -105,18 +105,18 @@ pub(super) enum Dialogue {
     Opaque,
 }
 
-/// Messages in both directions, and what the server has yet to do.
+/// The state of an unencrypted session: the current message in each direction, and the server's outstanding work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Clear {
     client: Message,
     server: Message,
-    /// Requests after each of which the server says that it is ready. Too many at worst: it ignores some during a `COPY`.
+    /// The number of requests that still await a ReadyForQuery. It may be too high, because the server ignores some during a `COPY`.
     owed: u32,
-    /// What it said last about its transaction; 0: nothing yet.
+    /// The transaction status in the last ReadyForQuery, or 0 if there was none yet.
     status: u8,
 }
 
-/// How much of a message has passed: its head, and what is left after that.
+/// The progress through one message: its header, and the number of bytes that remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Message {
     head: [u8; 5],
@@ -125,7 +125,7 @@ struct Message {
 }
 
 impl Dialogue {
-    /// What the client says passes.
+    /// Updates the state with bytes from the client.
     pub(super) fn client_says(&mut self, bytes: &[u8]) {
         match self {
             Dialogue::Opening => {
@@ -136,7 +136,7 @@ impl Dialogue {
                 };
             }
             Dialogue::Clear(Clear { client, owed, .. }) => client.pass(bytes, |kind, _| {
-                // A query, a function call, and the end of a series of others.
+                // Query, FunctionCall and Sync are each answered with a ReadyForQuery.
                 if matches!(kind, b'Q' | b'F' | b'S') {
                     *owed = owed.saturating_add(1);
                 }
@@ -145,7 +145,7 @@ impl Dialogue {
         }
     }
 
-    /// What the server says passes.
+    /// Updates the state with bytes from the server.
     pub(super) fn server_says(&mut self, bytes: &[u8]) {
         match self {
             Dialogue::Clear(Clear {
@@ -170,22 +170,22 @@ impl Dialogue {
         }
     }
 
-    /// Whether something that the server has not said would be understood.
+    /// Whether the router can insert its own message: the session is unencrypted, and the server is between two messages.
     pub(super) fn takes_a_message(&self) -> bool {
         matches!(self, Dialogue::Clear(clear) if clear.server.seen == 0)
     }
 
-    /// Whether it can be followed.
+    /// Whether the session is unencrypted, so that its messages can be followed.
     pub(super) fn is_in_clear(&self) -> bool {
         matches!(self, Dialogue::Clear(_))
     }
 
-    /// Whether the server has said that it takes statements.
+    /// Whether the server has sent its first ReadyForQuery.
     pub(super) fn has_begun(&self) -> bool {
         matches!(self, Dialogue::Clear(clear) if clear.status != 0)
     }
 
-    /// Whether the server is known to have nothing to do, and no transaction.
+    /// Whether the session is known to be idle and outside a transaction.
     pub(super) fn is_at_rest(&self) -> bool {
         let Dialogue::Clear(clear) = self else {
             return false;
@@ -196,7 +196,7 @@ impl Dialogue {
 }
 
 impl Message {
-    /// Tells `ended` of each message that ends here: its kind and its last byte.
+    /// Consumes `bytes`, and calls `ended` with the type and the last byte of each message that ends in them.
     fn pass(&mut self, mut bytes: &[u8], mut ended: impl FnMut(u8, u8)) {
         while let [first, ..] = *bytes {
             let mut last = first;
@@ -282,7 +282,7 @@ mod tests {
         dialogue.server_says(&say(b'N', b"a notice\0"));
         assert!(dialogue.is_at_rest());
 
-        // Two at once: the first answer is not the last.
+        // Two pipelined requests: the session is not idle after the first answer.
         let query = say(b'Q', b"SELECT 1\0");
         let both = [&query[..], &say(b'P', b"\0\0\0\0"), &say(b'S', b"")].concat();
         for part in both.chunks(3) {

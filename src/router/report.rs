@@ -1,4 +1,4 @@
-//! What a member tells routers: `GET /router` of the REST API, as a stream of events. This file alone knows how it is spelled.
+//! The reports that a member streams to routers as events of `GET /router`. Only this file knows their format.
 
 use std::net::SocketAddr;
 
@@ -15,53 +15,53 @@ pub struct Report {
     /// The cluster's name.
     pub scope: String,
     pub member: MemberName,
-    /// The identifier of its data, if it has any.
+    /// The system identifier of the member's data directory, if it has one.
     pub system_id: Option<SystemId>,
-    /// What it says of itself, which nobody knows better.
+    /// The member's own availability, which is more reliable than its document in the store.
     pub itself: Availability,
-    /// What the store told it last; `None`: the store is silent.
+    /// The member's last snapshot of the store, or `None` if the store does not answer.
     pub cluster: Option<Seen>,
 }
 
 /// Which connections a member can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Availability {
-    /// It leads, and its PostgreSQL takes writes.
+    /// The member leads, and its PostgreSQL takes writes.
     pub primary: bool,
-    /// It is a running replica that takes its share of the load.
+    /// The member is a running replica that takes part in load balancing.
     pub replica: bool,
-    /// Its PostgreSQL answers queries, whatever it is.
+    /// The member's PostgreSQL answers queries, in any role.
     pub runs: bool,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
-    /// Bytes that it has not replayed.
+    /// The bytes of WAL that the member has not replayed.
     pub lag: u64,
 }
 
-/// The cluster as the store has it.
+/// The part of a snapshot of the store that routers need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Seen {
-    /// Who holds the leader key, and the key's revision: the higher, the later.
+    /// The holder of the leader key, and the key's revision. A higher revision is more recent.
     pub leader: Option<(MemberName, Revision)>,
-    /// Identifiers that the data of its members can have, none before there are any; `None`: it is not said.
+    /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
     pub system_ids: Option<Vec<SystemId>>,
     pub members: Vec<Listed>,
 }
 
-/// One member, by its document in the store.
+/// One member, as its document in the store describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
     pub name: MemberName,
-    /// Host and port of its PostgreSQL.
+    /// The host and port of the member's PostgreSQL.
     pub address: Option<(String, u16)>,
-    /// Its REST API.
+    /// The URL of the member's REST API.
     pub api_url: Option<String>,
-    /// What its document says.
+    /// The availability according to the member's document.
     pub availability: Availability,
 }
 
 impl Seen {
-    /// A snapshot of the store, as far as it matters here.
+    /// Extracts what routers need from a snapshot of the store.
     #[must_use]
     pub fn of(cluster: &Cluster) -> Seen {
         let leader = cluster.leader.as_ref();
@@ -80,7 +80,7 @@ impl Seen {
     }
 }
 
-/// By its document, for the time in which it does not speak for itself.
+/// Describes a member from its document. Routers use this while they get no report from the member itself.
 fn listed(cluster: &Cluster, member: &Member) -> Listed {
     let runs = member.state == Some(PgState::Running);
     let leads = cluster.is_led_by(&member.name);
@@ -181,7 +181,7 @@ impl From<AvailabilityDocument> for Availability {
 }
 
 impl Report {
-    /// One line of JSON.
+    /// Serialises the report as one line of JSON.
     #[must_use]
     pub fn text(&self) -> String {
         let listed = |member: &Listed| ListedDocument {
@@ -207,7 +207,7 @@ impl Report {
         serde_json::to_string(&document).unwrap_or_default()
     }
 
-    /// `None`: this is none. Members with impossible names are left out.
+    /// Parses a report. Returns `None` if the text is not one. Listed members with invalid names are left out.
     #[must_use]
     pub fn parse(text: &str) -> Option<Report> {
         let document: Document = serde_json::from_str(text).ok()?;
@@ -235,13 +235,13 @@ impl Report {
     }
 }
 
-/// The body of `DELETE /router`: sessions that read from the primary, by the address that its server sees.
+/// Builds the body of `DELETE /router`: the read-only sessions on the primary, each given by the client address that the server sees.
 #[must_use]
 pub fn readers_text(clients: &[SocketAddr]) -> String {
     serde_json::json!({ "readers": clients }).to_string()
 }
 
-/// Reads it; `None`: it is none.
+/// Parses the body of `DELETE /router`. Returns `None` if it is malformed.
 #[must_use]
 pub fn readers(body: &Map<String, Value>) -> Option<Vec<SocketAddr>> {
     serde_json::from_value(body.get("readers")?.clone()).ok()
@@ -281,7 +281,7 @@ mod tests {
         report.cluster = None;
         assert_eq!(Report::parse(&report.text()).as_ref(), Some(&report));
         assert_eq!(Report::parse("{}"), None);
-        // As the first release with a router says it.
+        // A report in the format of the first release that had a router.
         let text = r#"{"scope":"demo","member":"a","primary":true,"replica":false,"runs":true,"lag":7,"cluster":{"leader":"a","revision":7,"members":[]}}"#;
         let report = Report::parse(text).unwrap();
         assert_eq!(

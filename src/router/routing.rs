@@ -1,8 +1,8 @@
-//! From what members say to where connections go, and which of them end. Pure: no sockets, no clock.
+//! Computes from the members' reports where connections go and which ones must end. This module is pure: no sockets, no clock.
 //!
-//! The whole state is looked at each time. What a member says of itself counts for as long as it is heard; of one that is not, because
-//! its agent is being restarted or its host is gone, the others say what its document in the store says. Who holds the leader key is said
-//! by whoever knows the key's latest revision. What members of another cluster say counts for nothing, whatever its name is.
+//! The routes are computed from the whole state each time. A member's own report counts while its stream is connected. Otherwise, for example while
+//! its agent restarts or its host is gone, its document in the store counts, as the other members report it. The holder of the leader key is taken
+//! from the report with the key's latest revision. Reports from another cluster are ignored, even if it has the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -32,12 +32,12 @@ impl Port {
     }
 }
 
-/// What may be set about replicas.
+/// The settings for routing to replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rules {
-    /// Bytes that one may be behind; `None`: any number.
+    /// The most bytes that a replica may lag, or `None` for no limit.
     pub(super) maximum_lag: Option<u64>,
-    /// The primary takes their place while there is none.
+    /// Whether the primary takes read-only connections while no replica is available.
     pub(super) read_from_primary: bool,
 }
 
@@ -52,16 +52,16 @@ pub(super) struct Backend {
     pub(super) addresses: Vec<SocketAddr>,
 }
 
-/// Where connections go, and which may stay where they are.
+/// Where new connections go, and which existing ones may stay.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Routes {
     pub(super) primary: Option<Backend>,
     pub(super) replicas: Vec<Backend>,
-    /// Every server of the cluster that runs, for what does not name its own.
+    /// Every running server of the cluster. Used for cancel requests, which name no server.
     servers: Vec<Backend>,
-    /// Members that may still be the primary of somebody's session; `None`: nothing is known.
+    /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
     writers: Option<BTreeSet<MemberName>>,
-    /// Members of the cluster.
+    /// The members on which read-only sessions may stay, or `None` if nothing is known yet.
     readers: Option<BTreeSet<MemberName>>,
 }
 
@@ -75,7 +75,7 @@ impl Routes {
         kept.as_ref().is_none_or(|kept| kept.contains(member))
     }
 
-    /// Whether a session of this port is better off elsewhere: one that reads, at the primary, while there are replicas.
+    /// Whether a session should move: it is read-only and on the primary, although replicas are available.
     pub(super) fn has_better(&self, port: Port, member: &MemberName) -> bool {
         let is_here = |backend: &Backend| backend.name == *member;
         let stands_in = self.replicas.iter().any(is_here);
@@ -83,13 +83,13 @@ impl Routes {
         port == Port::Replica && leads && !stands_in && !self.replicas.is_empty()
     }
 
-    /// Every server that is named here.
+    /// Every backend in these routes.
     pub(super) fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
         let leading = self.primary.iter_mut().chain(&mut self.replicas);
         leading.chain(&mut self.servers)
     }
 
-    /// Where sessions of this port may be, whoever has routed them.
+    /// The servers that may have sessions of this port, through any router.
     pub(super) fn in_use(&self, port: Port) -> &[Backend] {
         match (port, &self.primary) {
             (Port::Primary, Some(primary)) => std::slice::from_ref(primary),
@@ -98,10 +98,10 @@ impl Routes {
     }
 }
 
-/// In the place of a member's address.
+/// The key under which the store's own snapshots are kept, in place of a member's URL.
 pub(super) const STORE: &str = "";
 
-/// Which cluster somebody speaks of.
+/// Identifies the cluster that a report describes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ClusterIdentity {
     scope: String,
@@ -121,40 +121,40 @@ impl ClusterIdentity {
     }
 }
 
-/// Everything that was said last, by the address at which it was said.
+/// The last report from each URL, and the cluster that the router follows.
 #[derive(Debug, Default)]
 pub(super) struct RoutingState {
-    /// The cluster's name; empty: that of whoever speaks.
+    /// The cluster's name. If it is empty, it is taken from the members' reports.
     scope: String,
-    /// Who knows which cluster this is: the store, or the agent beside this router. `None`: whatever most say.
+    /// The source that decides which cluster to follow: the store, or the agent beside this router. With `None`, the majority decides.
     judge: Option<String>,
-    /// Addresses that were given and have not been heard or tried.
+    /// The seed URLs that have neither reported nor failed yet.
     unheard: BTreeSet<String>,
     ours: ClusterIdentity,
     told: BTreeMap<String, ReceivedReport>,
-    /// Who answers at addresses at which nobody tells anything by itself.
+    /// The identity of the member at each URL that streams no reports.
     owners: BTreeMap<String, Introduction>,
     count: u64,
 }
 
 #[derive(Debug)]
 struct ReceivedReport {
-    /// Who said it, and what of itself; `None`: the store.
+    /// The reporting member and its own availability, or `None` for the store.
     itself: Option<(MemberName, Availability)>,
     whose: ClusterIdentity,
-    /// The last that it knew of the store.
+    /// The source's last snapshot of the store.
     seen: Option<Seen>,
-    /// How late that is: the leader key's revision, and whether the key was seen to vanish after it.
+    /// How recent `seen` is: the leader key's revision, and whether the key was seen to vanish after it.
     rank: (Revision, bool),
     is_heard: bool,
-    /// The store answers it.
+    /// Whether the source can currently read the store.
     is_current: bool,
-    /// The order in which things were said.
+    /// The sequence number of the report.
     at: u64,
 }
 
 impl RoutingState {
-    /// Of this cluster, or of that of whoever is at the `seeds`.
+    /// Creates the state for the cluster `scope`. If `scope` is empty, the members at the `seeds` determine the cluster.
     pub(super) fn new(
         scope: &str,
         judge: Option<String>,
@@ -168,7 +168,7 @@ impl RoutingState {
         }
     }
 
-    /// Takes in what a member said at this address.
+    /// Records a member's report from this URL.
     pub(super) fn hear(&mut self, url: &str, report: Report) {
         self.owners.remove(url);
         let its_own = report.system_id.map(|id| vec![id]);
@@ -183,7 +183,7 @@ impl RoutingState {
         self.take(url, itself, whose, report.cluster);
     }
 
-    /// Takes in what the store says, where it is asked itself.
+    /// Records a snapshot that the router has read from the store itself.
     pub(super) fn hear_store(&mut self, seen: Option<Seen>) {
         let whose = ClusterIdentity {
             scope: self.scope.clone(),
@@ -203,7 +203,7 @@ impl RoutingState {
         cluster: Option<Seen>,
     ) {
         self.count += 1;
-        // Another cluster's revisions have nothing to do with those before.
+        // Revisions of different clusters cannot be compared.
         let before = (self.told.remove(url)).filter(|before| before.whose.agrees(&whose));
         let rank = before.as_ref().map_or((Revision(0), true), |it| it.rank);
         let rank = match &cluster {
@@ -228,14 +228,14 @@ impl RoutingState {
         self.judge_whose();
     }
 
-    /// Which cluster this is: the one that most speak for, and as before if as many speak for another one.
+    /// Decides which cluster to follow: the judge's, or else the one that most members report. A tie keeps the current choice.
     fn judge_whose(&mut self) {
         let judge = self.judge.as_ref().and_then(|judge| self.told.get(judge));
         let judge = judge.map(|told| &told.whose);
         let is_named =
             |told: &&ReceivedReport| self.scope.is_empty() || told.whose.scope == self.scope;
         let all = || self.told.values().filter(is_named);
-        // A member may be heard at two addresses, the one that was given and its own.
+        // Count names, because a member may report at two URLs: a seed and its own.
         let votes = |whose: &ClusterIdentity| {
             let agree = all().filter(|told| told.whose.agrees(whose));
             let names = agree.filter_map(|told| Some(&told.itself.as_ref()?.0));
@@ -248,20 +248,20 @@ impl RoutingState {
                 (whose.system_ids.is_some(), votes(whose), is_before)
             })
         });
-        // Who does not say whose data it means takes nothing back.
+        // A report without system identifiers does not erase the known ones.
         let is_news = |it: &&ClusterIdentity| it.system_ids.is_some() || !it.agrees(&self.ours);
         if let Some(chosen) = chosen.filter(is_news).cloned() {
             self.ours = chosen;
         }
     }
 
-    /// What was said of this cluster.
+    /// The reports that describe the followed cluster.
     fn ours(&self) -> impl Iterator<Item = &ReceivedReport> {
         let told = self.told.values();
         told.filter(|told| told.whose.agrees(&self.ours))
     }
 
-    /// Nobody speaks at this address any more; what was said there is all that is known.
+    /// Records that the stream from this URL is disconnected. Its last report is kept.
     pub(super) fn lose(&mut self, url: &str) {
         self.unheard.remove(url);
         if let Some(told) = self.told.get_mut(url) {
@@ -270,18 +270,18 @@ impl RoutingState {
         }
     }
 
-    /// Nobody is asked at this address any more.
+    /// Drops everything about a URL that is no longer followed.
     pub(super) fn forget(&mut self, url: &str) {
         self.told.remove(url);
         self.owners.remove(url);
     }
 
-    /// Who answers at this address.
+    /// Records which member answers at this URL.
     pub(super) fn hear_owner(&mut self, url: &str, owner: Introduction) {
         self.owners.insert(url.to_owned(), owner);
     }
 
-    /// A member as it has to introduce itself.
+    /// The identity with which the member `name` must introduce itself.
     fn sought(&self, name: &MemberName) -> Sought {
         Sought {
             scope: self.ours.scope.clone(),
@@ -290,14 +290,14 @@ impl RoutingState {
         }
     }
 
-    /// Where to ask something of this member, and who has to answer there.
+    /// Returns the URL of a member's REST API, and the identity that must answer there.
     pub(super) fn whom_to_ask(&self, name: &MemberName) -> Option<(String, Sought)> {
         let members = &self.latest()?.members;
         let member = members.iter().find(|member| member.name == *name)?;
         Some((member.api_url.clone()?, self.sought(name)))
     }
 
-    /// Who has the address of this member instead of it, if somebody has.
+    /// Describes who answers at this member's URL, if it is not the member itself.
     fn stranger(&self, member: &Listed) -> Option<String> {
         let url = member.api_url.as_ref()?;
         if self.own_word(&member.name).is_some() {
@@ -325,10 +325,10 @@ impl RoutingState {
         }
     }
 
-    /// Members whose address somebody else has, and who.
+    /// The members at whose URL another member answers, each with a description of that one.
     pub(super) fn strangers(&self) -> BTreeMap<MemberName, String> {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
-        // The members of a new cluster learn its identifier one after the other, and none of them is a stranger for that.
+        // The members of a new cluster learn its system identifier one after the other. That does not make them members of another cluster.
         let is_being_created = |member: &&Listed| {
             let told = member.api_url.as_ref().and_then(|url| self.told.get(url));
             told.is_some_and(|told| {
@@ -347,7 +347,7 @@ impl RoutingState {
             .collect()
     }
 
-    /// The addresses of everybody's REST API.
+    /// The URLs of all members' REST APIs.
     pub(super) fn api_urls(&self) -> impl Iterator<Item = &str> {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
         members
@@ -355,7 +355,7 @@ impl RoutingState {
             .filter_map(|member| member.api_url.as_deref())
     }
 
-    /// Addresses at which members of this cluster speak.
+    /// The URLs at which members of this cluster currently stream reports.
     pub(super) fn speakers(&self) -> Vec<String> {
         let heard = self.told.iter().filter(|(_, told)| told.is_heard);
         let members = heard.filter(|(_, told)| told.itself.is_some());
@@ -363,7 +363,7 @@ impl RoutingState {
         ours.map(|(url, _)| url.clone()).collect()
     }
 
-    /// The latest that anybody knows of the store. Revisions begin anew with a new store, so who is silent is asked last.
+    /// The most recent snapshot of the store. Sources that can currently read the store take precedence, because a new store restarts revisions.
     fn latest(&self) -> Option<&Seen> {
         // Configured members that have not reported yet could say that this is another cluster.
         if self.judge.is_none() && self.ours().count() <= self.unheard.len() {
@@ -374,13 +374,13 @@ impl RoutingState {
         latest?.seen.as_ref()
     }
 
-    /// What a member says of itself now.
+    /// A member's availability according to its own latest report, or `None` if it is not connected.
     fn own_word(&self, member: &MemberName) -> Option<Availability> {
         let last = self.heard().filter(|(_, name, _)| *name == member);
         last.max_by_key(|(at, ..)| *at).map(|(.., itself)| itself)
     }
 
-    /// Members that speak, and when they did last.
+    /// The connected members, each with the sequence number and the availability of its last report.
     fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Availability)> {
         let heard = self.ours().filter(|told| told.is_heard);
         heard.filter_map(|told| {
@@ -389,7 +389,7 @@ impl RoutingState {
         })
     }
 
-    /// What a pooler has to know of the primary that these routes lead to.
+    /// The state of the primary that these routes lead to, for the pooler.
     pub(super) fn primary(&self, routes: &Routes) -> Primary {
         let leader = self.latest().and_then(|seen| seen.leader.as_ref());
         let leader = leader.map(|(name, _)| name);
@@ -414,7 +414,7 @@ impl RoutingState {
         let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
         let holder = match &seen.leader {
             Some((name, _)) => find(name),
-            // Management is paused, and the primary goes on without the key.
+            // In a paused cluster, the primary keeps running without the key.
             None => (seen.members.iter())
                 .find(|member| self.own_word(&member.name).is_some_and(|own| own.primary)),
         };
@@ -433,7 +433,7 @@ impl RoutingState {
         let writers = match (&seen.leader, primary) {
             (Some((name, _)), _) => BTreeSet::from([name.clone()]),
             (None, Some(primary)) => BTreeSet::from([primary.name.clone()]),
-            // One that is being stopped by its agent tells its clients why they are disconnected.
+            // Keep the sessions of connected members: a server that its agent stops tells its clients itself why they are disconnected.
             (None, None) => heard.clone(),
         };
         let running = seen

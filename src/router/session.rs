@@ -1,4 +1,4 @@
-//! One client and its server: what goes from one to the other, and what a slow one has not taken yet.
+//! A session between one client and its server: forwarding in both directions, and the backlog of a slow reader.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,29 +10,29 @@ use super::figures::Ending;
 use super::protocol::{self, Dialogue, Opening, Refusal};
 use super::routing::Port;
 
-/// Read from one side before others have their turn; each read takes as much as the buffer holds.
+/// The most reads from one side before other sessions get their turn. Each read takes up to one buffer.
 const READS: usize = 8;
 
 /// One side's socket.
 #[derive(Debug)]
 pub(super) struct End {
     pub(super) stream: TcpStream,
-    /// What it has not taken. Nothing more is read for it meanwhile, so this is never more than the buffer.
+    /// Data that this socket has not accepted yet. Nothing is read from the other side meanwhile, so it never exceeds one buffer.
     backlog: Vec<u8>,
-    /// It says no more.
+    /// Whether this side has been read to its end.
     pub(super) has_finished: bool,
-    /// The end of what it says has arrived: a read that does not fill the buffer is not the last one.
+    /// Whether epoll has reported a hang-up. Reading must then continue after a short read, to reach the end.
     pub(super) has_hung_up: bool,
 }
 
-/// What became of an attempt to carry everything that is there.
+/// The result of an attempt to forward all available data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Carried {
-    /// Nothing is left, or the other side takes no more: an event will tell.
+    /// Nothing is left, or the other side accepts no more. An event will report when to continue.
     All,
-    /// There is more.
+    /// More data is available.
     Some,
-    /// That was the last of it.
+    /// The sender has closed its side, and all its data has been read.
     Finished,
 }
 
@@ -50,7 +50,7 @@ impl End {
         !self.backlog.is_empty()
     }
 
-    /// Sends what it takes, and keeps the rest for later.
+    /// Writes as much as the socket accepts, and keeps the rest in the backlog.
     pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         let count = if self.is_behind() {
             0
@@ -72,7 +72,7 @@ impl End {
         Ok(())
     }
 
-    /// Carries what this side says to the other, past `watch`.
+    /// Forwards data from this side to `other`, and calls `watch` with each chunk.
     pub(super) fn carry_to(
         &mut self,
         other: &mut End,
@@ -115,20 +115,20 @@ fn taken(written: io::Result<usize>) -> io::Result<usize> {
     }
 }
 
-/// Where a session is.
+/// The stage of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The client has not said what it wants.
+    /// The client has not sent its first packet yet.
     Greeting,
-    /// No server is there for it.
+    /// No server is available.
     Waiting,
-    /// One is being connected.
+    /// A connection to a server is being established.
     Connecting,
     /// Both directions are open.
     Open,
-    /// It is told so, as soon as it can understand it.
+    /// The session is refused. The client gets the error as soon as the protocol allows it.
     Refused(Refusal),
-    /// It has been told why this ends.
+    /// The client has been sent the reason why the session ends.
     Parting(Ending),
 }
 
@@ -137,34 +137,34 @@ pub(super) enum Stage {
 pub(super) struct Session {
     pub(super) port: Port,
     pub(super) stage: Stage,
-    /// It counts as one of the clients that there may be.
+    /// Whether the session counts against the client limit.
     pub(super) is_client: bool,
     pub(super) client: End,
     pub(super) server: Option<End>,
-    /// Whose server it is.
+    /// The member that runs the session's server.
     pub(super) member: Option<MemberName>,
-    /// Other addresses of the same server.
+    /// The addresses of the current server that have not been tried yet.
     pub(super) untried: Vec<SocketAddr>,
     /// Members that could not be reached.
     pub(super) unreachable: Vec<MemberName>,
-    /// What the client said last, until a server has answered it: another server may have to.
+    /// The client's opening packet, kept until a server answers it because it may have to be sent to another server.
     pub(super) unanswered: Vec<u8>,
-    /// Servers that ended without an answer.
+    /// The number of server connections that closed without an answer.
     pub(super) lost: u8,
-    /// When the server gave its first answer, until the client has said something to it.
+    /// When the server gave its first answer. Cleared when the client sends more.
     pub(super) answered: Option<Moment>,
     pub(super) dialogue: Dialogue,
-    /// Since when it needs a server.
+    /// When the session began to need a server.
     pub(super) since: Option<Moment>,
-    /// There was none at first.
+    /// Whether the session counts as waiting, because no server was available at first.
     pub(super) has_to_wait: bool,
-    /// Rounds in a row that found its server without anything to do.
+    /// The number of consecutive rounds that found the session idle.
     pub(super) rounds_at_rest: u32,
-    /// How often it was its turn to leave for a better server.
+    /// How often the session has been picked to move to a replica.
     pub(super) turns: u32,
-    /// It ends as soon as its server has nothing to do.
+    /// Whether the session ends as soon as it is idle.
     pub(super) is_leaving: bool,
-    /// When something has to happen even if nobody says anything.
+    /// When the session's timer fires.
     pub(super) due: Option<Moment>,
 }
 
@@ -192,19 +192,19 @@ impl Session {
         }
     }
 
-    /// Its server has accepted it and answered nothing: that time was none without a server.
+    /// Restarts the waiting time if a server accepted the connection but did not answer. That time does not count as time without a server.
     pub(super) fn begin_anew(&mut self) {
         if self.stage == Stage::Open {
             self.since = Some(clock::now());
         }
     }
 
-    /// Since when the client has left its server waiting before it could do anything.
+    /// Since when the server has waited for the client's reply to its first answer. Returns `None` if the client has replied or is logged in.
     pub(super) fn hesitates_since(&self) -> Option<Moment> {
         self.answered.filter(|_| !self.dialogue.has_begun())
     }
 
-    /// Carries what the client says to its server.
+    /// Forwards data from the client to its server.
     pub(super) fn ask(&mut self, buffer: &mut [u8]) -> io::Result<Carried> {
         let Some(server) = &mut self.server else {
             return Ok(Carried::All);
@@ -222,13 +222,13 @@ impl Session {
                     *unanswered = said.to_vec();
                 }
             } else if !unanswered.is_empty() {
-                // It goes on without an answer, and could not be repeated.
+                // The client sends more without waiting for an answer, so the opening can no longer be repeated to another server.
                 *unanswered = Vec::new();
             }
         })
     }
 
-    /// Carries what the server says to its client.
+    /// Forwards data from the server to its client.
     pub(super) fn answer(&mut self, buffer: &mut [u8]) -> io::Result<Carried> {
         let Some(server) = &mut self.server else {
             return Ok(Carried::All);
@@ -261,7 +261,7 @@ mod tests {
         let speaking = std::thread::spawn(move || speaker.write_all(&spoken).unwrap());
         let mut buffer = vec![0; 65_536];
         let mut was_behind = false;
-        // Nobody reads until no more is taken.
+        // The reader starts only once the socket is full.
         while !was_behind {
             from.carry_to(&mut to, &mut buffer, |_| {}).unwrap();
             was_behind = to.is_behind();

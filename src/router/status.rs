@@ -1,6 +1,6 @@
-//! What a router beside no member says of itself, for want of a REST API: whether it is well, its figures, and the page that shows the cluster.
+//! The HTTP endpoint of a router without a member, which has no REST API: health checks, metrics, and the page that shows the cluster.
 //!
-//! The page's contents come from any member that speaks. When that one goes, another one tells, and the page stays.
+//! The page's contents come from any connected member. If that member goes away, another one takes over and the page stays open.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -25,23 +25,23 @@ use crate::peers::Client;
 
 use super::figures::Figures;
 
-/// Connections at once, open pages included: one more takes the place of the first.
+/// The limit on connections, including open pages. One more replaces the oldest.
 const CONNECTIONS: usize = 16;
 /// Time for a request to arrive.
 const ARRIVAL: Duration = Duration::from_secs(5);
 /// Time for a member to answer.
 const ANSWER: Duration = Duration::from_secs(2);
-/// Pause before members are asked again of which none answered, or a connection is accepted again.
+/// The pause before retrying when no member has answered, or when accepting a connection has failed.
 const AGAIN: Duration = Duration::from_millis(500);
-/// The page shows new figures of this router after that time, and a reader that has gone is noticed.
+/// How often an open page gets the router's new counters. This also detects a reader that has gone.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// What follows from where connections go.
+/// What the status endpoint needs to know of the routing state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Known {
-    /// Connections of one port at least lead to a server.
+    /// Whether at least one port leads to a server.
     pub(super) is_ready: bool,
-    /// REST addresses of members that speak.
+    /// The REST URLs of the members that currently stream reports.
     pub(super) speakers: Vec<String>,
 }
 
@@ -91,7 +91,7 @@ impl Status {
             "ui" if page::wants_events(headers) => self.events(),
             "ui" => page::answer(StatusCode::OK),
             "" if page::is_wanted(headers) => page::answer(readiness()),
-            // The process ends with the thread that carries connections.
+            // Answering proves liveness, because the process exits if the forwarding thread ends.
             "liveness" => plain(StatusCode::OK, ""),
             "" | "readiness" => plain(readiness(), ""),
             "metrics" => {
@@ -106,7 +106,7 @@ impl Status {
         }
     }
 
-    /// What the first member says that answers.
+    /// Returns the answer of the first member that serves the path `what`.
     async fn pass_on(&self, what: &str) -> Response<Body> {
         let speakers = self.known.borrow().speakers.clone();
         for url in speakers {
@@ -124,7 +124,7 @@ impl Status {
         plain(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
-    /// What the page shows, for as long as somebody reads it.
+    /// Streams the page's contents until the reader disconnects.
     fn events(self: Arc<Self>) -> Response<Body> {
         let (page_sender, told) = mpsc::channel(1);
         tokio::spawn(listen(self.client.clone(), self.known.clone(), page_sender));
@@ -158,7 +158,7 @@ fn plain(status: StatusCode, text: impl Into<Body>) -> Response<Body> {
     response
 }
 
-/// One request and its answer.
+/// Serves one request on a connection.
 async fn exchange(status: Arc<Status>, stream: TcpStream) {
     let service = service_fn(move |request| {
         let status = status.clone();
@@ -177,15 +177,15 @@ async fn exchange(status: Arc<Status>, stream: TcpStream) {
 /// One open page.
 struct Feed {
     status: Arc<Status>,
-    /// What members say; `None`: none does.
+    /// The page's contents from a member, or `None` while no member answers.
     told: mpsc::Receiver<Option<Map<String, Value>>>,
-    /// What was said last.
+    /// The latest contents.
     contents: Map<String, Value>,
     shown: String,
 }
 
 impl Feed {
-    /// The next event; a sign of life when nothing is new.
+    /// Returns the next event, or a keepalive comment if nothing has changed.
     async fn next(&mut self) -> Option<String> {
         match tokio::time::timeout(LOOK, self.told.recv()).await {
             Ok(Some(Some(contents))) => self.contents = contents,
@@ -196,7 +196,7 @@ impl Feed {
             Ok(None) => return None,
             Err(_) => {}
         }
-        // The page acts on the node that it came from, and this one does nothing.
+        // Disable the page's actions. They go to the server that served the page, and a router performs none.
         self.contents.insert("sign_in".to_owned(), json!("none"));
         self.contents.insert("certificate".to_owned(), json!(false));
         let counters = serde_json::to_value(self.status.figures.counters());
@@ -213,7 +213,7 @@ impl Feed {
     }
 }
 
-/// The page before any member has spoken.
+/// The page's contents before any member has answered.
 fn nothing(scope: &str) -> Map<String, Value> {
     let empty = json!({"scope": scope, "node": null, "failsafe": false, "cluster": null, "history": [], "explanations": [], "backups": []});
     match empty {
@@ -222,7 +222,7 @@ fn nothing(scope: &str) -> Map<String, Value> {
     }
 }
 
-/// Hears one member after the other, as long as somebody wants to know.
+/// Relays the page's contents from one member after another, until the page is closed.
 async fn listen(
     client: Client,
     known: watch::Receiver<Known>,

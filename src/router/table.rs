@@ -1,15 +1,15 @@
-//! The sessions of the forwarding thread, by numbers that the kernel can keep for it.
+//! The sessions of the forwarding thread, under keys that fit into the data of an epoll event.
 
 use super::session::Session;
 
-/// A session's place in the table; a place that is used again gets another number.
+/// Identifies a session by its slot in the table. `number` changes each time the slot is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) place: u32,
     pub(super) number: u32,
 }
 
-/// The sessions, and which places are free.
+/// The sessions, and the list of free slots.
 #[derive(Default)]
 pub(super) struct Table {
     places: Vec<(u32, Option<Box<Session>>)>,
@@ -35,7 +35,7 @@ impl Table {
         }
     }
 
-    /// `None`: it has ended, and the event is an old one.
+    /// Returns `None` if the session has ended, which means that the event with this key is stale.
     pub(super) fn get(&mut self, key: Key) -> Option<&mut Session> {
         let (number, session) = self.places.get_mut(key.place as usize)?;
         session.as_deref_mut().filter(|_| *number == key.number)

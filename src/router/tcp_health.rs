@@ -1,8 +1,7 @@
-//! Whether a server's host still answers, by what the kernel has seen of the connection.
+//! Detects whether a server's host still answers, from the kernel's state of the connection.
 //!
-//! The kernel's own limit, `TCP_USER_TIMEOUT`, does not tell a host that is gone from a server that reads nothing for a while, because the
-//! `COPY` that it is sent waits for a lock: what a full window holds back counts as unanswered (tcp(7)), although each probe of that window
-//! is answered.
+//! `TCP_USER_TIMEOUT` cannot distinguish a dead host from a server that reads nothing for a while, such as during a `COPY` that waits for a lock. It
+//! counts data that a full window holds back as unacknowledged (tcp(7)), even if every window probe is answered.
 
 use std::io;
 use std::net::TcpStream;
@@ -11,15 +10,15 @@ use std::time::Duration;
 use nix::sys::socket::getsockopt;
 use nix::{getsockopt_impl, libc, sockopt_impl};
 
-/// Questions without an answer that show a host to be gone: one may be on its way.
+/// The number of unanswered retransmissions or probes that indicate a dead host. A single one may still be in flight.
 const IN_VAIN: u8 = 2;
 
-/// How a connection is.
+/// The state of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TcpHealth {
-    /// Data that was sent again, or questions whether the window is still full, since the host has last acknowledged anything.
+    /// The number of retransmissions or window probes since the host last acknowledged anything.
     in_vain: u8,
-    /// Time since anything was heard.
+    /// The time since the last acknowledgement from the host.
     silence: Duration,
 }
 
@@ -42,7 +41,7 @@ impl TcpHealth {
         })
     }
 
-    /// It has been asked again and again for that long, and nothing has come.
+    /// Whether the host has ignored repeated retransmissions or probes, and has been silent for at least `patience`.
     pub(super) fn is_lost(self, patience: Duration) -> bool {
         self.in_vain >= IN_VAIN && self.silence >= patience
     }

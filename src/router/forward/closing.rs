@@ -1,12 +1,12 @@
-//! How a session ends that could have gone on: its client is told why, where it can be.
+//! How the router ends or refuses a session. The client is sent the reason where the protocol allows it.
 
 use super::*;
 
-/// Time for a client that is refused, or has been told why its session ends, to leave.
+/// How long a client has to disconnect after it is refused or sent the reason why its session ends.
 const FAREWELL: Duration = Duration::from_secs(2);
 
 impl Forwarder {
-    /// Ends a session whose server is not the right one any more.
+    /// Ends a session whose port no longer leads to its server.
     pub(super) fn depose(&mut self, key: Key, member: &MemberName) {
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -20,9 +20,9 @@ impl Forwarder {
         self.dismiss(key, Refusal::Deposed, &text, Ending::Deposed);
     }
 
-    /// Ends a session; the client is told why where it can be.
+    /// Ends a session, and sends the client the reason if possible.
     pub(super) fn dismiss(&mut self, key: Key, refusal: Refusal, text: &str, ending: Ending) {
-        // PostgreSQL's own last words come first.
+        // Forward PostgreSQL's own last messages first.
         self.carry(key, Side::Server);
         self.leave_server(key);
         let Some(session) = self.sessions.get(key) else {
@@ -33,7 +33,7 @@ impl Forwarder {
             return self.end(key, ending);
         }
         let _ = client.send(&refusal.message(text));
-        // What the client says meanwhile would turn an end at once into a reset, which can overtake these words and an answer before them.
+        // Closing at once would cause a reset if the client sends more. The reset can overtake this message and an answer before it.
         let _ = client.stream.shutdown(Shutdown::Write);
         session.stage = Stage::Parting(ending);
         self.is_no_client(key);
@@ -41,7 +41,7 @@ impl Forwarder {
         self.hear_out(key, ending);
     }
 
-    /// The client has been told why. What it still says goes nowhere, until it hangs up.
+    /// Discards the input of a client that was sent the reason for the end, until it disconnects.
     pub(super) fn hear_out(&mut self, key: Key, ending: Ending) {
         while let Some(session) = self.sessions.get(key) {
             match (&session.client.stream).read(&mut self.buffer) {
@@ -53,7 +53,7 @@ impl Forwarder {
         }
     }
 
-    /// Says no as soon as the client has said something that can be answered.
+    /// Refuses a session. The error is sent once the client has sent a packet that can be answered with one.
     pub(super) fn refuse(&mut self, key: Key, refusal: Refusal) {
         self.is_no_client(key);
         let wait = self.limits.wait.as_secs_f64();
@@ -70,8 +70,8 @@ impl Forwarder {
             (_, Port::Replica) => format!("there is no replica to connect to, since {wait} s"),
         };
         match protocol::opening(&session.unanswered) {
-            // Errors are only understood in the clear, and nobody is told that there is no encryption where the servers have it: they alone
-            // have the certificate.
+            // The router can send errors only unencrypted, because only the servers have the certificate. It must not claim that there is no TLS if
+            // the servers may support it.
             Opening::AsksTls if self.speaks_tls != Some(false) => self.give_up(key),
             Opening::AsksTls | Opening::AsksGssapi => {
                 session.unanswered = Vec::new();
@@ -89,7 +89,7 @@ impl Forwarder {
         }
     }
 
-    /// Ends a session that was to end anyway, or has not begun.
+    /// Closes a session that is already ending or has not begun.
     pub(super) fn give_up(&mut self, key: Key) {
         let ending = match self.sessions.get(key).map(|session| session.stage) {
             Some(Stage::Parting(ending)) => ending,

@@ -1,10 +1,10 @@
-//! Who comes in. A client has a place among the others once it has said what it wants: those that say nothing keep nobody out.
+//! Accepts connections. A connection counts against the client limit only after its first packet, so silent connections lock no client out.
 
 use super::*;
 
-/// Time for a client to say what it wants.
+/// How long a client has to send its first packet.
 const GREETING: Duration = Duration::from_secs(15);
-/// Connections beyond the limit of clients, for those that have yet to speak and those that are told to leave.
+/// The connections allowed beyond the client limit, for those that have not sent their first packet or are being closed.
 const VISITORS: usize = 64;
 
 impl Forwarder {
@@ -38,7 +38,7 @@ impl Forwarder {
         }
     }
 
-    /// For one more: of those that are no clients the first goes whose time is over.
+    /// Makes room for one more connection. Of those that do not count as clients, the one with the earliest deadline is closed.
     fn make_room(&mut self) {
         while self.sessions.len() >= self.limits.connections + VISITORS {
             let (mut due, sessions) = (self.due.iter(), &mut self.sessions);
@@ -50,7 +50,7 @@ impl Forwarder {
                 return;
             };
             if stage == Stage::Greeting {
-                // It may have spoken by now.
+                // Its first packet may have arrived by now.
                 self.listen(key);
             }
             if (self.sessions.get(key)).is_some_and(|session| !session.is_client) {
@@ -59,7 +59,7 @@ impl Forwarder {
         }
     }
 
-    /// The client speaks before it has a server.
+    /// Reads the first packet of a client that has no server yet, and acts on it.
     pub(super) fn listen(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -95,7 +95,8 @@ impl Forwarder {
         self.find_server(key);
     }
 
-    /// Makes room among the clients. `false`: all of them have answered their servers, or may still do so.
+    /// Frees a client slot by ending the client that has left its server's first answer without a reply for the longest time. Returns `false` if
+    /// every client has replied or still has time to.
     fn part_with_one_that_hesitates(&mut self) -> bool {
         let keys = self.sessions.keys().into_iter();
         let hesitate = keys.filter_map(|key| {
@@ -112,7 +113,7 @@ impl Forwarder {
         is_over
     }
 
-    /// The session is on its way out, and its place is free.
+    /// Stops counting the session against the client limit, because it is ending.
     pub(super) fn is_no_client(&mut self, key: Key) {
         if let Some(session) = self.sessions.get(key)
             && std::mem::take(&mut session.is_client)

@@ -1,22 +1,22 @@
-//! What is looked at now and then, because no event tells it: servers whose host is gone, and readers who could have a replica.
+//! Periodic checks (rounds) for what no event reports: servers whose host is gone, and read-only sessions that could move to a replica.
 
 use std::cmp::Reverse;
 
 use super::*;
 use crate::router::tcp_health::TcpHealth;
 
-/// In the place of a session's key: a round is due.
+/// The key in `due` that marks the timer of the next round instead of a session.
 pub(super) const ROUND: Key = Key {
     place: u32::MAX,
     number: LISTENER,
 };
-/// Rounds in the time after which a silent host counts as gone.
+/// The number of rounds within the time after which a silent host counts as gone.
 const ROUNDS: u32 = 5;
-/// Of the readers who could have a replica, one in so many is sent there in each round: they all connect again.
+/// Each round moves one in this many of the read-only sessions that could use a replica, because each of them has to reconnect.
 const SHARE: usize = 10;
 
 impl Forwarder {
-    /// Rounds are made while there are sessions.
+    /// Schedules the next round, unless one is scheduled. Rounds continue while there are open sessions.
     pub(super) fn expect_round(&mut self) {
         if !self.makes_rounds {
             self.makes_rounds = true;
@@ -57,7 +57,7 @@ impl Forwarder {
             }
             self.expect_round();
         }
-        // All have their turn; those first who have had nothing to do for the longest time.
+        // Sessions with the fewest turns come first, and among them those that have been idle the longest.
         misplaced.sort_unstable();
         let mut encrypted = Vec::new();
         for (.., key) in &misplaced[..misplaced.len().div_ceil(SHARE)] {
@@ -67,7 +67,7 @@ impl Forwarder {
             session.turns += 1;
             if session.dialogue.is_in_clear() {
                 session.is_leaving = true;
-                // What its client has just asked comes first.
+                // First forward any request that the client has just sent.
                 self.carry(*key, Side::Client);
             } else {
                 let server = session.server.as_ref();
@@ -77,13 +77,13 @@ impl Forwarder {
         if let Some(primary) = &self.routes.primary
             && !encrypted.is_empty()
         {
-            // The server alone knows whether it has anything to do for them.
+            // Only the server knows whether an encrypted session is idle.
             let request = ForwarderRequest::EndIdle(primary.name.clone(), encrypted);
             let _ = self.requests.send(request);
         }
     }
 
-    /// Ends a session whose server has nothing to do, so that its client finds a replica.
+    /// Ends an idle read-only session on the primary, so that its client reconnects to a replica.
     pub(super) fn release(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;

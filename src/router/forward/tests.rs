@@ -1,4 +1,4 @@
-//! The thread between clients and servers that are sockets of this test.
+//! Tests of the forwarding thread, with plain sockets as clients and servers.
 
 use std::io::Write as _;
 
@@ -12,10 +12,10 @@ const ENCRYPTS: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 
 const CANCELS: &[u8] = b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x07keys";
 
-/// A router whose primary is whatever it is told.
+/// A router whose routes the test sets.
 struct Router {
     address: SocketAddr,
-    /// Where connections reach replicas.
+    /// The address of the port for replicas.
     replicas: SocketAddr,
     route_sender: RouteSender,
     figures: Arc<Figures>,
@@ -32,7 +32,7 @@ impl Router {
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let (forwarder, route_sender) =
             Forwarder::new(listeners.into(), limits, figures.clone(), sender).unwrap();
-        // It ends with the tests.
+        // The thread ends with the test process.
         std::thread::spawn(|| forwarder.run());
         Router {
             address,
@@ -49,7 +49,7 @@ impl Router {
         self.know(&[(name, server)]);
     }
 
-    /// The first one leads, the others are its replicas.
+    /// Sets the members. The first one is the primary, and the others are replicas.
     fn know(&mut self, members: &[(&str, &TcpListener)]) {
         let listed = |(at, (name, server)): (usize, &(&str, &TcpListener))| {
             let address = server.local_addr().unwrap();
@@ -92,7 +92,7 @@ impl Router {
         self.route_sender.tell(routes);
     }
 
-    /// Somebody who reads.
+    /// Connects a client to the port for replicas.
     fn reader(&self, says: &[u8]) -> TcpStream {
         Router::connect(self.replicas, says)
     }
@@ -123,7 +123,7 @@ fn server() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").unwrap()
 }
 
-/// The next session, once it has said this.
+/// Accepts the next session and checks that it sends `hears`.
 fn session(server: &TcpListener, hears: &[u8]) -> TcpStream {
     let (session, _) = server.accept().unwrap();
     assert_eq!(hear(&session, hears.len()), hears);
@@ -155,14 +155,14 @@ fn a_server_that_takes_nobody_yet_is_left_for_the_next() {
     assert_eq!(hear(&starting, STARTUP.len()), STARTUP);
     let refusal = Refusal::NoServer.message("the database system is starting up");
     starting.write_all(&refusal).unwrap();
-    // It is asked again until somebody else is named.
+    // The same server is retried until the routes name another one.
     drop(session(&first, STARTUP));
     router.lead_to("b", &second);
     session(&second, STARTUP).write_all(b"R").unwrap();
     assert_eq!(rest(&client), "R");
 }
 
-/// Docker's port proxy and a service mesh do that while the server behind them is down.
+/// Docker's port proxy and service meshes accept and close connections while the server behind them is down.
 #[test]
 fn a_client_waits_while_its_connections_are_accepted_and_closed() {
     let mut router = Router::start(LIMITS);
@@ -200,7 +200,7 @@ fn whoever_loses_the_primary_is_told_unless_it_is_encrypted() {
     assert_eq!(rest(&in_clear), "", "the server is rid of them, too");
 }
 
-/// The limit of clients is reached by two that wait.
+/// Fills the client limit with two waiting clients.
 fn fill(router: &Router) -> [TcpStream; 2] {
     let waiting = [(); 2].map(|()| router.client(STARTUP));
     let counts = router.figures.of(Port::Primary);
@@ -218,7 +218,8 @@ fn the_limit_of_clients_is_said_in_words() {
     drop(waiting);
 }
 
-/// `sslmode=require` must not hear that there is no TLS where there is, and `prefer` is to hear the reason where there is none.
+/// A client with `sslmode=require` must not be told that there is no TLS if the servers have it. If they do not, a client with `prefer` must get the
+/// reason for the refusal.
 #[test]
 fn whoever_asks_for_tls_is_refused_as_the_servers_speak() {
     for (answer, hears) in [(b"S", ""), (b"N", "N")] {
@@ -230,7 +231,7 @@ fn whoever_asks_for_tls_is_refused_as_the_servers_speak() {
         asked.write_all(answer).unwrap();
         drop(asked);
         assert_eq!(rest(&known).as_bytes(), answer);
-        // Nobody answers there any more.
+        // Close the server, so that new clients have to wait.
         drop(server);
         let waiting = fill(&router);
         let mut client = router.client(ENCRYPTS);
@@ -256,7 +257,7 @@ fn a_client_that_has_waited_long_enough_is_told_so() {
     assert!(clock::now().since(began) >= Duration::from_millis(100));
 }
 
-/// As a `COPY` that waits for a lock.
+/// This happens with a `COPY` that waits for a lock.
 #[test]
 fn a_server_that_reads_nothing_for_long_keeps_its_session() {
     let silence = Duration::from_millis(100);
@@ -272,7 +273,7 @@ fn a_server_that_reads_nothing_for_long_keeps_its_session() {
     while let Ok(count) = (&client).write(&[0; 65_536]) {
         sent += count;
     }
-    // Nothing is to come in the time after which the kernel has asked some times whether there is room.
+    // The session must stay open while the kernel probes the full window several times.
     client.set_read_timeout(Some(silence * 20)).unwrap();
     let said = (&client).read(&mut [0]);
     assert_eq!(said.unwrap_err().kind(), ErrorKind::WouldBlock);
@@ -304,7 +305,7 @@ fn a_request_to_cancel_reaches_every_replica_when_none_encrypts() {
     let [a, b, c] = &servers;
     router.know(&[("a", a), ("b", b), ("c", c)]);
     let mut client = router.reader(ENCRYPTS);
-    // The first of those that have nobody.
+    // The router picks the first of the replicas without sessions.
     let mut asked = session(b, ENCRYPTS);
     asked.write_all(b"N").unwrap();
     assert_eq!(hear(&client, 1), b"N");
@@ -343,7 +344,7 @@ fn time_at_a_server_that_never_answers_is_not_the_clients() {
     first.set_read_timeout(Some(wait * 2)).unwrap();
     let said = (&first).read(&mut [0]);
     assert_eq!(said.unwrap_err().kind(), ErrorKind::WouldBlock);
-    // It has been started anew, for instance.
+    // The server closes the connection, as in a restart.
     drop(hung);
     session(&hangs, STARTUP).write_all(b"R").unwrap();
     first.set_read_timeout(None).unwrap();
@@ -353,7 +354,7 @@ fn time_at_a_server_that_never_answers_is_not_the_clients() {
     assert_eq!(rest(&second), "R");
 }
 
-/// Nobody is refused while there is a server, also when a host that takes no connections has cost all the time.
+/// No client is refused while there is a server, even if an unresponsive host has used up its waiting time.
 #[test]
 fn a_new_primary_takes_those_whose_time_is_over() {
     let wait = Duration::from_millis(100);
@@ -397,7 +398,7 @@ fn whoever_says_nothing_keeps_nobody_out() {
     }
 }
 
-/// They would have their places until PostgreSQL's `authentication_timeout`, a minute.
+/// Such clients would otherwise hold their slots until PostgreSQL's `authentication_timeout`, which is a minute.
 #[test]
 fn whoever_asks_for_tls_and_says_nothing_more_keeps_nobody_out() {
     let silence = Duration::from_millis(100);
@@ -431,7 +432,7 @@ fn whoever_asks_for_tls_and_says_nothing_more_keeps_nobody_out() {
     assert_eq!(hear(&speaks, 5), b"hello");
 }
 
-/// After a failover, or when the first replica is there again.
+/// Read-only sessions are on the primary after a failover, or until the first replica is back.
 #[test]
 fn who_reads_from_the_primary_moves_to_a_replica_between_transactions() {
     let silence = Duration::from_millis(200);
@@ -463,7 +464,7 @@ fn who_reads_from_the_primary_moves_to_a_replica_between_transactions() {
     router.know(&[("a", &a), ("b", &b)]);
     let reason = "C57P01\0Mterminating connection: a is the primary, and there is a replica";
     assert!(rest(&idle).contains(reason));
-    // The others get what they wait for before, in whatever order their turn is.
+    // The busy sessions get their answers before they are ended, in whichever order their turns come.
     for (client, server) in [(&busy, &mut works), (&within, &mut transaction)] {
         client.set_read_timeout(Some(silence * 2)).unwrap();
         let said = { client }.read(&mut [0]);
@@ -473,7 +474,7 @@ fn who_reads_from_the_primary_moves_to_a_replica_between_transactions() {
         assert_eq!(hear(client, READY.len()), READY);
         assert!(rest(client).contains(reason));
     }
-    // Whether this one has a transaction its server alone can see.
+    // Only the server can see whether the encrypted session is in a transaction.
     let here = in_secret.peer_addr().unwrap();
     let request = ForwarderRequest::EndIdle(MemberName::new("a").unwrap(), vec![here]);
     assert_eq!(router.requests.blocking_recv(), Some(request));

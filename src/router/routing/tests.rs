@@ -1,4 +1,4 @@
-//! What members say, and where connections go because of it.
+//! Tests of the routes that result from the members' reports.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn id(number: u64) -> SystemId {
         .unwrap()
 }
 
-/// What the store says when `leader` has the key since `revision`: of a, b and c.
+/// A snapshot of the store with the members a, b and c. `leader` is the holder of the key and the key's revision.
 fn store(leader: Option<(&str, u64)>) -> Option<Seen> {
     let listed = |member| Listed {
         name: name(member),
@@ -68,7 +68,7 @@ fn say(routing: &mut RoutingState, member: &str, itself: Availability, cluster: 
     routing.hear(member, report);
 }
 
-/// a leads, and everybody says so.
+/// A state in which all members report that a leads.
 fn healthy() -> RoutingState {
     let mut routing = RoutingState::default();
     for (member, itself) in [("a", PRIMARY), ("b", REPLICA), ("c", REPLICA)] {
@@ -88,7 +88,7 @@ fn replicas(routing: &RoutingState, rules: Rules) -> String {
     names.join(" ")
 }
 
-/// Whose read-write sessions stay.
+/// The members on which read-write sessions may stay.
 fn writers(routing: &RoutingState) -> String {
     let routes = routing.routes(RULES);
     let kept = ["a", "b", "c"].into_iter();
@@ -120,7 +120,7 @@ fn a_switchover_is_followed_from_both_ends() {
     say(&mut routing, "a", STOPS, store(Some(("a", 10))));
     assert_eq!(primary(&routing), None, "it says so itself");
     assert_eq!(writers(&routing), "a", "PostgreSQL tells them");
-    // One member alone knows of it, and those that are late change nothing.
+    // One member's report of the new leader is enough, and outdated reports do not undo it.
     say(&mut routing, "b", REPLICA, store(Some(("b", 11))));
     say(&mut routing, "c", REPLICA, store(Some(("a", 10))));
     assert_eq!(primary(&routing), None, "b does not take writes yet");
@@ -178,7 +178,7 @@ fn nobody_is_sent_to_an_address_that_somebody_else_has() {
     assert_eq!(primary(&routing), None);
 }
 
-/// Where a member was, another one of the same name leads a cluster of the same name with data of its own.
+/// A member's address is taken by the leader of another cluster. The member and cluster names are the same, but the system identifier differs.
 #[test]
 fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
     let namesake = |member| {
@@ -210,7 +210,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
         );
     }
 
-    // Also where its address was the only one that was given.
+    // The other cluster is ignored even if it takes over the only seed.
     let mut routing = RoutingState::new("", None, &["given".to_owned()].into());
     say(&mut routing, "given", PRIMARY, store(Some(("a", 10))));
     say(&mut routing, "b", REPLICA, store(Some(("a", 10))));
@@ -220,7 +220,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
     assert_eq!(primary(&routing), None);
     assert_eq!(replicas(&routing, RULES), "b c");
 
-    // A cluster that is made anew is followed, as soon as most of its members say so.
+    // A recreated cluster is followed as soon as most members report it.
     let mut routing = healthy();
     routing.hear("a", namesake("a"));
     let mut replica = namesake("b");
@@ -360,7 +360,7 @@ fn sessions_of_a_replica_end_when_it_is_no_member_any_more() {
     assert!(!keeps(&routing));
 }
 
-/// A pooler pauses while the holder of the key drains, and goes on with the next primary.
+/// A pooler pauses while the leader drains, and resumes with the next primary.
 #[test]
 fn a_primary_that_drains_is_told_from_none() {
     let mut routing = healthy();

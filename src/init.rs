@@ -1,12 +1,12 @@
-//! PID 1: starts the agent, reaps every orphan, forwards signals, starts a crashed agent again without touching PostgreSQL,
-//! starts a router beside it where the agent asks for one, and guards the agent's lease: when the promised deadline comes without a new promise, PostgreSQL is stopped before it,
-//! whether the agent is slow, stopped, dead or wedged.
+//! PID 1. Init starts the agent, reaps orphans, forwards signals, and restarts a crashed agent without touching PostgreSQL. It starts a router if the
+//! agent asks for one. It also guards the agent's lease: unless the agent renews its promised deadline, init stops PostgreSQL before that deadline,
+//! whether the agent is slow, stopped, dead or hung.
 //!
-//! One thread, no runtime, no configuration, no network, no memory that grows. It never starts PostgreSQL and never decides
-//! who leads. Outside a container the agent runs alone under its own pid, unless the guard or a router is asked for; then init
-//! is a subreaper and otherwise does the same.
+//! Init has one thread, no async runtime, no configuration and no network, and its memory does not grow. It never starts PostgreSQL and never decides
+//! who leads. Outside a container the agent runs without init, unless the guard or a router is configured. Init is then a subreaper and otherwise
+//! works the same.
 //!
-//! How the container ends: see [`run`].
+//! [`run`] describes how the container ends.
 
 mod companion;
 mod container;
@@ -55,17 +55,17 @@ use lifeline::Anchor;
 use message::{Lines, Message};
 use restart::{Crashes, Ended};
 
-/// The container's status when the guard had to stop PostgreSQL and no agent came back to take charge of it.
+/// The container's exit status if the guard had to stop PostgreSQL and no agent took charge of it afterwards.
 pub const EXIT_FENCED: u8 = 75;
-/// The status when init itself cannot work.
+/// The exit status if init itself cannot work.
 const EXIT_INIT_FAILED: u8 = 70;
 
-/// What makes this program the router beside an agent; the agent's own arguments follow.
+/// The arguments that start this program as the router beside an agent. The agent's own arguments follow them.
 const ROUTER: [&str; 2] = ["router", BESIDE_AGENT];
-/// The router's argument that tells it so. Between the two, not for people.
+/// The internal argument that tells a router that it runs beside an agent. It is not meant for users.
 pub const BESIDE_AGENT: &str = "--beside-agent";
 
-/// What is passed on to the agent (spec/packaging.md §1.2).
+/// The signals that are forwarded to the agent (spec/packaging.md §1.2).
 const FORWARDED: [(i32, Signal, &str); 7] = [
     (number::SIGHUP, Signal::HUP, "SIGHUP"),
     (number::SIGQUIT, Signal::QUIT, "SIGQUIT"),
@@ -79,25 +79,25 @@ const FORWARDED: [(i32, Signal, &str); 7] = [
 /// What to run and how.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The agent's program: as a rule this very binary (`std::env::current_exe`).
+    /// The agent's program, usually this same binary (`std::env::current_exe`).
     pub program: PathBuf,
-    /// The name to call it by, which decides what it is.
+    /// The program's `argv[0]`, which selects what it does.
     pub arg0: OsString,
-    /// Its arguments, without the name.
+    /// The program's arguments, without `argv[0]`.
     pub args: Vec<OsString>,
-    /// PostgreSQL's data directory, if known already; the agent tells it otherwise.
+    /// PostgreSQL's data directory, if it is already known. Otherwise the agent sends it later.
     pub data_dir: Option<PathBuf>,
-    /// The container's layout; only with it are owners changed, privileges dropped and directories made.
+    /// The container's layout. Without it, init changes no owners, drops no privileges and creates no directories.
     pub container: Option<Container>,
     pub limits: Limits,
 }
 
-/// The bounds of restarting and stopping.
+/// The limits on restarting the agent and stopping PostgreSQL.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// The crash within `crash_window` at which init gives up.
+    /// The number of crashes within `crash_window` at which init gives up.
     pub crashes: usize,
-    /// See `crashes`.
+    /// The period within which `crashes` are counted.
     pub crash_window: Duration,
     /// How long a fast stop of a PostgreSQL without an agent may take before it is killed.
     pub fast_stop: Duration,
@@ -113,7 +113,7 @@ impl Default for Limits {
     }
 }
 
-/// Runs the agent until it is finished, and returns what the container ends with:
+/// Runs the agent until it is finished, and returns the container's exit status:
 ///
 /// | status | meaning |
 /// | --- | --- |
@@ -123,7 +123,7 @@ impl Default for Limits {
 /// | 75 | the guard stopped PostgreSQL, and no agent recovered |
 /// | 70 | init itself could not work |
 ///
-/// A PostgreSQL that is left running is stopped fast before PID 1 ends, since the kernel would kill it otherwise.
+/// If PostgreSQL is still running, it gets a fast shutdown before PID 1 exits, because the kernel would otherwise kill it.
 #[must_use]
 pub fn run(options: Options) -> ExitCode {
     match Init::new(options).and_then(|mut init| init.run()) {
@@ -135,10 +135,10 @@ pub fn run(options: Options) -> ExitCode {
     }
 }
 
-/// One line in the log's default format. Init has no logger of its own, so that it depends on nothing.
+/// Writes one line in the log's default format. Init uses no logger, so that it depends on nothing.
 fn say(level: &str, text: &str) {
     let now = chrono::DateTime::from_timestamp_millis(clock::wall().0).unwrap_or_default();
-    // Nobody is left to tell when standard error is gone.
+    // If standard error is gone, there is nowhere to report the failure.
     let _ = writeln!(
         io::stderr(),
         "{} {level}: {text}",
@@ -149,12 +149,12 @@ fn say(level: &str, text: &str) {
 #[derive(Debug)]
 enum Agent {
     Running(Pid),
-    /// Dead, to be started again at this moment.
+    /// The agent is dead and is restarted at this moment.
     Due(Moment),
     Gone,
 }
 
-/// The end: the status, and PostgreSQL's stop as long as it takes.
+/// Init's pending exit: its status, and the stop of PostgreSQL that it must wait for.
 #[derive(Debug)]
 struct End {
     status: u8,
@@ -169,9 +169,9 @@ struct Init {
     timer: OwnedFd,
     agent: Agent,
     router: Companion,
-    /// Standbys watch this container; `None`: it does not end with this process, or they cannot.
+    /// Holds the standbys' lifelines to this container. `None` if init is not PID 1, or if the anchor could not be created.
     anchor: Option<Anchor>,
-    /// The read end; a new one for each agent, so that no half line of a dead one is left over.
+    /// The read end of the agent's messages. Each agent gets a new one, so that no partial line from a dead agent is left over.
     pipe: Option<File>,
     lines: Lines,
     crashes: Crashes,
@@ -179,13 +179,14 @@ struct Init {
     data_dir: Option<PathBuf>,
     /// The watchdog device that the agent has armed.
     watchdog: Option<PathBuf>,
-    /// The promise in force.
+    /// The deadline of the agent's current promise.
     deadline: Option<Moment>,
-    /// Its time has come: PostgreSQL is being stopped or does not run, and whatever starts until the agent has spoken is stopped, too.
+    /// Whether the promise has run out. PostgreSQL is then being stopped or is down, and any server that starts before the agent's next promise or
+    /// release is stopped too.
     overdue: bool,
     fencing: Option<Stop>,
     freezer: Freezer,
-    /// The guard fired, and nobody has taken charge since.
+    /// Whether the guard has fired and no agent has sent a promise or a release since.
     fenced: bool,
     /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
     told_to_stop: bool,
@@ -238,7 +239,7 @@ impl Init {
 
     fn run(&mut self) -> anyhow::Result<u8> {
         loop {
-            // What the agent said last counts before its death does, and its death before the clock does.
+            // Handle the agent's last messages before its death, and its death before any deadline.
             self.hear();
             let pending: Vec<i32> = self.signals.pending().collect();
             self.forward(&pending);
@@ -250,8 +251,8 @@ impl Init {
         }
     }
 
-    /// Waits for a signal, a message or the next deadline. The clock counts suspension, so that a machine that slept over a
-    /// deadline acts on it at once.
+    /// Waits for a signal, a message or the next deadline. The clock runs during suspension, so a machine that slept past a deadline acts on it at
+    /// once.
     fn sleep(&mut self) -> anyhow::Result<()> {
         let at = self
             .next_deadline()
@@ -305,7 +306,7 @@ impl Init {
             .min()
     }
 
-    /// Reads everything the agent has said.
+    /// Reads and handles all pending messages from the agent.
     fn hear(&mut self) {
         let mut buffer = [0; 4096];
         while let Some(pipe) = &mut self.pipe {
@@ -373,7 +374,7 @@ impl Init {
                     // It is our child and not yet reaped, so the pid is still its own.
                     let _ = rustix::process::kill_process(pid, *signal);
                     if stops {
-                        // A stopped agent could not stop.
+                        // An agent that is suspended by SIGSTOP could not shut down.
                         let _ = rustix::process::kill_process(pid, Signal::CONT);
                     }
                 }
@@ -407,16 +408,16 @@ impl Init {
         };
         if matches!(self.agent, Agent::Running(agent) if agent == pid) {
             self.agent = Agent::Gone;
-            // The pipe may hold its last words.
+            // The pipe may still hold the agent's last messages.
             self.hear();
             self.pipe = None;
             self.agent_ended(ended, clock::now());
         } else if self.router.ended(pid, ended, clock::now()) {
-            // Its clients connect again; PostgreSQL and the lease know nothing of it.
+            // The router's clients reconnect. PostgreSQL and the lease are not affected.
         } else if let Some(anchor) = &mut self.anchor
             && anchor.ended(pid, ended)
         {
-            // It has been replaced.
+            // The anchor has dealt with the exit of its sleeping child.
         } else if self
             .postmaster
             .is_some_and(|postmaster| postmaster.pid == pid.as_raw_nonzero().get())
@@ -498,13 +499,13 @@ impl Init {
         }
     }
 
-    /// Ends with this status, once a PostgreSQL that would be left without an agent has stopped.
+    /// Schedules init's exit with `status`. It first stops a PostgreSQL that must not be left without an agent.
     fn finish(&mut self, status: u8, now: Moment) {
         self.agent = Agent::Gone;
         self.freezer.kill();
-        // Outside a container PostgreSQL may outlive a normal end: in pause that is what the operator asked for. A container ends with
-        // init, also where PID 1 is a smaller one. A primary under a deadline must not be left without anybody to keep it, as when a
-        // restarted agent is told to stop before its first turn.
+        // Outside a container PostgreSQL may outlive a normal exit: in a paused cluster, that is what the operator asked for. A container ends with
+        // init, even if a smaller init is PID 1. A primary under a deadline must not be left with no process to enforce it, as when a restarted agent
+        // is told to stop before its first turn.
         let ends_all = self.is_pid1 || self.options.container.is_some();
         let left = fence::find(self.postmaster, self.data_dir.as_deref())
             .filter(|_| ends_all || status != 0 || self.deadline.is_some());
@@ -568,7 +569,7 @@ impl Init {
         }
     }
 
-    /// The agent is dead and PostgreSQL stopped: the device that the agent had armed would reset the machine for nothing.
+    /// Disarms the dead agent's watchdog if PostgreSQL has stopped, because it would reset the machine needlessly.
     fn disarm_watchdog(&mut self) {
         let stopped = fence::find(self.postmaster, self.data_dir.as_deref()).is_none();
         let Some(device) = self.watchdog.take_if(|_| stopped) else {
@@ -611,7 +612,7 @@ impl Init {
                 }
                 return;
             };
-            // A machine that resumes after its deadline may have a successor already, so its sessions stop before anything else is done.
+            // A machine that resumes after its deadline may already have a successor, so freeze its sessions before doing anything else.
             if now >= deadline {
                 process::stop_family(postmaster);
             }
@@ -640,7 +641,7 @@ impl Init {
             );
             self.fencing = None;
             match self.agent {
-                // It holds the device, and nobody else can disarm it.
+                // The agent holds the device open, so no other process can disarm it while the agent lives.
                 Agent::Running(agent) if self.watchdog.is_some() => {
                     say(
                         "ERROR",
@@ -670,7 +671,7 @@ impl Init {
         }
     }
 
-    /// This very program, without arguments.
+    /// A command for this same program, without arguments.
     fn command(&self) -> Command {
         let mut command = Command::new(&self.options.program);
         command
@@ -680,13 +681,13 @@ impl Init {
     }
 
     fn spawn(&mut self) -> io::Result<Pid> {
-        // Each message arrives whole, as in a pipe; and the agent can be given a descriptor.
+        // This socket delivers each message whole, like a pipe, and can also pass a descriptor to the agent.
         let (read, write) = lifeline::pair(SocketType::SEQPACKET)?;
         rustix::fs::fcntl_setfl(&read, rustix::fs::OFlags::NONBLOCK)?;
         if let Some(anchor) = &self.anchor
             && let Err(error) = anchor.admit(&read)
         {
-            // The lease decides then, and the agent is needed more than this.
+            // Start the agent anyway, since it matters more. The standbys then wait for the lease to end.
             say(
                 "WARNING",
                 &format!("standbys cannot learn at once when this container ends: {error}"),
@@ -708,7 +709,7 @@ impl Init {
     }
 }
 
-/// Without it a standby waits for the end of the lease, whatever has ended here.
+/// Creates the anchor for the lifelines, or logs why it cannot. Without it, standbys wait for the lease to end even if this container is gone.
 fn anchor() -> Option<Anchor> {
     let anchor = Anchor::new();
     if let Err(error) = &anchor {

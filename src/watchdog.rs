@@ -1,8 +1,8 @@
-//! The watchdog device: a timer in the kernel or the machine that resets the host unless it is told in time that all is well
-//! (spec/ha.md §21). It is the last guard, for the case that the kernel, init or PostgreSQL itself cannot be stopped any more.
+//! The watchdog device: a timer in the kernel or the hardware that resets the host unless it gets keepalives in time (spec/ha.md §21). It is the last
+//! guard, for when the kernel or init hangs, or PostgreSQL cannot be stopped.
 //!
-//! When it is armed, kept alive and disarmed is decided elsewhere. This is the device with its rules: which timeouts are acceptable, what a
-//! failure means in each mode, and that a device which has failed is left alone until its settings change.
+//! Other code decides when to arm it, send keepalives and disarm it. This module has the device and its rules: which timeouts are acceptable, what a
+//! failure means in each mode, and that a failed device is not tried again until its settings change.
 
 mod device;
 mod testing;
@@ -14,10 +14,10 @@ use std::time::Duration;
 
 pub use device::Host;
 
-/// The driver by its name in the settings.
+/// The driver that the settings name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// `default`: a device of Linux.
+    /// `default`: a Linux watchdog device.
     Linux,
     /// `testing`: a pipe or a file in place of a device.
     Testing,
@@ -36,49 +36,49 @@ impl Kind {
     }
 }
 
-/// What the settings make of the device.
+/// The watchdog's effective settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rules {
     pub driver: Kind,
     pub device: PathBuf,
-    /// Without it this node does not lead.
+    /// Whether this member may lead only with a working device.
     pub required: bool,
-    /// How long after the last keepalive the host is reset; whole seconds.
+    /// How long after the last keepalive the host is reset, in whole seconds.
     pub timeout: Duration,
-    /// A device that fires sooner than that would reset hosts on which all is well.
+    /// The shortest acceptable timeout. A device that fires sooner would reset healthy hosts.
     pub shortest: Duration,
 }
 
-/// An open device: the timer runs.
+/// An open device, whose timer is running.
 pub trait Device: fmt::Debug + Send {
     /// Sets the timeout; the device may round it.
     ///
     /// # Errors
-    /// It cannot be set, or not to this.
+    /// Fails if the device does not support setting the timeout, or rejects this value.
     fn set_timeout(&mut self, timeout: Duration) -> io::Result<()>;
 
     /// The timeout in force.
     ///
     /// # Errors
-    /// The device does not say.
+    /// Fails if the device does not report its timeout.
     fn timeout(&mut self) -> io::Result<Duration>;
 
-    /// Whether it can be disarmed once it has been opened.
+    /// Whether the device can be disarmed once it has been opened.
     ///
     /// # Errors
-    /// The device does not say.
+    /// Fails if the device does not report its capabilities.
     fn can_be_disarmed(&mut self) -> io::Result<bool>;
 
-    /// Starts the timer anew.
+    /// Restarts the timer.
     ///
     /// # Errors
-    /// The device did not take it.
+    /// Fails if the device does not accept the keepalive.
     fn keep_alive(&mut self) -> io::Result<()>;
 
-    /// Stops the timer and closes the device. A device that is only dropped goes on counting.
+    /// Stops the timer and closes the device. A device that is only dropped keeps counting.
     ///
     /// # Errors
-    /// It goes on counting.
+    /// Fails if the device cannot be disarmed. It then keeps counting.
     fn disarm(self: Box<Self>) -> io::Result<()>;
 }
 
@@ -87,7 +87,7 @@ pub trait Driver: fmt::Debug + Send {
     /// Opens the device, which starts its timer.
     ///
     /// # Errors
-    /// There is none, it is in use, or it may not be opened.
+    /// Fails if the device is missing, is in use, or may not be opened.
     fn open(&self, kind: Kind, path: &Path) -> io::Result<Box<dyn Device>>;
 
     /// Whether there is a device that may be opened. Does not open it, because that starts the timer.
@@ -97,7 +97,7 @@ pub trait Driver: fmt::Debug + Send {
 #[derive(Debug)]
 pub struct Watchdog {
     driver: Box<dyn Driver>,
-    /// `None`: the mode is off.
+    /// The settings, or `None` if the mode is off.
     rules: Option<Rules>,
     state: State,
 }
@@ -112,7 +112,7 @@ enum State {
         path: PathBuf,
         timeout: Duration,
     },
-    /// Not tried again until the settings change.
+    /// The device has failed and is not tried again until the settings change.
     Failed,
 }
 
@@ -135,7 +135,7 @@ enum Unusable {
 }
 
 impl Watchdog {
-    /// A device that is not armed. `left`: one that a dead predecessor had armed.
+    /// Creates a watchdog that is not armed. `left` is a device that a dead predecessor had armed.
     #[must_use]
     pub fn new(driver: Box<dyn Driver>, rules: Option<Rules>, left: Option<PathBuf>) -> Self {
         Watchdog {
@@ -145,7 +145,7 @@ impl Watchdog {
         }
     }
 
-    /// Other settings: the device is closed, to be armed anew by them, and one that has failed may be tried again.
+    /// Applies changed settings. The device is disarmed so that it can be armed with them, and a failed device may be tried again.
     pub fn configure(&mut self, rules: Option<Rules>) {
         if self.rules == rules {
             return;
@@ -157,7 +157,7 @@ impl Watchdog {
         self.rules = rules;
     }
 
-    /// There is something to arm: the mode is not off, and the device is neither armed nor, in mode `automatic`, known not to work.
+    /// Whether the device should be armed: the mode is not off, and the device is neither armed nor, in mode `automatic`, known to have failed.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         match (&self.rules, &self.state) {
@@ -167,7 +167,7 @@ impl Watchdog {
         }
     }
 
-    /// The mode is not `required`, or the device is armed or could be.
+    /// Whether the watchdog allows this member to lead: the mode is not `required`, or the device is armed or could be.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         let Some(rules) = self.rules.as_ref().filter(|rules| rules.required) else {
@@ -191,7 +191,7 @@ impl Watchdog {
         }
     }
 
-    /// Arms the device; that counts as the first keepalive. A failure is logged once, and the device is left alone from then on.
+    /// Arms the device, which counts as the first keepalive. A failure is logged once, and the device is not tried again until the settings change.
     pub fn arm(&mut self) {
         self.attempt(true);
     }
@@ -237,7 +237,7 @@ impl Watchdog {
             timeout: timeout.as_secs(),
             shortest: rules.shortest.as_secs_f64().ceil() as u64,
         };
-        // Where there is no device, its timeout does not matter: opening says so.
+        // If there is no device, its timeout does not matter. Let the open report that it is missing.
         if rules.timeout < rules.shortest && self.driver.is_there(rules.driver, &rules.device) {
             return Err(too_short(rules.timeout));
         }
@@ -285,7 +285,7 @@ impl Watchdog {
                 "the required watchdog {device} is unusable, this node does not lead: {reason}"
             );
         } else if absent {
-            // The usual case in a container, and the mode's own meaning.
+            // This is usual in a container, and mode `automatic` allows it.
             tracing::info!("no watchdog: there is no device {device}");
         } else {
             tracing::warn!("going on without the watchdog {device}: {reason}");
@@ -293,7 +293,7 @@ impl Watchdog {
         self.state = State::Failed;
     }
 
-    /// Starts the timer anew. Call it right after the leader key was confirmed, and for no other reason.
+    /// Restarts the timer. Call it right after the leader key was confirmed, and for no other reason.
     pub fn keep_alive(&mut self) {
         let State::Armed { device, .. } = &mut self.state else {
             return;
@@ -304,14 +304,14 @@ impl Watchdog {
         }
     }
 
-    /// Stops the timer. Call it when PostgreSQL accepts no writes (any more).
+    /// Stops the timer. Call it when PostgreSQL does not accept writes.
     pub fn disarm(&mut self) {
         match std::mem::replace(&mut self.state, State::Idle) {
             State::Armed { device, .. } => {
                 close(device);
                 tracing::info!("the watchdog is disarmed");
             }
-            // Its last word is the same for every driver.
+            // Every driver disarms by writing the same character.
             State::Left(path) => match self.driver.open(Kind::Linux, &path) {
                 Ok(device) => {
                     close(device);
@@ -327,7 +327,7 @@ impl Watchdog {
         }
     }
 
-    /// A dead predecessor left a device counting.
+    /// Whether a dead predecessor left a device counting.
     #[must_use]
     pub fn is_left(&self) -> bool {
         matches!(self.state, State::Left(_))

@@ -1,5 +1,5 @@
-//! The router beside the agent: a process of its own, which runs on while the agent is started anew, and is started again for as long as it
-//! is wanted.
+//! Supervises the router beside the agent. The router is a separate process that keeps running while the agent restarts. It is restarted for as long
+//! as the agent wants one.
 
 use std::process::Command;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use super::restart::{Crashes, Ended};
 use super::{in_words, say};
 use crate::types::Moment;
 
-/// Ends within this time make it wait longer.
+/// Repeated exits within this time increase the restart delay.
 const WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Companion {
-    /// The fingerprint of the settings that it is to have.
+    /// The fingerprint of the settings that the router should have, or `None` if no router is wanted.
     wanted: Option<String>,
     running: Option<Pid>,
     due: Option<Moment>,
@@ -28,17 +28,17 @@ impl Companion {
             wanted: None,
             running: None,
             due: None,
-            // Never given up: it costs nobody else anything.
+            // Never give up on the router, because its restarts affect nothing else.
             ends: Crashes::new(usize::MAX, WINDOW),
         }
     }
 
-    /// When it is to be started.
+    /// When the router must next be started.
     pub(super) fn due(&self) -> Option<Moment> {
         self.due
     }
 
-    /// Takes in what the agent says; one that runs with these settings is left alone.
+    /// Records which router the agent wants. A router that already runs with these settings is left alone.
     pub(super) fn want(&mut self, settings: Option<String>, now: Moment) {
         if self.wanted == settings {
             return;
@@ -50,7 +50,7 @@ impl Companion {
         self.wanted = settings;
         match self.running {
             Some(pid) => {
-                // Not reaped yet, so the pid is still its own. Its end starts the next one.
+                // The router is not reaped yet, so the pid is still its own. Its exit schedules the next start.
                 let _ = rustix::process::kill_process(pid, signal);
             }
             None => self.due = self.wanted.as_ref().map(|_| now),
@@ -68,7 +68,7 @@ impl Companion {
         }
     }
 
-    /// Whether it was this one that ended.
+    /// Returns whether `pid` was the router, and if so schedules a restart if one is wanted.
     pub(super) fn ended(&mut self, pid: Pid, ended: Ended, now: Moment) -> bool {
         if self.running != Some(pid) {
             return false;
@@ -85,7 +85,7 @@ impl Companion {
     }
 }
 
-/// Whether only what follows a space differs: that is its pooler's, which a router reads anew without ending its connections.
+/// Whether two fingerprints are equal up to the space. The rest covers the pooler, whose settings the router reloads without closing connections.
 fn is_same_router(before: Option<&str>, after: Option<&str>) -> bool {
     let own = |settings: &str| settings.split(' ').next().map(str::to_owned);
     match (before, after) {

@@ -1,5 +1,5 @@
-//! What a container's surroundings need before the agent starts: the volume's owner, an unprivileged user with a name, and
-//! a directory for sockets. Only init does this. It never touches the content of a data directory that has an owner.
+//! Prepares a container before the agent starts: the volume's owner, an unprivileged user with a name, and a directory for sockets. Only init does
+//! this. It never touches the contents of a data directory that belongs to a user other than root.
 
 use std::ffi::OsString;
 use std::fs;
@@ -12,21 +12,21 @@ use std::process::Command;
 use anyhow::{Context, bail};
 use rustix::process::{getegid, geteuid};
 
-/// Given what another user may read: variables, with their texts, whose files are for root alone.
+/// Takes a test of whether the unprivileged user may read a file. Returns the name and value of each secret variable whose file fails that test.
 type Secrets = fn(&dyn Fn(&Path) -> bool) -> Vec<(String, String)>;
 
 /// The container as the image lays it out.
 #[derive(Debug, Clone)]
 pub struct Container {
-    /// PostgreSQL's data directory; its parent is the volume, or lies in it.
+    /// PostgreSQL's data directory. Its parent is the volume or is inside it.
     pub data_dir: PathBuf,
     /// The directory that a new cluster keeps its WAL in, if that is not the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Whom to become when started as root and the data directory has no owner yet.
+    /// The user to switch to if init starts as root and no other user owns the data directory yet.
     pub user: String,
     /// PostgreSQL's socket directory; a dangling link to a directory that does not exist yet is fine.
     pub socket_dir: PathBuf,
-    /// What is handed on to the one who root becomes.
+    /// Reads the secrets that root must pass on in the environment when it drops its privileges.
     pub secrets: Secrets,
 }
 
@@ -38,7 +38,7 @@ const NSS_WRAPPER_PLACES: [&str; 4] = [
     "/usr/lib/howdah/libnss_wrapper.so",
 ];
 
-/// In the image, the one program with the right to give a directory away, and then only an empty one that nobody uses.
+/// The only program in the image that may change a directory's owner. It does so only for an empty, unused directory.
 const OWN_VOLUME: &str = "/usr/local/bin/own-volume";
 
 /// The mode of the image's empty data directory (docker/Dockerfile).
@@ -69,13 +69,12 @@ fn users(passwd: &str) -> impl Iterator<Item = User> + '_ {
 }
 
 impl Container {
-    /// Everything before the agent's start; the result is what to add to its environment.
+    /// Prepares the container for the agent, and returns the variables to add to the agent's environment.
     ///
-    /// As root it hands the volume over and replaces this process by the same program as an unprivileged user, so it
-    /// returns only if that fails.
+    /// As root, it gives the volume to an unprivileged user and re-executes this program as that user. It then returns only on failure.
     ///
     /// # Errors
-    /// Root without the right to change the user; a volume that cannot be handed over.
+    /// Fails if root cannot switch to the user, or cannot give the volume to it.
     pub(crate) fn prepare(
         &self,
         arg0: &OsString,
@@ -88,7 +87,7 @@ impl Container {
         remove_placeholder(&self.data_dir);
         own_volume(&self.data_dir);
         self.other_volumes().for_each(|path| own_volume(&path));
-        // Failing here is no reason to stop: PostgreSQL names the directory it misses.
+        // A failure here is not fatal: PostgreSQL reports which directory is missing.
         let _ = make_socket_dir(&self.socket_dir);
         if users(&passwd).any(|user| user.uid == geteuid().as_raw()) {
             return Ok(Vec::new());
@@ -122,7 +121,7 @@ impl Container {
             );
         };
         let user = match fs::metadata(self.data_dir.join("PG_VERSION")) {
-            // An existing cluster is run by whoever owns it.
+            // An existing cluster runs as the owner of its files.
             Ok(found) if found.uid() != 0 => User {
                 uid: found.uid(),
                 gid: found.gid(),
@@ -132,7 +131,7 @@ impl Container {
         };
         hand_over(&self.data_dir, &user)?;
         for path in self.other_volumes() {
-            // Existing data may need neither of them. Otherwise PostgreSQL names the directory that it cannot use.
+            // Ignore failures, because an existing cluster may need neither directory. If it does, PostgreSQL reports the one that it cannot use.
             let _ = fs::create_dir_all(&path).map(|()| give(&path, &user, true));
         }
         let mut successor = Command::new("/proc/self/exe");
@@ -156,8 +155,8 @@ impl Container {
         })
     }
 
-    /// PostgreSQL's programs insist on a name for their uid. The name comes from a private copy of the user list that only
-    /// the agent and its children see.
+    /// Gives the current uid a user name, which PostgreSQL's programs require. The name comes from a private copy of the user list. Returns the
+    /// variables that make the agent and its children use that copy.
     fn name_for_nameless(&self, passwd: &str) -> Vec<(OsString, OsString)> {
         let Some(library) = NSS_WRAPPER_PLACES
             .iter()
@@ -172,7 +171,7 @@ impl Container {
             .unwrap_or(Path::new("/"))
             .display()
             .to_string();
-        // The name must be new in the list, or the first entry would win.
+        // The name must be unique in the list, because the first entry would win.
         let others: String = passwd
             .lines()
             .filter(|line| !line.starts_with("postgres:"))
@@ -210,7 +209,7 @@ impl Container {
     }
 }
 
-/// Whether the mode of the file lets this user read it; of the directories above it a secret's are open.
+/// Whether the file's mode lets this user read it. The directories above it are not checked, because those of a secret are accessible to all.
 fn may_read(path: &Path, user: &User) -> bool {
     let Ok(found) = fs::metadata(path) else {
         return true;
@@ -225,33 +224,33 @@ fn may_read(path: &Path, user: &User) -> bool {
     found.mode() & class != 0
 }
 
-/// Replaces a file in one step: the members of a test cluster write it while the others read it.
+/// Replaces a file atomically, because one member of a test cluster may write it while the others read it.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension(std::process::id().to_string());
     fs::write(&temporary, text)?;
     fs::rename(&temporary, path)
 }
 
-/// Whether this is the empty data directory that the image brings, or a volume that was made from it.
+/// Whether this is the image's empty data directory, or a volume that was created from it.
 fn is_placeholder(found: &fs::Metadata) -> bool {
     found.mode() & 0o7777 == PLACEHOLDER_MODE
 }
 
-/// Makes room for a data directory of this user's own. The kernel refuses to remove one that holds anything or is a mount point.
+/// Removes the image's placeholder, so that this user can create its own data directory. The kernel refuses if it is not empty or is a mount point.
 fn remove_placeholder(data_dir: &Path) {
     if fs::metadata(data_dir).is_ok_and(|found| is_placeholder(&found)) {
         let _ = fs::remove_dir(data_dir);
     }
 }
 
-/// Docker makes the place of a volume as root. Where it cannot be had, the agent says what to do about it.
+/// Tries to take ownership of a volume, whose mount point Docker creates as root. If that fails, the agent later reports what to do.
 fn own_volume(data_dir: &Path) {
     let nearest = data_dir.ancestors().find(|path| path.exists());
     let is_unclaimed = |found: fs::Metadata| found.uid() == 0 || is_placeholder(&found);
     if let Some(place) = nearest.filter(|path| fs::metadata(path).is_ok_and(is_unclaimed)) {
         let quiet = || std::process::Stdio::null();
         let mut program = Command::new(OWN_VOLUME);
-        // Without the program, or without its right, the place stays whose it is.
+        // If the program is missing or lacks its privilege, the owner stays unchanged.
         let _ = program.arg(place).stdout(quiet()).stderr(quiet()).status();
     }
 }
@@ -265,7 +264,7 @@ fn make_socket_dir(path: &Path) -> io::Result<()> {
         .create(target)
 }
 
-/// Gives the data directory, and the volume it lies in, to the user, as far as they belong to root.
+/// Gives the data directory and its volume to the user, where they belong to root.
 fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
     let parent = data_dir.parent().unwrap_or(Path::new("/"));
     let parent_is_new = !parent.exists();
@@ -279,7 +278,7 @@ fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
     if parent_is_new || is_mount_point(parent) {
         give(parent, user, false)?;
     }
-    // PostgreSQL wants to own it however open it is: a tmpfs is as open as /tmp.
+    // PostgreSQL must own its data directory even if that is world-writable, as a tmpfs is.
     give_tree(data_dir, user, true)
 }
 
@@ -289,7 +288,8 @@ fn is_mount_point(path: &Path) -> bool {
         .is_some_and(|above| device(above) != device(path))
 }
 
-/// `also_open`: even a directory that everybody may write, which is else as open as it needs to be.
+/// Gives a path that root owns to the user, and returns whether it did. A world-writable directory is usable as it is, so it is changed only with
+/// `also_open`.
 fn give(path: &Path, user: &User, also_open: bool) -> anyhow::Result<bool> {
     let found =
         fs::symlink_metadata(path).with_context(|| format!("look at {}", path.display()))?;
@@ -303,7 +303,7 @@ fn give(path: &Path, user: &User, also_open: bool) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Descends only where root was the owner: a directory that already belongs to somebody is left as it is.
+/// Gives a tree to the user. It descends only into directories that root owned, and leaves those of other users unchanged.
 fn give_tree(path: &Path, user: &User, also_open: bool) -> anyhow::Result<()> {
     if !give(path, user, also_open)?
         || !fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())

@@ -1,4 +1,4 @@
-//! Stopping PostgreSQL from outside: politely (fast), at once (immediate), or by force, with proof that it is gone.
+//! Stops PostgreSQL from outside by a fast shutdown, an immediate shutdown or SIGKILL, and verifies that it is gone.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,31 +8,31 @@ use rustix::process::Signal;
 use super::process::{ProcessId, children_of, postmaster_of, stop_family};
 use crate::types::Moment;
 
-/// How often a stop in progress is looked at when no signal reports its end.
+/// How often a stop in progress is checked when no signal reports its end.
 pub(super) const STEP: Duration = Duration::from_millis(20);
 
-/// The running postmaster: the one the agent named, else the one that the lock file names and that works in the directory.
+/// Finds the running postmaster: the one that the agent announced, or else the one in the lock file if it runs in the data directory.
 pub(super) fn find(told: Option<ProcessId>, data_dir: Option<&Path>) -> Option<ProcessId> {
     told.filter(|process| process.is_alive())
         .or_else(|| postmaster_of(data_dir?))
 }
 
-/// A stop that goes on: first a signal, then force. Dropping it changes nothing.
+/// A stop in progress: first a signal, then SIGKILL. Dropping it has no effect on PostgreSQL.
 #[derive(Debug)]
 pub(super) struct Stop {
     postmaster: ProcessId,
     force_at: Moment,
-    /// Backends that outlive their postmaster; watched until they are gone too.
+    /// Backends that may outlive their postmaster. They are watched until they are gone too.
     orphans: Vec<ProcessId>,
 }
 
 impl Stop {
     /// Sends `signal` now; everything left at `force_at` is killed.
     pub(super) fn begin(postmaster: ProcessId, signal: Signal, force_at: Moment) -> Stop {
-        // Whoever survives the postmaster must still be found, so note the children while it is their parent.
+        // Record the children while the postmaster is still their parent, so that any survivors can be found later.
         let orphans = children_of(postmaster.pid);
         postmaster.signal(signal);
-        // A postmaster that somebody stopped (SIGSTOP) acts on nothing but SIGKILL.
+        // A postmaster that is suspended by SIGSTOP acts on no signal but SIGKILL until it is continued.
         postmaster.signal(Signal::CONT);
         Stop {
             postmaster,
@@ -41,7 +41,7 @@ impl Stop {
         }
     }
 
-    /// Goes on; `true` once neither the postmaster nor a backend of it runs.
+    /// Advances the stop. Returns `true` once neither the postmaster nor any of its backends runs.
     pub(super) fn is_complete(&mut self, now: Moment) -> bool {
         if now >= self.force_at {
             self.kill();
@@ -59,8 +59,10 @@ impl Stop {
         }
     }
 
-    /// A frozen postmaster neither forks nor reaps, so the list of its children is complete and none of their pids can be
-    /// taken over until it is dead; after that they are init's own children, and init reaps nobody in between.
+    /// Kills the postmaster and its children.
+    ///
+    /// The postmaster is frozen first, so it neither forks nor reaps. The list of its children is then complete, and none of their pids can be reused
+    /// until it is dead. After that they are init's own children, and init reaps none in between.
     fn kill(&mut self) {
         if let Some(children) = stop_family(self.postmaster) {
             for child in children {

@@ -54,7 +54,7 @@ impl Freezer {
         Some(Change::Frozen)
     }
 
-    /// Kills whatever is frozen. Any gentler stop would wake sessions that may have a successor already.
+    /// Kills any frozen processes. A gentler stop would wake their sessions although another primary may already exist.
     pub(super) fn kill(&mut self) {
         if let Some((postmaster, children)) = self.frozen.take() {
             for process in children.iter().chain([&postmaster]) {

@@ -1,7 +1,7 @@
-//! The agent's side of the guard: it promises a deadline after every confirmed renewal of its lease, and init stops
-//! PostgreSQL when the deadline comes without a new promise, whatever state the agent is in by then.
+//! The agent's side of the guard. After every confirmed renewal of its lease, the agent promises a deadline. Without a new promise, init stops
+//! PostgreSQL by that deadline, whatever state the agent is in.
 //!
-//! Nothing here blocks: a full pipe means that init does not read, which is an error to report, not to wait for.
+//! Nothing here blocks. A full pipe means that init is not reading, which is reported as an error.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -18,14 +18,14 @@ use super::message::Message;
 use super::process::ProcessId;
 use crate::types::Moment;
 
-/// Tells the agent that its standard input is the guard's pipe; the value is init's pid, so that a stray copy of the
-/// variable in some grandchild means nothing. A contract between two halves of one program, not a setting.
+/// The internal variable that tells the agent that its standard input is the guard's pipe. It is not a setting. Its value is init's pid, so that a
+/// copy that a grandchild inherits has no effect.
 pub(super) const VARIABLE: &str = "HOWDAH_GUARD_PID";
 
-/// Tells an agent which watchdog device its dead predecessor had armed. As private as the other one.
+/// The internal variable that tells an agent which watchdog device its dead predecessor had armed.
 pub(super) const WATCHDOG_VARIABLE: &str = "HOWDAH_GUARD_WATCHDOG";
 
-/// The watchdog device that this agent's predecessor died with: it counts on until somebody takes it over or disarms it.
+/// The watchdog device that was armed when this agent's predecessor died. It keeps counting until it is taken over or disarmed.
 #[must_use]
 pub fn watchdog_left_armed() -> Option<PathBuf> {
     is_guarded()
@@ -45,7 +45,7 @@ fn names_parent(value: &OsStr) -> bool {
     parent.is_some_and(|parent| value == parent.as_str())
 }
 
-/// A promise that could not be handed over: init is gone or does not read.
+/// A message could not be sent to init, because init is gone or is not reading.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot reach the guarding init process: {0}")]
 pub struct GuardError(#[from] io::Error);
@@ -54,23 +54,23 @@ pub struct GuardError(#[from] io::Error);
 #[derive(Debug, Clone)]
 pub struct Guard {
     pipe: Option<Arc<Mutex<File>>>,
-    /// Where lifelines are sent.
+    /// The socket to which lifelines are sent.
     entry: Option<Arc<OwnedFd>>,
 }
 
 impl Guard {
-    /// The guard of this process; call it first thing in the agent, before any child is started.
+    /// Returns the guard of this process. Call it first in the agent, before any child is started.
     ///
-    /// Takes the pipe off standard input and puts /dev/null there, so that no child of the agent holds it.
+    /// Moves the pipe off standard input and puts /dev/null there, so that no child of the agent inherits it.
     ///
     /// # Errors
-    /// The pipe that init announced cannot be used.
+    /// Fails if the pipe that init announced cannot be used.
     pub fn from_env() -> Result<Guard, GuardError> {
         if !is_guarded() {
             return Ok(Guard::none());
         }
         let pipe = io::stdin().as_fd().try_clone_to_owned()?;
-        // An init of another version may have sent nothing, or have a pipe, which is no socket.
+        // An init of another version may have sent no descriptor, or may use a real pipe instead of a socket.
         let entry = lifeline::receive(pipe.as_fd(), RecvFlags::empty());
         rustix::stdio::dup2_stdin(File::open("/dev/null")?).map_err(io::Error::from)?;
         Ok(Guard {
@@ -79,7 +79,7 @@ impl Guard {
         })
     }
 
-    /// No init above this process: nothing is guarded.
+    /// A guard that does nothing, for a process that does not run under init.
     #[must_use]
     pub fn none() -> Guard {
         Guard {
@@ -97,13 +97,13 @@ impl Guard {
         })
     }
 
-    /// Whether somebody guards this process.
+    /// Whether init guards this process.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.pipe.is_some()
     }
 
-    /// For connections that end with this container; `None`: it may live on without init.
+    /// The handle for connections that end with this container. Returns `None` if init provides none, as when the container may outlive init.
     #[must_use]
     pub fn lifelines(&self) -> Option<Lifelines> {
         let entry = self.entry.clone()?;
@@ -113,37 +113,37 @@ impl Guard {
         })
     }
 
-    /// PostgreSQL may stay writable until `deadline`, and not longer. Arms the guard, or moves its deadline.
+    /// Arms the guard or moves its deadline. PostgreSQL may stay writable until `deadline`, and not longer.
     ///
-    /// `deadline` is the lease's end minus the margin for clock drift: the time the confirmed renewal was SENT + ttl − margin.
-    /// The stop is complete before it: it begins [`crate::lease::QUIT_LEAD`] earlier.
+    /// `deadline` is the lease's end minus the margin for clock drift: the time the confirmed renewal was SENT + ttl − margin. The stop begins
+    /// [`crate::lease::QUIT_LEAD`] earlier, so that it is complete by then.
     ///
     /// # Errors
-    /// The promise was not handed over; the earlier one stands.
+    /// Fails if the message cannot be sent. The earlier promise then still applies.
     pub fn promise(&self, deadline: Moment) -> Result<(), GuardError> {
         self.send(&Message::Promise(deadline))
     }
 
-    /// This node is no primary any more (PostgreSQL is stopped or read-only): disarms the guard.
+    /// Disarms the guard, because this member is no longer a primary (PostgreSQL is stopped or read-only).
     ///
     /// # Errors
-    /// Not handed over: the guard may still fire.
+    /// Fails if the message cannot be sent. The guard may then still fire.
     pub fn release(&self) -> Result<(), GuardError> {
         self.send(&Message::Release)
     }
 
-    /// Has init freeze PostgreSQL at this moment, unless a later one follows. A later moment or `None` also thaws it.
+    /// Asks init to freeze PostgreSQL at this moment, unless a later one follows. A later moment or `None` also thaws it.
     ///
     /// # Errors
-    /// Not handed over; the earlier moment stands.
+    /// Fails if the message cannot be sent. The earlier moment then still applies.
     pub fn freeze_at(&self, at: Option<Moment>) -> Result<(), GuardError> {
         self.send(&Message::FreezeAt(at))
     }
 
-    /// The postmaster to stop. Call it whenever one has been started or found running.
+    /// Tells init which postmaster to stop. Call it whenever one has been started or found running.
     ///
     /// # Errors
-    /// Not handed over, or no such process.
+    /// Fails if there is no such process, or if the message cannot be sent.
     pub fn watch(&self, postmaster: i32) -> Result<(), GuardError> {
         if self.pipe.is_none() {
             return Ok(());
@@ -159,26 +159,27 @@ impl Guard {
         ))
     }
 
-    /// Where the postmaster's lock file is, for the case that the agent dies before it can announce the postmaster.
+    /// Tells init where the postmaster's lock file is, in case the agent dies before it can announce the postmaster.
     ///
     /// # Errors
-    /// Not handed over.
+    /// Fails if the message cannot be sent.
     pub fn data_dir(&self, path: &Path) -> Result<(), GuardError> {
         self.send(&Message::DataDir(path.to_owned()))
     }
 
-    /// The watchdog device that is armed now. If the agent dies and PostgreSQL is gone, init disarms it.
+    /// Tells init which watchdog device is armed. If the agent dies and PostgreSQL is gone, init disarms it.
     ///
     /// # Errors
-    /// Not handed over.
+    /// Fails if the message cannot be sent.
     pub fn watchdog(&self, armed: Option<&Path>) -> Result<(), GuardError> {
         self.send(&Message::Watchdog(armed.map(Path::to_owned)))
     }
 
-    /// A router is to run beside this agent, whatever becomes of the agent; one that runs with other settings is started anew. `None`: none.
+    /// Asks init to keep a router running with this fingerprint of settings, even while the agent is down. A router with other settings is restarted,
+    /// or reloaded if only its pooler's differ. `None` stops the router.
     ///
     /// # Errors
-    /// Not handed over.
+    /// Fails if the message cannot be sent.
     pub fn router(&self, settings: Option<&str>) -> Result<(), GuardError> {
         self.send(&Message::Router(settings.map(str::to_owned)))
     }
@@ -187,14 +188,14 @@ impl Guard {
         let Some(pipe) = &self.pipe else {
             return Ok(());
         };
-        // One write: below PIPE_BUF a pipe takes all of it or nothing.
+        // Use a single write, because a pipe takes a write below PIPE_BUF whole or not at all.
         let mut pipe = pipe.lock().unwrap_or_else(PoisonError::into_inner);
         pipe.write_all(format!("{message}\n").as_bytes())?;
         Ok(())
     }
 }
 
-/// Keeps connections open until the last process of this container has ended (`lifeline`). Its clones are the same.
+/// Keeps connections open until the last process of this container has ended (`lifeline`). All clones share one anchor.
 #[derive(Debug, Clone)]
 pub struct Lifelines {
     entry: Arc<OwnedFd>,
@@ -203,7 +204,7 @@ pub struct Lifelines {
 
 #[cfg(test)]
 impl Lifelines {
-    /// With the anchor, which keeps them open.
+    /// Returns lifelines together with the anchor that keeps them open.
     pub(crate) fn with_anchor() -> (Lifelines, OwnedFd) {
         let (anchor, entry) = lifeline::pair(rustix::net::SocketType::STREAM).unwrap();
         let lifelines = Lifelines {
@@ -215,13 +216,13 @@ impl Lifelines {
 }
 
 impl Lifelines {
-    /// Nobody may send anything on this connection afterwards, and the caller closes its own copy.
+    /// Keeps `line` open until the container ends. The caller must close its own copy, and nothing may be sent on the connection afterwards.
     ///
     /// # Errors
-    /// There are too many already, or init is gone.
+    /// Fails if too many connections are held already, or if init is gone.
     pub fn hold(&self, line: impl AsFd) -> io::Result<()> {
         let held = lifeline::send(self.entry.as_fd(), line.as_fd());
-        // Also where there was no room: those of standbys that have left make some.
+        // Request the clean-up even if the queue was full, because dropping the lines of departed standbys makes room.
         let GuardError(error) = match self.guard.send(&Message::SortOutLifelines) {
             Ok(()) => return held,
             Err(error) => error,
@@ -250,7 +251,7 @@ mod tests {
 
     #[test]
     fn messages_arrive_as_lines_and_a_full_pipe_is_an_error() {
-        // Programs that other tests start must not hold the reading end.
+        // Programs that other tests start must not inherit the read end.
         let (read, write) = pipe_with(PipeFlags::CLOEXEC).unwrap();
         let guard = Guard::on(write).unwrap();
         guard.promise(Moment(Duration::from_nanos(7))).unwrap();
@@ -265,7 +266,7 @@ mod tests {
             .expect("an unread pipe fills up");
         assert_eq!(full.0.kind(), io::ErrorKind::WouldBlock);
         drop(read);
-        // One that is being started has it until it runs.
+        // A program that is just being started holds the read end until its exec.
         let until = clock::now() + Duration::from_secs(20);
         while guard.release().unwrap_err().0.kind() != io::ErrorKind::BrokenPipe {
             assert!(clock::now() < until, "nobody reads, and nothing says so");

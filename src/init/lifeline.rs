@@ -1,9 +1,9 @@
-//! Connections that end when the last process of this container has ended, and not before. A standby learns from that end that nobody here
-//! writes any more (`ha::death`).
+//! Connections that close when the last process of this container has ended, and not before. The close tells a standby that this container can no
+//! longer write (`ha::death`).
 //!
-//! The agent passes such a connection on and closes its own copy. It then lies unread in the queue of a socket, the *anchor*, which this
-//! process keeps open and so does a child that only sleeps. When PID 1 ends, for whatever reason, the kernel kills every other process of its
-//! namespace; it closes what lies in the queue when nobody has the anchor any more. An agent that crashes or hangs changes nothing.
+//! The agent passes such a connection on and closes its own copy. The descriptor then stays unread in the queue of a socket, the *anchor*. Both init
+//! and a child that only sleeps keep the anchor open. When PID 1 ends for any reason, the kernel kills every other process of its namespace. It
+//! closes the queued descriptors once no process has the anchor. A crashed or hung agent has no effect on them.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -21,20 +21,20 @@ use rustix::process::Pid;
 use super::restart::Ended;
 use super::{in_words, say};
 
-/// Longer than any container runs; not every `sleep` knows `infinity`.
+/// The sleeping child's argument, longer than any container runs. Not every `sleep` supports `infinity`.
 const FOREVER: &str = "2147483647";
 
 /// Init's end of the lifelines.
 #[derive(Debug)]
 pub(super) struct Anchor {
     anchor: OwnedFd,
-    /// What is sent here arrives in the anchor's queue.
+    /// The other end of the anchor. Descriptors that are sent here arrive in the anchor's queue.
     entry: OwnedFd,
     sleeper: Option<Pid>,
 }
 
 impl Anchor {
-    /// Only for PID 1: the others' children outlive them.
+    /// Creates the anchor. Only PID 1 may use one, because the children of any other process outlive it.
     pub(super) fn new() -> io::Result<Anchor> {
         let (anchor, entry) = pair(SocketType::STREAM)?;
         let mut anchor = Anchor {
@@ -46,7 +46,7 @@ impl Anchor {
         Ok(anchor)
     }
 
-    /// Its standard input is the anchor, from which it never reads.
+    /// Starts the sleeping child. Its standard input is the anchor, which it never reads.
     fn start_sleeper(&mut self) -> io::Result<()> {
         let sleeper = Command::new("/bin/sleep")
             .arg(FOREVER)
@@ -59,7 +59,7 @@ impl Anchor {
         Ok(())
     }
 
-    /// Whether it was the sleeping child that ended. One that was killed is replaced.
+    /// Returns whether `pid` was the sleeping child. The child is replaced if a signal killed it.
     pub(super) fn ended(&mut self, pid: Pid, ended: Ended) -> bool {
         if self.sleeper != Some(pid) {
             return false;
@@ -78,13 +78,13 @@ impl Anchor {
         true
     }
 
-    /// Gives the entry to the agent whose guard's socket this is.
+    /// Sends the `entry` socket to an agent over its guard socket.
     pub(super) fn admit(&self, agent: impl AsFd) -> io::Result<()> {
         send(agent.as_fd(), self.entry.as_fd())
     }
 
-    /// Drops the lines that the standbys have closed. Those that live go to the end of the queue before they are taken from its beginning:
-    /// whatever happens in between, they are in it.
+    /// Drops the lines that the standbys have closed. An open line is appended to the queue before it is removed from the front, so it stays queued
+    /// whatever happens in between.
     pub(super) fn sort_out(&self) -> io::Result<()> {
         for _ in 0..ioctl_fionread(&self.anchor)? {
             let Some(line) = receive(self.anchor.as_fd(), RecvFlags::PEEK)? else {
@@ -120,7 +120,7 @@ pub(super) fn send(to: BorrowedFd<'_>, what: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// The next descriptor in the queue; `None`: there is none.
+/// Receives the next descriptor in the queue. Returns `None` if there is none.
 pub(super) fn receive(from: BorrowedFd<'_>, how: RecvFlags) -> io::Result<Option<OwnedFd>> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -137,7 +137,7 @@ pub(super) fn receive(from: BorrowedFd<'_>, how: RecvFlags) -> io::Result<Option
     }))
 }
 
-/// The standby has neither closed it nor sent anything, which it must not.
+/// Whether the standby has neither closed the line nor sent anything on it, which is not allowed.
 fn is_open(line: &OwnedFd) -> bool {
     let mut byte = [0];
     let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;

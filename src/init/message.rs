@@ -1,4 +1,4 @@
-//! What the agent tells init over the guard's pipe: one line of text each, far below PIPE_BUF, so that no line is ever torn.
+//! The messages that the agent sends to init over the guard's pipe. Each is one line of text, far below PIPE_BUF, so it is never split.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,21 +9,21 @@ use crate::types::Moment;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {
-    /// PostgreSQL may be writable until this moment; by then it is stopped or the promise has been renewed.
+    /// PostgreSQL may be writable until this moment. It is stopped by then unless the promise is renewed.
     Promise(Moment),
-    /// This node is not the primary any more: nothing to guard.
+    /// This member is no longer the primary, so there is nothing to guard.
     Release,
-    /// PostgreSQL is frozen from this moment until a later one is named; `None`: it may run.
+    /// Freeze PostgreSQL from this moment until a later one is sent. `None` lets it run.
     FreezeAt(Option<Moment>),
     /// The postmaster that the promise is about.
     Postmaster(ProcessId),
     /// Where to look for a postmaster that the agent had no time to announce.
     DataDir(PathBuf),
-    /// The watchdog device that the agent has armed; `None`: none any more.
+    /// The watchdog device that the agent has armed, or `None` if it has been disarmed.
     Watchdog(Option<PathBuf>),
-    /// A router is to run beside the agent, with the settings that have this fingerprint; `None`: none.
+    /// Run a router beside the agent, with the settings that have this fingerprint. `None` means no router.
     Router(Option<String>),
-    /// A standby's lifeline was added: those of others that have left can go.
+    /// A standby's lifeline was added, so drop those of standbys that have left.
     SortOutLifelines,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for Message {
 }
 
 impl Message {
-    /// `None` for anything else; the sender is our own binary, so that is a defect worth a line in the log, no more.
+    /// Parses one line. Returns `None` if it is not a message. The sender is this same binary, so that is a bug and is only logged.
     pub(super) fn parse(line: &str) -> Option<Message> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
@@ -80,14 +80,14 @@ impl Message {
     }
 }
 
-/// Turns the bytes of a pipe into messages; keeps an unfinished line for the next call.
+/// Splits the bytes from a pipe into lines, and keeps an unfinished line for the next call.
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     rest: Vec<u8>,
 }
 
 impl Lines {
-    /// The complete lines in what was left over and `bytes`.
+    /// Appends `bytes` and returns the lines that are complete.
     pub(super) fn feed(&mut self, bytes: &[u8]) -> Vec<String> {
         self.rest.extend_from_slice(bytes);
         let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') else {

@@ -1,6 +1,7 @@
-//! Processes as /proc shows them: who is whose child, and a name for a process that a reused pid cannot take over.
+//! Processes as /proc shows them: their parents and children, and an identity that is safe against pid reuse.
 //!
-//! Reads only /proc; signals only through [`ProcessId::signal`], which checks first that the pid still means the same process.
+//! This module reads /proc, and signals through [`ProcessId::signal`], which first checks that the pid still means the same process. Only
+//! `stop_family` also signals by bare pid, for the children of a stopped parent, whose pids cannot be reused.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +10,17 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::killed;
 
-/// One process for good: its pid, and when it started (clock ticks since boot, field 22 of /proc/PID/stat).
+/// Identifies one process despite pid reuse, by its pid and its start time (field 22 of /proc/PID/stat).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessId {
     /// Never 0 or negative.
     pub pid: i32,
-    /// Clock ticks since boot.
+    /// The start time, in clock ticks since boot.
     pub start: u64,
 }
 
 impl ProcessId {
-    /// The process that has this pid now; `None` when there is none (a zombie is none).
+    /// Returns the process that currently has this pid, or `None` if there is none or it is a zombie.
     #[must_use]
     pub fn of(pid: i32) -> Option<ProcessId> {
         let stat = Stat::read(pid)?;
@@ -41,21 +42,21 @@ impl ProcessId {
             .collect()
     }
 
-    /// Whether this very process still runs; a zombie does not, nor does one that was killed while a disk does not answer it ([`killed`]).
+    /// Whether this process still runs. A zombie does not count, nor does a killed process that is stuck on a hanging disk ([`killed`]).
     #[must_use]
     pub fn is_alive(self) -> bool {
         let stat = Stat::read(self.pid).filter(|stat| stat.runs() && stat.start == self.start);
         stat.is_some_and(|stat| stat.state != 'D' || !killed::is_pending(self.pid))
     }
 
-    /// Sends a signal if the process still runs; `false` when it does not, or may not be signalled.
+    /// Sends a signal if the process still runs. Returns `false` if it does not, or may not be signalled.
     pub fn signal(self, signal: Signal) -> bool {
         self.is_alive()
             && Pid::from_raw(self.pid).is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 }
 
-/// What /proc/PID/stat says, as far as it matters here.
+/// The fields of /proc/PID/stat that this module needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stat {
     state: char,
@@ -101,7 +102,7 @@ pub(super) fn stop_family(parent: ProcessId) -> Option<Vec<ProcessId>> {
     if !parent.signal(Signal::STOP) {
         return None;
     }
-    // Sessions commit for as long as a search of /proc takes, so those on the kernel's own list are stopped first. Not every kernel has it.
+    // Sessions keep committing while /proc is searched, so first stop the children that the kernel lists. Not every kernel has that list.
     let listed = fs::read_to_string(format!("/proc/{0}/task/{0}/children", parent.pid));
     for child in listed.unwrap_or_default().split_ascii_whitespace() {
         if let Some(pid) = child.parse().ok().and_then(Pid::from_raw) {
@@ -119,9 +120,9 @@ pub(super) fn stop_family(parent: ProcessId) -> Option<Vec<ProcessId>> {
     Some(children)
 }
 
-/// The running postmaster of a data directory, by its lock file; `None` unless the process it names works in that directory.
+/// Finds the running postmaster of a data directory by its lock file. Returns `None` unless that process's working directory is `data_dir`.
 ///
-/// A postmaster changes into its data directory at start, which no other program with a reused pid does.
+/// A postmaster changes into its data directory at start, which another program with a reused pid does not.
 pub(crate) fn postmaster_of(data_dir: &Path) -> Option<ProcessId> {
     let text = fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
     // A standalone backend writes its pid with a minus sign.

@@ -1,4 +1,4 @@
-//! When a dead agent is started again, and when not: pure, the caller gives the time.
+//! Decides whether and when a dead agent is restarted. This module is pure: the caller supplies the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use crate::types::Moment;
 /// How the agent ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// It returned this status.
+    /// The process exited with this status.
     Status(u8),
     /// A signal killed it.
     Signal(i32),
 }
 
 impl Ended {
-    /// The status by which a shell, and so the container, reports it.
+    /// The exit status as a shell reports it, which the container uses too.
     pub(super) fn status(self) -> u8 {
         match self {
             Ended::Status(status) => status,
@@ -23,8 +23,8 @@ impl Ended {
         }
     }
 
-    /// Whether this was an accident. A panic and a signal always are. Any other failure is one only if it left PostgreSQL
-    /// running: an agent that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first.
+    /// Whether this exit was a crash. A panic or a signal always is. Another failure is a crash only if it left PostgreSQL running, because an agent
+    /// that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first. Status 64 is never a crash.
     pub(super) fn is_crash(self, postgres_runs: bool) -> bool {
         const PANIC: u8 = 101;
         const USAGE: u8 = 64;
@@ -36,7 +36,7 @@ impl Ended {
     }
 }
 
-/// The crashes of the recent past.
+/// The recent crashes.
 #[derive(Debug)]
 pub(super) struct Crashes {
     limit: usize,
@@ -54,9 +54,9 @@ impl Crashes {
         }
     }
 
-    /// Counts a crash; returns how long to wait before the next start, `None` to give up.
+    /// Counts a crash. Returns how long to wait before the next start, or `None` to give up.
     ///
-    /// The first restart comes at once, since a lease is running out meanwhile; then 0.5 s, doubling up to 4 s.
+    /// The first restart is immediate, because a lease is running out meanwhile. Later delays start at 0.5 s and double up to 4 s.
     pub(super) fn count(&mut self, now: Moment) -> Option<Duration> {
         self.recent.push_back(now);
         while self

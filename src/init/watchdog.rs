@@ -1,4 +1,4 @@
-//! The watchdog device of a dead agent. Init never arms one and never keeps one alive: that would say that all is well, which it cannot know.
+//! Disarms the watchdog device of a dead agent. Init never arms a device or sends keepalives, because it cannot know that the member is healthy.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -7,10 +7,10 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// Opens the device and closes it with its magic character. Never waits.
+/// Opens the device and closes it after writing the magic close character. Never blocks.
 ///
 /// # Errors
-/// It cannot be opened or written: it goes on counting.
+/// Fails if the device cannot be opened or written. It then keeps counting.
 pub(super) fn disarm(device: &Path) -> io::Result<()> {
     let nonblock = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or_default();
     let device = OpenOptions::new()

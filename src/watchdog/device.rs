@@ -1,4 +1,4 @@
-//! Linux' watchdog devices (Documentation/watchdog/watchdog-api.rst of the kernel).
+//! Linux watchdog devices (Documentation/watchdog/watchdog-api.rst of the kernel).
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -11,7 +11,7 @@ use rustix::fs::Access;
 
 use super::{Device, Driver, Kind, testing};
 
-/// `/dev/watchdog` and its like, or what stands in its place.
+/// The driver for this host: it opens a device such as `/dev/watchdog`, or the pipe or file that replaces it in tests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host;
 
@@ -29,7 +29,7 @@ impl Driver for Host {
     }
 }
 
-/// Write-only, and without waiting for whatever may be there instead of a device.
+/// Opens the path write-only and non-blocking, because it may be something other than a device, such as a pipe.
 fn open_without_waiting(path: &Path, append: bool) -> io::Result<File> {
     let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or_default();
     OpenOptions::new()
@@ -70,8 +70,8 @@ impl Device for OpenDevice {
     }
 }
 
-/// The three requests. The only place of this program where the compiler has to take our word: what the kernel writes for each request
-/// is the type named here, by <linux/watchdog.h>.
+/// The three ioctl requests. They are unsafe because the compiler cannot check that the kernel writes the type named here for each request. The types
+/// are those of <linux/watchdog.h>.
 #[allow(
     unsafe_code,
     reason = "rustix offers ioctl only so; no well-kept crate drives watchdogs"
@@ -90,7 +90,7 @@ mod control {
         identity: [u8; 32],
     }
 
-    /// `WDIOC_SETTIMEOUT`; the kernel answers with what it has set.
+    /// `WDIOC_SETTIMEOUT`. Returns the timeout that the kernel has set.
     pub(super) fn set_timeout(device: BorrowedFd<'_>, seconds: i32) -> io::Result<i32> {
         const REQUEST: u32 = opcode::read_write::<i32>(b'W', 6);
         let mut value = seconds;

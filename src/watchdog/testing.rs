@@ -1,5 +1,5 @@
-//! The driver `testing`: a named pipe or a file that is told what a device would be told, so that a test can read along. The lines are
-//! Patroni's: `Ctimeout=SECONDS`, `1` for a keepalive, `V` before the end.
+//! The driver `testing`: it writes a device's commands to a named pipe or a file, where a test can read them. The format is Patroni's:
+//! `Ctimeout=SECONDS`, `1` for a keepalive, and `V` before closing.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -16,7 +16,7 @@ struct Transcript {
     timeout: Duration,
 }
 
-/// Takes a pipe or a file, opened for appending, for a device.
+/// Wraps a pipe or a file, opened for appending, as a device.
 pub(super) fn device(file: File) -> Box<dyn Device> {
     Box::new(Transcript {
         file,
@@ -24,7 +24,7 @@ pub(super) fn device(file: File) -> Box<dyn Device> {
     })
 }
 
-/// Whether a pipe was not opened because nobody reads from it yet.
+/// Whether opening a pipe failed because it has no reader yet.
 pub(super) fn is_unread(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::NXIO)
 }

@@ -1,7 +1,7 @@
 use super::*;
 use std::sync::{Arc, Mutex};
 
-/// A device that writes down what happens to it.
+/// A device that records the calls that it gets.
 #[derive(Debug, Clone, Default)]
 struct Fake(Arc<Mutex<Inner>>);
 
@@ -9,7 +9,7 @@ struct Fake(Arc<Mutex<Inner>>);
 struct Inner {
     events: Vec<String>,
     absent: bool,
-    /// Whatever is set, this is what it has.
+    /// A timeout that the device keeps, whatever is set.
     fixed: Option<u64>,
     timeout: u64,
     deaf: bool,
@@ -94,7 +94,7 @@ fn watchdog(rules: Option<Rules>) -> (Fake, Watchdog) {
 fn it_is_armed_kept_alive_and_disarmed() {
     let (fake, mut watchdog) = watchdog(rules(true, 25));
     assert!(watchdog.is_wanted() && watchdog.is_usable());
-    // Nothing is kept alive that was not armed.
+    // A device that is not armed gets no keepalive.
     watchdog.keep_alive();
     assert_eq!(fake.events(), "");
     watchdog.arm();
@@ -136,12 +136,12 @@ fn what_is_missing_matters_only_when_it_is_required() {
         assert_eq!(watchdog.is_usable(), !required);
         watchdog.arm();
         assert_eq!(watchdog.is_wanted(), required);
-        // It has failed: it is not tried again, although it is there now …
+        // A failed device is not tried again, even once it exists.
         fake.change(|device| device.absent = false);
         watchdog.arm();
         assert_eq!(watchdog.is_usable(), !required);
         assert_eq!(fake.events(), "");
-        // … until its settings change.
+        // Changed settings allow another attempt.
         watchdog.configure(rules(required, 24));
         assert!(watchdog.is_usable());
         watchdog.arm();
@@ -156,7 +156,7 @@ fn a_timeout_must_leave_time_to_stop_postgres() {
     watchdog.arm();
     assert_eq!(fake.events(), "", "it was not even opened");
 
-    // A device that has its own mind.
+    // A device with a fixed timeout.
     let cases = [
         (false, 11, "open:w V", false),
         (false, 60, "open:w 1", true),
@@ -230,7 +230,7 @@ fn a_file_that_is_no_device_is_refused() {
     };
     assert!(!arm(true).is_usable());
     assert!(!arm(false).is_wanted());
-    // Its last words: whatever it is, it was told to stop.
+    // The file was disarmed before it was closed, although it is not a device.
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "V");
 }
 
@@ -242,7 +242,7 @@ fn a_pipe_shows_what_is_written_to_a_device() {
     let path = dir.path().join("watchdog");
     let status = std::process::Command::new("mkfifo").arg(&path).status();
     assert!(status.unwrap().success());
-    // Nobody there: an error, not a wait.
+    // Opening a pipe without a reader fails instead of blocking.
     assert!(Host.open(Kind::Linux, &path).is_err());
     let nonblock = rustix::fs::OFlags::NONBLOCK.bits() as i32;
     let mut reader = std::fs::OpenOptions::new()
@@ -298,7 +298,7 @@ fn a_pipe_that_nobody_reads_is_worth_another_try() {
     });
     let mut watchdog = Watchdog::new(Box::new(Host), rules, None);
     assert!(!watchdog.arm_if_read() && watchdog.is_usable());
-    // Whoever may write as well does not wait for a writer.
+    // Opening a pipe for both reading and writing does not wait for a writer.
     let both = std::fs::OpenOptions::new()
         .read(true)
         .write(true)

@@ -1,12 +1,11 @@
 //! The local PostgreSQL: its processes, its files, and the few statements the agent runs in it (spec/postgres-management.md).
 //!
-//! [`process`] runs and watches programs, [`files`] are the settings of a server and where they are written, [`directory`] is the data directory
-//! as a thing, [`wal`] the log where it leaves one server. What stands beside them uses several: connections, starting and stopping, and the
-//! making, copying and rewinding of a cluster. They wait for events (pidfd, inotify, notifications of the control file), never for a tool that
-//! polls.
+//! [`process`] runs and watches programs, [`files`] writes the server's settings, [`directory`] manages the data directory, and [`wal`] handles the
+//! archive and slots. The other modules build on these: they connect to, start and stop the server, and create, clone and rewind a cluster. They wait
+//! for events (pidfd, inotify, changes of the control file), never for a tool that polls.
 //!
-//! Nothing here decides, reads the environment for settings, or talks to the store. There is no lock and no global: the
-//! agent's one job and its observation call these functions.
+//! This module makes no decisions, reads no settings from the environment, and does not talk to the store. It has no locks and no globals, because
+//! its functions are called by the agent's single job and by its observation.
 
 pub mod bootstrap;
 pub mod citus;
@@ -48,7 +47,7 @@ use std::time::Duration;
 
 use crate::config::Secret;
 
-/// What the process and configuration halves need to know about this node's PostgreSQL; filled from the configuration.
+/// The configuration that is needed to run this node's PostgreSQL and to write its files.
 ///
 /// Paths are absolute. Everything here is local to the node; GUCs and recovery settings come separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,26 +58,26 @@ pub struct Settings {
     pub config_dir: PathBuf,
     /// `postgresql.config_base_name`: the stem of `postgresql.conf`.
     pub config_base_name: String,
-    /// `postgresql.bin_dir`; `None` = look the tools up in `PATH`.
+    /// `postgresql.bin_dir`, or `None` to look the tools up in `PATH`.
     pub bin_dir: Option<PathBuf>,
-    /// `postgresql.bin_name`: the tool's own name → the name it has here.
+    /// `postgresql.bin_name`: maps a tool's standard name to its name on this host.
     pub bin_name: BTreeMap<String, String>,
     /// `postgresql.listen`: addresses, in order.
     pub listen_addresses: Vec<String>,
     /// `postgresql.listen`: port.
     pub port: u16,
-    /// `parameters.unix_socket_directories`, split; `None` = not set (the server's compiled-in default applies).
+    /// `parameters.unix_socket_directories` as a list, or `None` if it is not set and the server's compiled-in default applies.
     pub unix_socket_directories: Option<Vec<String>>,
     /// `postgresql.use_unix_socket`: superuser connections go through the socket.
     pub use_unix_socket: bool,
     /// `postgresql.use_unix_socket_repl`: local replication connections go through the socket.
     pub use_unix_socket_repl: bool,
-    /// `postgresql.database`: where the agent connects.
+    /// `postgresql.database`: the database that the agent connects to.
     pub database: String,
-    /// Administrative connections; may be without a name (then the operating system's user is used).
+    /// The credentials for administrative connections. Without a user name, the operating system's user is used.
     pub superuser: Credentials,
     pub replication: Credentials,
-    /// `authentication.rewind`; `None` = the superuser is used (also below 11).
+    /// `authentication.rewind`. The superuser is used instead if this is `None`, and before PostgreSQL 11.
     pub rewind: Option<Credentials>,
     /// `postgresql.pgpass`.
     pub pgpass: PathBuf,
@@ -140,7 +139,7 @@ impl Settings {
 
 #[cfg(test)]
 impl Settings {
-    /// Settings that point nowhere.
+    /// Settings whose data directory and password file do not exist.
     pub(crate) fn for_tests() -> Settings {
         Settings {
             data_dir: "/nonexistent/data".into(),
@@ -164,7 +163,7 @@ impl Settings {
     }
 }
 
-/// How to reach a server that listens on these addresses over TCP: `localhost` when one covers it, else the first
+/// The TCP host for a server that listens on these addresses: `localhost` if one of them covers it, otherwise the first address
 /// (spec/configuration.md §3.3, "Connection addresses").
 fn local_tcp_host(addresses: &[String]) -> &str {
     const LOCAL: [&str; 4] = ["*", "localhost", "0.0.0.0", "127.0.0.1"];
@@ -185,7 +184,7 @@ pub enum LocalHost {
     DefaultSocket,
 }
 
-/// One entry of `postgresql.authentication` (spec/configuration.md §3.3). `None` = not configured.
+/// One entry of `postgresql.authentication` (spec/configuration.md §3.3). A field is `None` if it is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     pub username: Option<String>,

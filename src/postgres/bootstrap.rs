@@ -1,7 +1,7 @@
-//! Making a new cluster: initdb or a custom method, then the users it needs (spec/postgres-management.md §7.2 – §7.5).
+//! Creates a new cluster: runs initdb or a custom method, then creates the users it needs (spec/postgres-management.md §7.2 – §7.5).
 //!
-//! Each step is a function; the caller starts and stops the server between them and decides when the new cluster counts. While it does
-//! not, the directory carries our mark, so that a bootstrap that was cut off can be recognised and cleaned up.
+//! Each step is a function. The caller starts and stops the server between them and decides when the new cluster is complete. Until then the
+//! directory carries our marker file, so that an interrupted bootstrap can be recognised and cleaned up.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -38,7 +38,7 @@ pub enum BootstrapError {
     #[error("initdb of {} failed: {output}", data_dir.display())]
     Initdb {
         data_dir: PathBuf,
-        /// What it wrote to standard error.
+        /// initdb's standard error.
         output: String,
     },
     /// The custom method or the post_bootstrap command failed.
@@ -53,13 +53,13 @@ pub enum BootstrapError {
     /// A file could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A statement failed.
+    /// A statement that creates a user or grants it privileges failed.
     #[error("creating the user {user} failed: {source}")]
     User {
         user: String,
         source: tokio_postgres::Error,
     },
-    /// A database, or the role that shall own it, could not be made.
+    /// A database could not be created, or not be given to its owner.
     #[error("creating the database {name} failed: {source}")]
     Database { name: String, source: SqlError },
     /// The directory has content that a bootstrap would destroy.
@@ -67,14 +67,15 @@ pub enum BootstrapError {
     NotEmpty { data_dir: PathBuf },
 }
 
-/// Runs initdb on an empty directory (§7.2). `section`: `bootstrap.initdb`; `words`: arguments after those, as they are. A directory left by a
-/// bootstrap of ours is emptied first.
+/// Runs initdb on an empty directory (§7.2). `section` is `bootstrap.initdb`, and `words` are further arguments that are appended unchanged. What an
+/// unfinished bootstrap or clone of ours left in the directory is removed first.
 ///
-/// Ours by default, unless the section says otherwise: data checksums (pg_rewind needs them), and with a superuser password no trust over
-/// TCP.
+/// Unless the arguments say otherwise, data checksums are enabled (pg_rewind needs them). If the superuser has a password, TCP connections use
+/// password authentication instead of `trust`.
 ///
 /// # Errors
-/// See [`BootstrapError`]; the directory may then hold an unfinished cluster, to be given to [`clean_up`].
+/// Fails if an option is not allowed, the directory is not usable, or initdb fails. The directory may then hold an unfinished cluster, so call
+/// [`clean_up`].
 pub async fn initdb(
     settings: &Settings,
     section: &Value,
@@ -88,7 +89,7 @@ pub async fn initdb(
     }
     arguments.extend(words.iter().cloned());
     prepare(settings)?;
-    // Without an answer the tool itself will say what is wrong.
+    // If the version cannot be determined, initdb itself will report the problem.
     let version = inquire::programs_version(settings).await.ok().flatten();
     let inputs = InitdbInputs {
         superuser: &settings.superuser,
@@ -133,7 +134,7 @@ pub async fn initdb(
     Ok(())
 }
 
-/// Whether the configuration says who may connect to what initdb makes.
+/// Whether the configuration passes an authentication option to initdb.
 #[must_use]
 pub fn names_authentication(section: &Value, words: &[String]) -> bool {
     let (mut arguments, _) = options::parse("initdb", section, &FORBIDDEN_INITDB);
@@ -141,7 +142,7 @@ pub fn names_authentication(section: &Value, words: &[String]) -> bool {
     mentions(&arguments, &AUTHENTICATION)
 }
 
-/// Options of initdb that say who may connect.
+/// initdb's authentication options.
 const AUTHENTICATION: [&str; 4] = ["auth", "auth-host", "auth-local", "A"];
 
 fn mentions(arguments: &[String], names: &[&str]) -> bool {
@@ -152,9 +153,10 @@ fn mentions(arguments: &[String], names: &[&str]) -> bool {
     arguments.iter().any(|argument| name(argument))
 }
 
-/// Closes the Unix socket of a new cluster to other users of its host: the user that PostgreSQL runs as and root are whom they say, as they
-/// could be anyway, and others the role of their own name. A process whose user has no name leaves it open, for PostgreSQL could not tell
-/// who that is.
+/// Switches a new cluster's Unix socket from `trust` to `peer` authentication. Root and the user that runs PostgreSQL may connect as other roles,
+/// which they could achieve anyway. Other users may connect only as the role of their own name.
+///
+/// Does nothing if this process's user has no name, because PostgreSQL could not identify that user.
 ///
 /// # Errors
 /// A file could not be read or written.
@@ -173,13 +175,13 @@ pub fn identify_local_users(settings: &Settings, version: PgVersion) -> Result<(
     let roles = roles.into_iter().flatten();
     let roles = roles.filter_map(|role| role.username.as_deref());
     let names = read(&files.ident)? + &local_names(&user, &roles.collect::<Vec<_>>(), version);
-    // First the map, then what refers to it.
+    // Write the map before the file that refers to it.
     place_bytes(settings, &files.ident, names.as_bytes())?;
     place_bytes(settings, &files.hba, access.as_bytes())?;
     Ok(())
 }
 
-/// initdb's pg_hba.conf with a map for the lines that trust everybody on the socket.
+/// Rewrites the `local … trust` lines of initdb's pg_hba.conf to `peer` with a user name map.
 fn identified(access: &str) -> String {
     let line = |line: &str| match line.trim_end().strip_suffix("trust") {
         Some(place) if line.starts_with("local") => format!("{place}peer map={LOCAL_USERS}\n"),
@@ -190,7 +192,7 @@ fn identified(access: &str) -> String {
 
 const LOCAL_USERS: &str = "local_users";
 
-/// Its lines. Before PostgreSQL 16 a map has no word for all roles.
+/// The pg_ident.conf lines of the map [`LOCAL_USERS`]. Before PostgreSQL 16 a map has no keyword for all roles, so `roles` are listed.
 fn local_names(user: &str, roles: &[&str], version: PgVersion) -> String {
     let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let roles: BTreeSet<String> = if version.at_least(16) {
@@ -211,7 +213,7 @@ fn local_names(user: &str, roles: &[&str], version: PgVersion) -> String {
     lines
 }
 
-/// What decides about our own arguments for initdb.
+/// The inputs that determine the default arguments for initdb.
 struct InitdbInputs<'a> {
     superuser: &'a Credentials,
     /// `data-checksums: false` yields no argument, but still has to be honoured.
@@ -233,7 +235,7 @@ fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
         };
         arguments.push(argument.to_owned());
     }
-    // Before 18 that is what happens without an argument, and there is none.
+    // Before PostgreSQL 18, checksums are off by default and this option does not exist.
     if !inputs.version.at_least(18) {
         arguments.retain(|argument| argument != WITHOUT_CHECKSUMS);
     }
@@ -249,7 +251,7 @@ fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
     }
 }
 
-/// initdb and pg_basebackup insist on an empty directory; remains of our own unfinished work may go.
+/// Makes sure that the data directory is empty, as initdb and pg_basebackup require. Only our own unfinished work is removed.
 fn prepare(settings: &Settings) -> Result<(), BootstrapError> {
     match directory::contents(&settings.data_dir)? {
         directory::Contents::Empty => Ok(()),
@@ -265,7 +267,7 @@ fn prepare(settings: &Settings) -> Result<(), BootstrapError> {
     }
 }
 
-/// The file through which initdb gets the superuser's password; gone with the value.
+/// The file that passes the superuser's password to initdb. It is removed on drop.
 struct PasswordFile(PathBuf);
 
 impl PasswordFile {
@@ -293,7 +295,7 @@ impl Drop for PasswordFile {
     }
 }
 
-/// Appends `bootstrap.pg_hba` to the file initdb made (§7.2). Only when neither `parameters.hba_file` nor `postgresql.pg_hba` is set.
+/// Appends `bootstrap.pg_hba` to the file that initdb created (§7.2). Call it only if neither `parameters.hba_file` nor `postgresql.pg_hba` is set.
 ///
 /// # Errors
 /// The file could not be read or written.
@@ -311,7 +313,7 @@ pub fn append_hba(settings: &Settings, lines: &[String]) -> Result<(), FileError
     place_bytes(settings, &path, text.as_bytes()).map(|_| ())
 }
 
-/// Keys of a custom section that are ours.
+/// The keys of a custom method's section that the agent handles itself and does not pass on as they are.
 const NOT_PASSED: [&str; 6] = [
     "command",
     "no_params",
@@ -321,7 +323,7 @@ const NOT_PASSED: [&str; 6] = [
     "datadir",
 ];
 
-/// Arguments for a custom bootstrap, besides the words of its command (§7.3).
+/// The arguments that are appended to the command of a custom bootstrap method (§7.3).
 #[must_use]
 pub fn custom_arguments(
     section: &Map<String, Value>,
@@ -343,7 +345,7 @@ pub fn custom_arguments(
 /// Runs the custom bootstrap method of this name (§7.3). It does not fall back to initdb.
 ///
 /// # Errors
-/// See [`BootstrapError`].
+/// Fails if the data directory is not empty or not usable, or if the command fails or is cancelled.
 pub async fn custom(
     settings: &Settings,
     method: &str,
@@ -373,11 +375,11 @@ pub async fn custom(
     Ok(())
 }
 
-/// Creates or changes the users the configuration names: superuser, replication, rewind with its grants (§7.4). `client`: an administrative
-/// connection to the new primary.
+/// Creates or alters the configured users: the superuser, the replication user, and the rewind user with its grants (§7.4). `client` is an
+/// administrative connection to the new primary.
 ///
 /// # Errors
-/// The first statement that failed.
+/// Returns the error of the first statement that failed.
 pub async fn create_users(
     client: &Client,
     settings: &Settings,
@@ -387,7 +389,7 @@ pub async fn create_users(
     create_replication_users(client, settings, version).await
 }
 
-/// The superuser, with its password: before the post_bootstrap command, which connects as it.
+/// Sets up the superuser with its password. This comes before the post_bootstrap command, which connects as the superuser.
 ///
 /// # Errors
 /// The statement failed.
@@ -399,10 +401,10 @@ pub async fn create_superuser(client: &Client, settings: &Settings) -> Result<()
     }
 }
 
-/// The replication and rewind users: after the post_bootstrap command.
+/// Creates the replication and rewind users. This comes after the post_bootstrap command.
 ///
 /// # Errors
-/// The first statement that failed.
+/// Returns the error of the first statement that failed.
 pub async fn create_replication_users(
     client: &Client,
     settings: &Settings,
@@ -428,7 +430,7 @@ pub async fn create_replication_users(
     Ok(())
 }
 
-/// What keeps a statement with a password out of the server's log and statistics. An error's context would show it as well.
+/// Settings that keep a statement with a password out of the server's log and statistics. They also hide an error's context, which would show it too.
 const QUIET: [(&str, &str); 11] = [
     ("log_statement", "none"),
     ("log_min_duration_statement", "-1"),
@@ -443,10 +445,10 @@ const QUIET: [(&str, &str); 11] = [
     ("pgaudit.log_statement", "off"),
 ];
 
-/// A statement after which the server keeps to itself what it is told in this session.
+/// A statement that applies [`QUIET`] to the session, so that the server does not log or track later statements.
 pub(crate) fn keep_quiet() -> String {
     let wanted = QUIET.map(|(name, value)| format!("('{name}', '{value}')"));
-    // Releases differ in what they know; settings of extensions can be set before the extension is there.
+    // Skip settings that this release does not have. An extension's settings can be set before the extension is loaded.
     format!(
         "SELECT pg_catalog.set_config(wanted.name, wanted.value, false) FROM (VALUES {}) AS wanted (name, value) \
          WHERE wanted.name LIKE '%.%' OR wanted.name IN (SELECT name FROM pg_catalog.pg_settings)",
@@ -454,7 +456,7 @@ pub(crate) fn keep_quiet() -> String {
     )
 }
 
-/// A statement that ends this.
+/// A statement that undoes [`keep_quiet`].
 fn speak_again() -> String {
     let names = QUIET.map(|(name, _)| format!("'{name}'"));
     format!(
@@ -477,8 +479,8 @@ async fn create_user(
     })
 }
 
-/// Creates a role, or changes the one that is there. The server gets what it would make of the password itself, so that nobody finds the
-/// password in what it writes down.
+/// Creates a role, or alters it if it exists. The password is hashed here as the server would hash it, so that the clear text appears in nothing that
+/// the server records.
 pub(super) async fn create_role(
     client: &Client,
     user: &str,
@@ -491,7 +493,7 @@ pub(super) async fn create_role(
     let encrypted = encrypted(client, user, password).await?;
     let written = write_role(client, user, Some(&encrypted), attributes).await;
     match written {
-        // An extension that judges passwords may insist on reading them.
+        // An extension that checks password quality may insist on the clear text.
         Err(error) if error.as_db_error().is_some() => {
             let again = write_role(client, user, Some(password), attributes).await;
             again.map_err(|_| error)
@@ -506,17 +508,17 @@ async fn write_role(
     password: Option<&str>,
     attributes: &str,
 ) -> Result<(), tokio_postgres::Error> {
-    // In messages of their own: what is logged of a message is decided before its first statement.
+    // Send these as separate messages, because the server decides what to log of a message before it runs its first statement.
     client.batch_execute(&keep_quiet()).await?;
     let written = client
         .batch_execute(&user_statement(user, password, attributes))
         .await;
-    // Also after a failure: the connection is used for other things.
+    // Restore the settings even after a failure, because the connection is used for other things.
     client.batch_execute(&speak_again()).await?;
     written
 }
 
-/// A password as this server stores it.
+/// Hashes a password according to the server's `password_encryption`.
 async fn encrypted(
     client: &Client,
     user: &str,
@@ -530,7 +532,7 @@ async fn encrypted(
         .await?;
     Ok(match row.try_get(0)? {
         "scram-sha-256" => scram_sha_256(password.as_bytes()),
-        // "on", before 10.
+        // Before PostgreSQL 10, the value for md5 is "on".
         _ => md5(password.as_bytes(), user),
     })
 }
@@ -555,7 +557,7 @@ pub fn user_statement(user: &str, password: Option<&str>, attributes: &str) -> S
     format!("DO {tag}{body}{tag}")
 }
 
-/// What pg_rewind reads through SQL, for a user that is no superuser (11+).
+/// The grants that let a non-superuser call the functions that pg_rewind uses (PostgreSQL 11 and later).
 #[must_use]
 pub fn grants_for_rewind(user: &str) -> String {
     let user = quote_identifier(user);
@@ -579,7 +581,7 @@ pub(crate) fn quote_identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Safe with `standard_conforming_strings` on and off.
+/// Quotes a string literal. The result is safe whether `standard_conforming_strings` is on or off.
 pub(super) fn quote_literal(text: &str) -> String {
     let escape = if text.contains('\\') { " E" } else { "" };
     format!(
@@ -603,7 +605,7 @@ fn dollar_tag(text: &str) -> String {
 /// Runs `post_bootstrap` with the connection string of the new cluster as its last argument (§7.4).
 ///
 /// # Errors
-/// It failed; so did the bootstrap.
+/// The command failed, or the password file could not be written. The bootstrap has then failed too.
 pub async fn post_bootstrap(
     settings: &Settings,
     command: &str,
@@ -647,24 +649,24 @@ pub async fn post_bootstrap(
 #[derive(Debug)]
 pub enum CleanUp {
     Nothing,
-    /// It is kept for inspection under another name.
+    /// The directory was renamed to this path and is kept for inspection.
     Moved(PathBuf),
-    /// It could not be moved (a mount point) and was ours: removed.
+    /// The directory could not be renamed (a mount point) and carried our marker, so it was removed.
     Removed,
-    /// It is not the work of this bootstrap: left alone.
+    /// The directory could not be renamed and does not carry our marker, so it was left alone.
     LeftAlone,
 }
 
-/// Clears the way after a failed bootstrap (§7.5): the stopped server's directory is renamed to `.failed`. A directory that cannot be
-/// renamed is removed if it carries our mark.
+/// Cleans up after a failed bootstrap (§7.5) by renaming the stopped server's directory to `.failed`. A directory that cannot be renamed is removed
+/// if it carries our marker.
 ///
 /// # Errors
-/// It could not be removed either.
+/// The directory could not be read, or could be neither renamed nor removed.
 pub fn clean_up(settings: &Settings) -> Result<CleanUp, BootstrapError> {
     let data_dir = &settings.data_dir;
     match directory::contents(data_dir)? {
         directory::Contents::Empty => Ok(CleanUp::Nothing),
-        // A custom method that failed leaves no mark; its result may be worth a look, and is never removed.
+        // A failed custom method leaves no marker. Its result may be worth inspecting and is never removed.
         contents => match directory::move_aside(data_dir) {
             Ok(path) => Ok(CleanUp::Moved(path)),
             Err(error) if matches!(contents, directory::Contents::Incomplete(_)) => {
@@ -831,13 +833,13 @@ mod tests {
         assert!(matches!(clean_up(&settings).unwrap(), CleanUp::Nothing));
     }
 
-    /// As a cancelled job is: dropped, so that nobody calls [`clean_up`].
+    /// Cancelling a job drops its future, so [`clean_up`] is not called.
     #[tokio::test]
     async fn a_bootstrap_that_is_dropped_leaves_its_mark() {
         let root = tempfile::tempdir().unwrap();
         let mut settings = settings_in(root.path());
         let begun = root.path().join("begun");
-        // What makes a directory a cluster is there long before initdb is done.
+        // The files by which a cluster is recognised exist long before initdb has finished.
         let script = format!(
             "#!/bin/sh\nmkdir -p {0}/global\necho 15 >{0}/PG_VERSION\ntouch {0}/global/pg_control {1}\nsleep 600\n",
             settings.data_dir.display(),

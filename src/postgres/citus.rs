@@ -1,4 +1,4 @@
-//! Citus in a new cluster: the database, the extension, how the nodes of other groups log in (spec/ha.md §20).
+//! Sets up Citus in a new cluster: the database, the extension, and the credentials for connections between nodes (spec/ha.md §20).
 
 use super::Settings;
 use super::bootstrap::{keep_quiet, quote_literal};
@@ -7,8 +7,8 @@ use super::provision::create_database;
 use super::sql::{SqlError, Target};
 use crate::config::Secret;
 
-/// Creates the database unless it is there, and Citus in it. `coordinator`: host and port under which the workers reach this node, if it
-/// is of the coordinator's group. Waits for no standby: there is none yet.
+/// Creates the database if it does not exist, and the Citus extension in it. On a node of the coordinator's group, `coordinator` is the host and port
+/// at which the workers reach this node. Commits do not wait for standbys, because there are none yet.
 ///
 /// # Errors
 /// A statement failed, or the server cannot be reached.
@@ -25,7 +25,7 @@ pub async fn set_up(
         session.execute("SET synchronous_commit TO 'local'").await?;
         create_database(&session, database).await?;
     }
-    // What the log of the server must not show ends with the session.
+    // Logging stays suppressed until this session ends, so it need not be restored.
     let session = target.database(database).connect().await?;
     session.execute(&keep_quiet()).await?;
     session
@@ -48,7 +48,7 @@ pub async fn set_up(
     Ok(())
 }
 
-/// How nodes log in to each other as the superuser; `None`: without anything of their own.
+/// The credentials with which nodes connect to each other as the superuser, or `None` if there is no password, certificate or key.
 fn login(settings: &Settings) -> Option<String> {
     let superuser = &settings.superuser;
     let parts = [

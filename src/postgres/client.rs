@@ -13,16 +13,16 @@ use crate::postgres::session_settings;
 use crate::postgres::{Credentials, Settings};
 use crate::types::PgVersion;
 
-/// Limits that would end a program's session while it waits for its others, with the first release that knows them: a server refuses what it does
-/// not know.
+/// Timeouts that would end a tool's session while it waits for the tool's other sessions. Each comes with the first release that has it, because a
+/// server rejects unknown settings.
 const LIMITS: [(&str, u32); 3] = [
     ("idle_in_transaction_session_timeout", 90_600),
     ("idle_session_timeout", 140_000),
     ("transaction_timeout", 170_000),
 ];
 
-/// What a tool finds in its environment to connect to another server: its password and that of its key, or where they are. `file`: the
-/// password file, which has been written.
+/// The environment variables that give a tool its password and its client key's password, or the files that hold them, for a connection to another
+/// server. `file` is the password file, which must have been written already.
 #[must_use]
 pub(in crate::postgres) fn secrets_for_tool(
     file: &Path,
@@ -37,8 +37,8 @@ pub(in crate::postgres) fn secrets_for_tool(
     std::iter::once(password).chain(of_key).collect()
 }
 
-/// Writes the password of the client's key where [`Conninfo::for_command_line`] sends a tool: libpq has no variable for it. The file lies beside
-/// the password file, and is closed to others as well.
+/// Writes the client key's password to the service file that [`Conninfo::for_command_line`] refers to, because libpq has no environment variable for
+/// it. The file is next to the password file, and other users cannot read it either. Returns the variable that names the file.
 pub(in crate::postgres) fn service_for_tool(
     file: &Path,
     credentials: &Credentials,
@@ -53,7 +53,7 @@ pub(in crate::postgres) fn service_for_tool(
 }
 
 impl Settings {
-    /// `PGOPTIONS` for programs that work at this server as its superuser. What they say is in the language in which it is read here.
+    /// `PGOPTIONS` for tools that connect to this server as its superuser. Server messages are untranslated, as the agent expects them.
     #[must_use]
     pub fn program_options(&self, more: &[(&str, &str)]) -> String {
         let mut all = vec![("lc_messages", "C")];
@@ -62,15 +62,15 @@ impl Settings {
         session_settings::options(&all)
     }
 
-    /// Settings under which no program's session is ended for its idleness.
+    /// Settings that turn off those [`LIMITS`] that this server has, so that a tool's session is not ended for being idle.
     pub(in crate::postgres) fn lifted_limits(&self) -> Vec<(&'static str, &'static str)> {
         let version = major_version(&self.data_dir).unwrap_or(PgVersion(0));
         let limits = LIMITS.iter().filter(|(_, since)| version.0 >= *since);
         limits.map(|(name, _)| (*name, "0")).collect()
     }
 
-    /// A tool that connects to this server as its superuser; `option`: how the tool calls the one that takes a connection string. What it
-    /// commits waits for no standby.
+    /// The command for a tool that connects to this server as its superuser. `option` is the name of the tool's option for a connection string. The
+    /// tool's commits do not wait for standbys.
     #[must_use]
     pub fn client(&self, option: &str, tool: &str, database: &str, version: PgVersion) -> Command {
         let server = Upstream::local(&self.local_host(), self.port);

@@ -1,7 +1,7 @@
-//! Making a replica from another node or from a backup (spec/postgres-management.md §9).
+//! Creates a replica from another node or from a backup (spec/postgres-management.md §9).
 //!
-//! The driver tries the configured methods in order. It only empties a directory that is empty, unfinished work of ours, or that the
-//! caller explicitly gave up. It does not choose the source, and does not start the server.
+//! [`clone`] tries the configured methods in order. It clears the data directory only if it counts as empty, holds our own unfinished work, or the
+//! caller explicitly allows replacing it. It does not choose the source, and does not start the server.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -26,16 +26,16 @@ use crate::postgres::process::hooks;
 use crate::postgres::process::output::Kept;
 use crate::types::{PgVersion, SystemId};
 
-/// Between two attempts of pg_basebackup.
+/// The delay between two attempts of pg_basebackup.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Attempts of pg_basebackup.
+/// The maximum number of attempts of pg_basebackup.
 const ATTEMPTS: u32 = 2;
 
-/// ENOSPC, as the tools say it in the locale that they run in.
+/// The tools' message for ENOSPC, in the locale in which they are run.
 const NO_SPACE: &str = "No space left on device";
 
-/// How far a clone is; shared with whoever shows it. Zero total: not known yet.
+/// The progress of a clone, shared with the code that reports it. A total of zero means that the size is not known yet.
 #[derive(Debug, Default)]
 pub struct Progress {
     done: AtomicU64,
@@ -43,7 +43,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Bytes received and bytes expected (0: unknown). An estimate: the source keeps changing.
+    /// Bytes received and bytes expected (0 if unknown). The total is an estimate, because the source keeps changing.
     #[must_use]
     pub fn bytes(&self) -> (u64, u64) {
         (
@@ -65,9 +65,9 @@ pub struct Source {
     pub conninfo: Conninfo,
     /// Lines for the password file.
     pub passwords: Option<Secret>,
-    /// The tools' here: they refuse what they do not know in a connection string.
+    /// The version of the local tools, which reject unknown parameters in a connection string.
     pub version: PgVersion,
-    /// For questions about its tablespaces and files, with credentials that may ask them.
+    /// A connection for querying the source's tablespaces and files, with credentials that are allowed to do so.
     pub sql: Option<Target>,
 }
 
@@ -84,21 +84,21 @@ pub enum Method {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct CustomMethod {
     pub name: String,
-    /// The command to split into words.
+    /// The command line, not yet split into words.
     pub command: String,
-    /// It wants to find the old data directory.
+    /// The old data directory is left in place for the method.
     pub keep_data: bool,
-    /// It gets only its own keys.
+    /// The method gets only the keys of its own section as arguments.
     pub no_params: bool,
-    /// It works without a running node.
+    /// The method works without a running source node.
     pub no_leader: bool,
-    /// Its own keys, in order.
+    /// The keys of the method's section that are passed as arguments, in order.
     pub arguments: Vec<(String, String)>,
 }
 
-/// Reads the configured methods. `section(name)`: `postgresql.<name>`. Without a source only methods that need none remain.
+/// Reads the configured methods. `section(name)` returns `postgresql.<name>`. Without a source, only methods that need none are returned.
 ///
-/// Problems with options of pg_basebackup are returned for the log; those options are left out.
+/// Unusable options of pg_basebackup are left out, and returned as problems for the caller to log.
 #[must_use]
 pub fn methods<'v>(
     names: &[String],
@@ -133,7 +133,8 @@ pub fn methods<'v>(
     (methods, problems)
 }
 
-/// Options of `postgresql.basebackup`. `compress` is allowed where the server compresses and the client stores plain files (15+).
+/// Parses `postgresql.basebackup`. `compress` is allowed only for server-side compression (PostgreSQL 15 and later), where the client stores plain
+/// files.
 fn base_backup_options(section: &Value, version: PgVersion) -> (Vec<String>, Vec<OptionProblem>) {
     let tool = "pg_basebackup";
     let (mut options, mut problems) = options::parse(tool, section, &FORBIDDEN_BASEBACKUP);
@@ -155,7 +156,7 @@ fn base_backup_options(section: &Value, version: PgVersion) -> (Vec<String>, Vec
 
 fn custom_method(name: &str, section: &Map<String, Value>) -> CustomMethod {
     let no_params = section.get("no_params").is_some_and(is_truthy);
-    // With no_params none of the marks is passed on; without it they are, as scripts rely on it.
+    // With no_params, these flags are not passed on. Without it they are, because scripts rely on them.
     let passed = |key: &str| {
         key != "command" && !(no_params && matches!(key, "no_params" | "no_leader" | "keep_data"))
     };
@@ -180,19 +181,19 @@ fn custom_method(name: &str, section: &Map<String, Value>) -> CustomMethod {
 /// Why no method made a replica.
 #[derive(Debug, thiserror::Error)]
 pub enum CloneError {
-    /// The directory has content that nobody gave up.
+    /// The directory has content, and the caller did not allow replacing it.
     #[error("{} is not empty, and nothing says that it may be replaced; reinitialize the member to clone it anew", data_dir.display())]
     Occupied { data_dir: PathBuf },
-    /// The directory may be replaced only if it is kept aside.
+    /// The directory may be replaced only if it is set aside, and that was not possible.
     #[error("{} is not replaced because it cannot be kept aside: {reason}; reinitialize the member to give it up", data_dir.display())]
     NotKept { data_dir: PathBuf, reason: String },
     #[error("no replica could be made in {}: {}", data_dir.display(), failures.join("; "))]
     AllFailed {
         data_dir: PathBuf,
-        /// One text for each method.
+        /// One error message for each method.
         failures: Vec<String>,
     },
-    /// It was cancelled; the directory has been emptied.
+    /// The clone was cancelled. The directory has been emptied, unless the method has `keep_data`.
     #[error("making a replica was cancelled")]
     Cancelled,
     /// The data directory cannot be used.
@@ -203,35 +204,36 @@ pub enum CloneError {
     File(#[from] FileError),
 }
 
-/// What to clone, how, and what may happen to what is there.
+/// What to clone, how, and what may happen to the existing data directory.
 #[derive(Debug)]
 pub struct CloneRequest<'a> {
     pub settings: &'a Settings,
     /// Cluster name, for custom methods.
     pub scope: &'a str,
-    /// In order of preference.
+    /// The methods to try, in order of preference.
     pub methods: &'a [Method],
-    /// `None`: only methods without a leader.
+    /// The node to copy, or `None` if only methods with `no_leader` can be used.
     pub source: Option<&'a Source>,
-    /// Why the content of the data directory may be replaced; `None`: it must be empty or unfinished work of ours.
+    /// Why the content of the data directory may be replaced. With `None`, it must be empty or hold our own unfinished work.
     pub replace: Option<Removal>,
-    /// A diverged directory (replaced because the configuration says so) of no more bytes than this is renamed to `.diverged` if there
-    /// is room; `None`: it is removed.
+    /// The size limit in bytes up to which a diverged directory, replaced because the configuration allows it, is renamed to `.diverged` if there is
+    /// room. With `None`, it is removed.
     pub keep_replaced: Option<u64>,
-    /// Nobody has given it up: it is renamed to `.unrewindable`, or not replaced.
+    /// No setting or command allows deleting the directory. It is replaced only if it can be renamed to `.unrewindable`.
     pub only_if_kept: bool,
-    /// What the copy's data must be: the identifier of the cluster's. `None`: not known.
+    /// The cluster's system identifier, which the copy must have, or `None` if it is not known.
     pub system_id: Option<&'a SystemId>,
-    /// Where the progress goes.
+    /// Receives the progress of pg_basebackup.
     pub progress: &'a Progress,
 }
 
 /// Runs the methods until one succeeds (§9.1). Returns the name of that method.
 ///
-/// After success the directory carries no mark; configuration files are restored by the caller (`write::restore`).
+/// After success the directory carries no marker. The caller restores the configuration files (`write::restore`).
 ///
 /// # Errors
-/// See [`CloneError`]. What a failed method left has been removed.
+/// Fails if the directory may not be replaced, all methods fail, or the clone is cancelled (see [`CloneError`]). What a failed method left has been
+/// removed.
 pub async fn clone(
     request: &CloneRequest<'_>,
     cancelled: impl Future<Output = ()>,
@@ -239,7 +241,7 @@ pub async fn clone(
     let settings = request.settings;
     let mut cancelled = std::pin::pin!(cancelled);
     if request.methods.is_empty() {
-        // Nothing will be made, so nothing is given up.
+        // No copy can be made, so leave the existing data alone.
         return Err(CloneError::AllFailed {
             data_dir: settings.data_dir.clone(),
             failures: vec![
@@ -254,7 +256,7 @@ pub async fn clone(
     let mut failures = Vec::new();
     let mut removal = removal;
     for method in request.methods {
-        // A method with `keep_data` must not work on data that nobody has given up.
+        // A method with `keep_data` must not overwrite data that may not be deleted.
         let keep =
             !request.only_if_kept && matches!(method, Method::Custom(custom) if custom.keep_data);
         if keep {
@@ -297,7 +299,8 @@ pub async fn clone(
             }
         }
     }
-    // Also after keep_data, as Patroni: a directory that a method worked on and failed is nothing to start from. S4: the caller gave it up.
+    // Remove the directory even after keep_data, as Patroni does, because a server must not start from what a failed method left. The caller has
+    // allowed the removal (S4).
     directory::remove(&settings.data_dir, removal)?;
     Err(CloneError::AllFailed {
         data_dir: settings.data_dir.clone(),
@@ -305,7 +308,8 @@ pub async fn clone(
     })
 }
 
-/// A backup repository may be another cluster's, and so may a server that has just got the address of the source.
+/// Checks the copy's system identifier. A backup repository may belong to another cluster, and so may a server that has just taken over the source's
+/// address.
 async fn is_of_cluster(request: &CloneRequest<'_>) -> Result<(), Failure> {
     let Some(wanted) = request.system_id else {
         return Ok(());
@@ -332,7 +336,7 @@ fn may_replace(request: &CloneRequest<'_>) -> Result<Removal, CloneError> {
 fn clear(request: &CloneRequest<'_>, removal: Removal) -> Result<(), CloneError> {
     let data_dir = &request.settings.data_dir;
     let is_cluster = matches!(directory::contents(data_dir)?, Contents::Cluster(_));
-    // A reinitialisation is an operator's explicit wish: the old content is no evidence of anything.
+    // A reinitialisation is an operator's explicit request, so the old content is not kept as evidence.
     if removal == Removal::Configured && (is_cluster || request.only_if_kept) {
         let kept = match request.keep_replaced {
             Some(limit) => directory::set_aside_diverged(data_dir, limit, !request.only_if_kept),
@@ -410,7 +414,7 @@ async fn base_backup(
             }
         };
         attempt += 1;
-        // What an attempt left is ours: the directory was empty before it.
+        // The directory was empty before the attempt, so everything in it is ours.
         directory::remove(&settings.data_dir, Removal::OwnUnfinished).map_err(failed)?;
         landing.clear().map_err(failed)?;
         if is_full && directory::give_up_diverged(&settings.data_dir).map_err(failed)? {
@@ -528,7 +532,7 @@ async fn follow_messages(
             match parse_progress(&text) {
                 Some((done, total)) => {
                     progress.set(done, total);
-                    // Only now is the directory ours beyond doubt: pg_basebackup has found it empty.
+                    // Only from here on is the directory certainly ours, because pg_basebackup has found it empty.
                     if !marked && done > 0 {
                         marked =
                             directory::mark_incomplete(&settings.data_dir, Filling::Clone).is_ok();
@@ -545,7 +549,7 @@ async fn follow_messages(
     messages.push(&line);
 }
 
-/// `  23456/789012 kB (3%), 0/1 tablespace (…)` in bytes.
+/// Parses `  23456/789012 kB (3%), 0/1 tablespace (…)` into bytes done and total bytes.
 fn parse_progress(line: &str) -> Option<(u64, u64)> {
     let (numbers, _) = line.split_once(" kB (")?;
     let (done, total) = numbers.trim().split_once('/')?;
@@ -824,7 +828,7 @@ mod tests {
         assert!(scene.settings.pgpass.exists());
     }
 
-    /// As long as one of two directories is there, the disk is full.
+    /// The fake pg_basebackup reports a full disk as long as the `.diverged` or `.unrewindable` directory exists.
     #[tokio::test]
     async fn a_directory_that_was_given_up_makes_room_for_a_copy_and_no_other_does() {
         let mut scene = Scene::new();
@@ -852,7 +856,7 @@ mod tests {
         }
     }
 
-    /// A method that does not end, and what completes once it has put something into the directory.
+    /// A method that never ends, and a future that completes once the method has written to the directory.
     fn slow(scene: &Scene) -> (CustomMethod, impl Future<Output = ()> + use<>) {
         let data = scene.settings.data_dir.display().to_string();
         let slow = custom(
@@ -879,7 +883,7 @@ mod tests {
         assert!(!scene.settings.data_dir.exists());
     }
 
-    /// As a cancelled job is.
+    /// Cancelling a job drops its future in the same way.
     #[tokio::test]
     async fn a_clone_that_is_dropped_marks_what_it_has_filled_and_nothing_else() {
         let ours = Contents::Incomplete(Filling::Clone);

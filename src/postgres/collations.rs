@@ -1,8 +1,9 @@
-//! Indexes that are sorted by other rules than the server has here. How text sorts is decided by the system's C library or ICU, and another release
-//! of either may do it differently: a query then misses rows that are in the index, and a duplicate gets into a unique one (PostgreSQL documentation,
-//! ALTER COLLATION, "Notes"). An image with another release of its system is enough, and so is a standby on another one than its leader.
+//! Finds and rebuilds indexes that were built with another collation version than this server has. The system's C library or ICU decides how text
+//! sorts, and another release of either may sort differently. A query then misses rows that are in the index, and a unique index admits duplicates
+//! (PostgreSQL documentation, ALTER COLLATION, "Notes"). An image with another operating system release is enough to cause this, and so is a standby
+//! that runs on another release than its leader.
 //!
-//! PostgreSQL writes down the versions with which collations were made, and compares them only when one is used.
+//! PostgreSQL records each collation's version when it is created, and compares it only when the collation is used.
 
 use std::time::Duration;
 
@@ -11,63 +12,64 @@ use crate::postgres::bootstrap::{quote_identifier, quote_literal};
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::PgVersion;
 
-/// For a look at the indexes of one database, which may have very many.
+/// The timeout for examining the indexes of one database, which may have very many.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Without those whose removal was interrupted: nobody can connect to them.
+/// Lists the databases that accept connections. A database whose removal was interrupted (`datconnlimit = -2`) does not.
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
 
 /// Databases whose collation version differs from the server's, without those that the parameter names.
 const OUTDATED: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 \
      AND datcollversion <> pg_catalog.pg_database_collation_actual_version(oid) AND datname <> ALL ($1::text[]) ORDER BY 1";
 
-/// From 15 on a database has a version of its own.
+/// The versions of the default collation from PostgreSQL 15 on, where each database records its own.
 const OF_DATABASE: &str = "SELECT 100::oid AS coll, d.datcollversion AS made, \
      pg_catalog.pg_database_collation_actual_version(d.oid) AS present \
      FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
-/// 13 and 14 have one for each locale of the C library, among them that of the database. It may be spelled in another way.
+/// The versions of the default collation in PostgreSQL 13 and 14. These record one for each locale of the C library, including the database's, whose
+/// name may be spelled differently.
 const OF_LOCALE: &str = "SELECT 100::oid AS coll, c.collversion AS made, pg_catalog.pg_collation_actual_version(c.oid) AS present \
      FROM pg_catalog.pg_database d JOIN pg_catalog.pg_collation c ON c.collprovider = 'c' \
      AND lower(replace(c.collcollate, '-', '')) = lower(replace(d.datcollate, '-', '')) \
      WHERE d.datname = pg_catalog.current_database()";
-/// Before that only ICU's are known.
+/// Stands in for the default collation before PostgreSQL 13, which records versions only for ICU collations.
 const OF_NONE: &str = "SELECT 100::oid AS coll, NULL::text AS made, NULL::text AS present";
 
-/// What depends on how text sorts in one database, and was made by other rules.
+/// The objects in one database that depend on the sort order and were built with another collation version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stale {
     pub database: String,
-    /// The version of the rules that it was made by, and of those that the server has.
+    /// The recorded collation version and the server's current one.
     pub versions: [String; 2],
-    /// Indexes, as SQL names them.
+    /// The affected indexes.
     pub indexes: Vec<Index>,
-    /// Tables with ranges of text as partitions: rows may lie in the wrong one.
+    /// The tables that are partitioned by ranges of text. Their rows may be in the wrong partition.
     pub partitioned: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Index {
-    /// With its schema, as SQL has it.
+    /// The schema-qualified name, quoted for SQL.
     pub name: String,
-    /// PostgreSQL does not rebuild those of exclusion constraints beside their use.
+    /// The index belongs to an exclusion constraint, so PostgreSQL cannot rebuild it concurrently.
     pub excludes: bool,
-    /// It may have keys twice that the other rules took for different ones.
+    /// The index is unique, so it may hold duplicate keys that the old collation version took for different ones.
     pub unique: bool,
 }
 
-/// The rules by which something in a database is sorted.
+/// A collation that is in use in a database, with the version that the server has of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rules {
     database: String,
-    /// As SQL names it; `None`: that of the database.
+    /// The collation's name, quoted for SQL, or `None` for the database's default collation.
     collation: Option<String>,
     version: String,
 }
 
-/// Why not everything is sorted by the present rules.
+/// Why not all indexes were rebuilt.
 #[derive(Debug, thiserror::Error)]
 pub enum RebuildError {
-    /// The server could not be asked.
+    /// A connection or a query failed.
     #[error(transparent)]
     Sql(#[from] SqlError),
     /// Some indexes cannot be built, for these reasons.
@@ -75,7 +77,7 @@ pub enum RebuildError {
     Refused(Vec<String>),
 }
 
-/// The collations that something in the database uses and that have changed.
+/// Common table expressions, of which `changed` lists the collations that are in use in the database and whose version has changed.
 fn changed(version: PgVersion) -> String {
     let default = match version {
         it if it.at_least(15) => OF_DATABASE,
@@ -91,17 +93,17 @@ fn changed(version: PgVersion) -> String {
     )
 }
 
-/// What was made by other rules than the server has, for each database that has any. It works on a standby, too.
+/// Finds the objects that were built with another collation version than the server has, for each database that has any. Works on a standby too.
 ///
 /// # Errors
-/// Not all databases could be looked at.
+/// A database could not be queried.
 pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
     let target = Target::local(settings)
         .named("Patroni")
         .statement_limit(Some(LIMIT));
     let session = target.connect().await?;
     let version = session.version().await?;
-    // Before that nothing is written down.
+    // Before PostgreSQL 10, no collation versions are recorded.
     if !version.at_least(10) {
         return Ok(Vec::new());
     }
@@ -109,7 +111,7 @@ pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
     for row in session.query(DATABASES, &[]).await? {
         let database: String = row.get(0);
         let inside = match target.clone().database(&database).connect().await {
-            // It was removed meanwhile.
+            // The database has been dropped in the meantime.
             Err(error) if error.code() == Some("3D000") => continue,
             inside => inside?,
         };
@@ -118,11 +120,11 @@ pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
     Ok(found)
 }
 
-/// Has PostgreSQL write down the present version for each database in which nothing depends on it: from one with another version it makes no new
-/// database. `found`: the others, from [`survey`].
+/// Refreshes the recorded collation version of each database in which nothing depends on it, because PostgreSQL refuses to create a database from a
+/// template with another version. `found` lists the databases to skip, from [`survey`].
 ///
 /// # Errors
-/// Some have their old one.
+/// A connection or a statement failed. Some databases may still have their old version.
 pub async fn refresh_unused(settings: &Settings, found: &[Stale]) -> Result<(), SqlError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     if !session.version().await?.at_least(15) {
@@ -144,10 +146,10 @@ fn refresh(database: &str) -> String {
     format!("ALTER DATABASE {name} REFRESH COLLATION VERSION")
 }
 
-/// The rules that this server has for what is sorted in it.
+/// The collations that are in use on this server, with their current versions.
 ///
 /// # Errors
-/// Not all databases could be looked at.
+/// A database could not be queried.
 pub async fn rules(settings: &Settings) -> Result<Vec<Rules>, SqlError> {
     let target = Target::local(settings)
         .named("Patroni")
@@ -183,8 +185,8 @@ impl Rules {
         &self.database
     }
 
-    /// Has a server of this version take what is there for sorted by these, in the words of SQL, for a superuser in that database. `None`: it keeps
-    /// no such version.
+    /// A statement that records this collation version in the catalogue, so that a server of `version` treats the existing data as sorted by it. A
+    /// superuser must run it in this collation's database. Returns `None` if that release does not record such a version.
     #[must_use]
     pub fn recall(&self, version: PgVersion) -> Option<String> {
         let made = quote_literal(&self.version);
@@ -240,7 +242,7 @@ async fn of_database(
     Ok(Some(stale))
 }
 
-/// How many names a sentence has.
+/// The maximum number of names that a message lists.
 const NAMED: usize = 20;
 
 fn named<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
@@ -253,7 +255,7 @@ fn named<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
 }
 
 impl Stale {
-    /// What it is about, for people: the names of everything.
+    /// Names the affected indexes and tables, for a message.
     #[must_use]
     pub fn names(&self) -> String {
         let mut parts = Vec::new();
@@ -271,7 +273,7 @@ impl Stale {
         named(self.indexes.iter().map(|index| index.name.as_str()))
     }
 
-    /// What [`rebuild`] does about it, and what it cannot do: a sentence each.
+    /// One sentence for what [`rebuild`] does about these objects, and one for what it cannot do.
     #[must_use]
     pub fn remedies(&self) -> Vec<String> {
         let mut remedies = Vec::new();
@@ -290,7 +292,7 @@ impl Stale {
     }
 }
 
-/// Builds an index anew, on a server that takes writes. From 12 on whoever uses it goes on meanwhile.
+/// The statement that rebuilds an index on a primary. From PostgreSQL 12 on it runs concurrently where possible, so clients can go on.
 fn statement(index: &Index, version: PgVersion) -> String {
     let beside = match version.at_least(12) && !index.excludes {
         true => "CONCURRENTLY ",
@@ -299,10 +301,10 @@ fn statement(index: &Index, version: PgVersion) -> String {
     format!("REINDEX INDEX {beside}{}", index.name)
 }
 
-/// Rebuilds the indexes, and then has PostgreSQL write down the present versions.
+/// Rebuilds the indexes, and then records the current collation versions.
 ///
 /// # Errors
-/// What was not rebuilt goes on as it is, and counts as made by the other rules.
+/// The server could not be queried, or an index could not be rebuilt. Such an index stays as it is and still counts as stale.
 pub async fn rebuild(settings: &Settings, found: &[Stale]) -> Result<(), RebuildError> {
     let target = Target::local(settings)
         .named("Patroni")
@@ -321,7 +323,8 @@ pub async fn rebuild(settings: &Settings, found: &[Stale]) -> Result<(), Rebuild
     }
 }
 
-/// Why some cannot be built. Those that can fail come first, so that nobody waits for hours to learn of it.
+/// Rebuilds the indexes of one database and returns the reasons for any failures. Unique indexes can fail on duplicates, so they come first and the
+/// operator does not wait hours to find out.
 async fn rebuild_in(session: &Session, stale: &Stale) -> Result<Vec<String>, SqlError> {
     let version = session.version().await?;
     let mut refused = Vec::new();
@@ -330,19 +333,19 @@ async fn rebuild_in(session: &Session, stale: &Stale) -> Result<Vec<String>, Sql
         if !refused.is_empty() && !index.unique {
             break;
         }
-        // An agent that was killed could not.
+        // Clean up after an earlier agent that was killed during a rebuild.
         remove_unfinished(session, index).await;
         tracing::info!("rebuilding {} in {}", index.name, stale.database);
         let Err(error) = session.execute(&statement(index, version)).await else {
             continue;
         };
         remove_unfinished(session, index).await;
-        // What the rows are is in PostgreSQL's own log only.
+        // Only PostgreSQL's own log shows which rows are duplicates.
         let advice = match error.code() {
             Some("23505") => {
                 ". It has a key twice, which PostgreSQL's log names: remove one of the rows, and begin again"
             }
-            // It was removed meanwhile.
+            // The index has been dropped in the meantime.
             Some("42P01" | "42704") => continue,
             _ if session.is_closed() => return Err(error),
             _ => "",
@@ -355,8 +358,8 @@ async fn rebuild_in(session: &Session, stale: &Stale) -> Result<Vec<String>, Sql
     Ok(refused)
 }
 
-/// What is left of a rebuild that was not completed would be kept up to date for nothing (PostgreSQL documentation, REINDEX, "Rebuilding Indexes
-/// Concurrently").
+/// Drops the invalid indexes that an unfinished concurrent rebuild left. PostgreSQL would keep updating them for nothing (PostgreSQL documentation,
+/// REINDEX, "Rebuilding Indexes Concurrently").
 async fn remove_unfinished(session: &Session, index: &Index) {
     let left = "SELECT pg_catalog.format('%I.%I', n.nspname, r.relname) FROM pg_catalog.pg_index i \
          JOIN pg_catalog.pg_class r ON r.oid = i.indexrelid JOIN pg_catalog.pg_namespace n ON n.oid = r.relnamespace \
@@ -376,7 +379,7 @@ async fn remove_unfinished(session: &Session, index: &Index) {
 }
 
 async fn write_down(session: &Session, database: &str) -> Result<(), SqlError> {
-    // Everything that uses one of them is new.
+    // All indexes that use one of these collations have been rebuilt.
     let changed = "SELECT pg_catalog.format('%I.%I', n.nspname, c.collname) FROM pg_catalog.pg_collation c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.collnamespace \
          WHERE c.collversion <> pg_catalog.pg_collation_actual_version(c.oid)";

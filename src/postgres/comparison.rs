@@ -1,6 +1,6 @@
 //! Whether this node's history is a prefix of the leader's (spec/postgres-management.md §10.3).
 //!
-//! The judgement is pure and errs on the side of "diverged": a node is only said to be the same with proof (safety rule S3).
+//! The comparison itself is a pure function and errs on the side of "diverged": histories count as the same only with proof (safety rule S3).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,17 @@ use crate::postgres::wal::archive;
 pub use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, PgVersion, Timeline};
 
-/// The first release whose replication connections tell whether the server is in recovery.
+/// The first release that reports on a replication connection whether the server is in recovery.
 const REPLICATION_TELLS_RECOVERY: u32 = 14;
 
 /// Where a node's history ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalPosition {
     pub timeline: Timeline,
-    /// Replayed (running standby), minimum recovery end (stopped standby), or latest checkpoint (stopped primary).
+    /// The replay position of a running standby, the minimum recovery end of a stopped standby, or the latest checkpoint of a stopped primary.
     pub lsn: Lsn,
-    /// `None`: in recovery, all WAL came from elsewhere. `Some`: a former primary, with the *end* of its shutdown checkpoint record; its
-    /// `None` says that the end could not be found.
+    /// `None` for a server in recovery, whose WAL all came from elsewhere. For a former primary, `Some` holds the *end* of its shutdown checkpoint
+    /// record, or `None` if that end could not be found.
     pub former_primary: Option<Option<Lsn>>,
 }
 
@@ -38,7 +38,7 @@ impl From<Ancestor> for HistoryEntry {
     }
 }
 
-/// The judgement, with its reason in words.
+/// The result of comparing two histories, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// This node's history is a prefix of the leader's: it can follow.
@@ -46,23 +46,23 @@ pub enum Verdict {
         /// The explanation that is logged.
         reason: String,
     },
-    /// It is not: rewind or clone.
+    /// This node's history is not a prefix of the leader's, so it needs a rewind or a new clone.
     Diverged {
         /// The explanation that is logged.
         reason: String,
     },
-    /// Not known now; ask again.
+    /// The result is not known yet. The caller should try again.
     Undecided {
         /// The explanation that is logged.
         reason: String,
     },
 }
 
-/// Judges this node's history against the leader's (§10.3). `own` and `history`: content of the history files, ours as far as there is one,
-/// the leader's needed if its timeline is higher than ours.
+/// Compares this node's history with the leader's (§10.3). `own` is the content of this node's history file, if it has one. `history` is the
+/// leader's, which is required if the leader's timeline is higher.
 ///
-/// Two members may each have opened a timeline of the same number. Then only the history files tell that these are two: they began at
-/// different positions (upstream takes them for one).
+/// Two members may each have started a timeline with the same number. Only the history files then show that these are different timelines, because
+/// they began at different positions. Patroni treats them as one.
 #[must_use]
 pub fn judge(
     local: &LocalPosition,
@@ -102,8 +102,8 @@ pub fn judge(
             ),
         };
     };
-    // After a restore that ended on an earlier timeline the history names those in between as well, with where they were left before it. What is
-    // left of them is what lies before the place where the restore ended.
+    // After a restore that ended on an earlier timeline, the history still lists the timelines in between, with their switch points from before the
+    // restore. Only the WAL before the point where the restore ended is part of the history, so take the lowest switch point.
     let later = history.iter().filter(|entry| entry.timeline > mine);
     let end = later.map(|entry| entry.switch_point);
     let (lsn, fork) = (local.lsn, end.fold(fork.switch_point, Lsn::min));
@@ -131,7 +131,7 @@ pub fn judge(
     }
 }
 
-/// The first timeline that two histories have left at different positions.
+/// Describes the first timeline that the two histories left at different positions, if there is one.
 fn fork(own: &[HistoryEntry], leaders: &[HistoryEntry]) -> Option<String> {
     own.iter().find_map(|mine| {
         let of_same_number = |entry: &&HistoryEntry| entry.timeline == mine.timeline;
@@ -145,13 +145,13 @@ fn fork(own: &[HistoryEntry], leaders: &[HistoryEntry]) -> Option<String> {
     })
 }
 
-/// Where a data directory has the history of a timeline.
+/// The path of a timeline's history file in the data directory.
 #[must_use]
 pub fn history_file(settings: &Settings, version: PgVersion, timeline: Timeline) -> PathBuf {
     archive::wal_dir(settings, version).join(format!("{:08X}.history", timeline.0))
 }
 
-/// The history of the newest timeline that a data directory knows of.
+/// The history of the newest timeline that has a history file in the data directory.
 #[must_use]
 pub fn newest_history(settings: &Settings, version: PgVersion) -> Option<Vec<HistoryEntry>> {
     let files = fs::read_dir(archive::wal_dir(settings, version)).ok()?;
@@ -163,7 +163,7 @@ pub fn newest_history(settings: &Settings, version: PgVersion) -> Option<Vec<His
     read_history(&history_file(settings, version, Timeline(newest.max()?)))
 }
 
-/// Reads a timeline's history from the data directory; `None`: it is not there (timeline 1 has none), or not to be understood.
+/// Reads a timeline history file. Returns `None` if it does not exist (timeline 1 has none) or cannot be parsed.
 #[must_use]
 pub fn read_history(file: &Path) -> Option<Vec<HistoryEntry>> {
     parse_history(&fs::read_to_string(file).ok()?).ok()
@@ -174,16 +174,17 @@ pub fn read_history(file: &Path) -> Option<Vec<HistoryEntry>> {
 pub struct Compared {
     /// Whether this node can follow.
     pub verdict: Verdict,
-    /// The leader writes in a later segment of WAL than the one in which this node's history ends. It may have removed what lies between.
+    /// The leader writes to a later WAL segment than the one in which this node's history ends, so it may have removed the WAL in between.
     pub is_segments_behind: bool,
 }
 
-/// Compares this node's history with the leader's (§10.3): finds where ours ends, makes sure that the other side is a primary, asks for its
-/// timeline and history, and judges. `running`: the local server accepts connections (or may: then a failure falls back to the control file).
+/// Compares this node's history with the leader's (§10.3). It finds where the local history ends, makes sure that the leader is a primary, fetches
+/// its timeline and history, and calls [`judge`]. `running` means that the local server accepts connections, or may do so. If the local query fails,
+/// the control file is used.
 ///
-/// Every standby of a cluster does this at once after a change of leader, so the new leader is asked on as few connections as possible.
+/// All standbys do this at the same time after a change of leader, so it opens as few connections to the new leader as possible.
 ///
-/// Anything that cannot be found out makes it undecided.
+/// The verdict is [`Verdict::Undecided`] if any of the facts cannot be determined.
 pub async fn check(
     settings: &Settings,
     version: PgVersion,
@@ -211,7 +212,7 @@ pub async fn check(
         Err(error) => return undecided(format!("the leader could not be asked: {error}")),
     };
     let mut verdict = compare(settings, version, &local, &leader);
-    // It may have received more than it will replay.
+    // A standby may have received more WAL than it will replay, so check again with the replay position.
     if local.is_received && matches!(verdict, Verdict::Diverged { .. }) {
         match replayed_position(settings, version).await {
             Ok(replayed) => verdict = compare(settings, version, &replayed, &leader),
@@ -227,7 +228,7 @@ pub async fn check(
     }
 }
 
-/// Judges by what both sides have told, and says in the log what that was.
+/// Logs the positions of both sides and compares their histories.
 fn compare(settings: &Settings, version: PgVersion, local: &Local, leader: &Leader) -> Verdict {
     let position = &local.position;
     tracing::info!("Local timeline={} lsn={}", position.timeline, position.lsn);
@@ -241,7 +242,7 @@ fn compare(settings: &Settings, version: PgVersion, local: &Local, leader: &Lead
         }
         Err(_) => &[],
     };
-    // Around the fork; a long life has hundreds.
+    // Log only the entries around the fork. An old cluster has hundreds.
     for entry in history
         .iter()
         .filter(|e| e.timeline >= position.timeline)
@@ -259,10 +260,10 @@ fn compare(settings: &Settings, version: PgVersion, local: &Local, leader: &Lead
     judge(position, &own, timeline, Some(history))
 }
 
-/// Where this node's history ends, as far as it was asked for.
+/// Where this node's history ends, and which kind of position that is.
 struct Local {
     position: LocalPosition,
-    /// A running standby has received WAL up to there, and replayed no more than that.
+    /// The position is what a running standby has received, which is an upper bound of what it has replayed.
     is_received: bool,
 }
 
@@ -295,7 +296,8 @@ async fn local_position(
     })
 }
 
-/// Where a running standby is. One connection is enough to learn what it has received, and mostly that is enough to know.
+/// The position of a running standby. Where possible this is the received position, which needs only one connection and usually settles the
+/// comparison.
 async fn running_position(settings: &Settings, version: PgVersion) -> Result<Local, SqlError> {
     if !version.at_least(REPLICATION_TELLS_RECOVERY) {
         return replayed_position(settings, version).await;
@@ -317,7 +319,7 @@ async fn running_position(settings: &Settings, version: PgVersion) -> Result<Loc
     })
 }
 
-/// What a running standby has replayed. The server tells position and timeline in two answers, and may pass to the next timeline in between.
+/// The replay position of a running standby. Position and timeline take two queries, and the server may switch timelines between them.
 async fn replayed_position(settings: &Settings, version: PgVersion) -> Result<Local, SqlError> {
     let function = if version.at_least(10) {
         "pg_last_wal_replay_lsn"
@@ -354,7 +356,8 @@ async fn replayed_position(settings: &Settings, version: PgVersion) -> Result<Lo
     })
 }
 
-/// A position on the timeline to which it belongs. A later position on the timeline before would look like a history that has diverged.
+/// Reads a position together with its timeline, and retries if the timeline changes meanwhile. A later position paired with the previous timeline
+/// would look like a diverged history.
 async fn together<Error>(
     timeline: impl AsyncFn() -> Result<Timeline, Error>,
     lsn: impl AsyncFn() -> Result<Lsn, Error>,
@@ -370,10 +373,10 @@ async fn together<Error>(
     }
 }
 
-/// The timeline on which another server is, primary or standby.
+/// The current timeline of another server, which may be a primary or a standby.
 ///
 /// # Errors
-/// It could not be asked, or has other data than this node.
+/// The server could not be queried, or has another system identifier than this node.
 pub async fn timeline_of(settings: &Settings, server: &Upstream) -> Result<Timeline, SqlError> {
     let target = Target::remote(server, &settings.database, &settings.replication)
         .of_system(control::system_id(settings).await);
@@ -381,15 +384,15 @@ pub async fn timeline_of(settings: &Settings, server: &Upstream) -> Result<Timel
     Ok(session.identify_system().await?.timeline)
 }
 
-/// What the leader tells.
+/// The leader's timeline, position and history.
 struct Leader {
     timeline: Timeline,
     lsn: Lsn,
-    /// It must be there if that timeline is above ours.
+    /// The history of the leader's timeline. It is required if that timeline is higher than this node's.
     history: Result<Vec<HistoryEntry>, SqlError>,
 }
 
-/// Asks the leader. Another cluster's server, which may have got the leader's address, has no say in it, nor has one that is in recovery: its
+/// Queries the leader. Fails for another cluster's server, which may have taken over the leader's address. Also fails for a server in recovery, whose
 /// timeline may still change.
 async fn leader_history(
     settings: &Settings,
@@ -420,8 +423,8 @@ async fn leader_history(
     })
 }
 
-/// The position of a stopped server, or `None` if its control file does not tell one (it crashed: recover first). The end of a shutdown
-/// checkpoint is not in the control file: ask [`checkpoint_end`].
+/// The position of a stopped server, or `None` if its control file has none because it crashed and must recover first. The control file does not hold
+/// the end of a shutdown checkpoint; use [`checkpoint_end`] for that.
 #[must_use]
 pub fn stopped_position(control: &ControlData) -> Option<LocalPosition> {
     let primary = Some(LocalPosition {
@@ -446,8 +449,8 @@ pub fn stopped_position(control: &ControlData) -> Option<LocalPosition> {
     }
 }
 
-/// The end of the record at the latest checkpoint. Where its file does not tell it, pg_waldump is asked for two records and says where the second
-/// is missing.
+/// The end of the latest checkpoint record. If it cannot be read directly from the WAL file, pg_waldump is asked for two records, and its error shows
+/// where the second one would begin.
 pub async fn checkpoint_end(
     settings: &Settings,
     control: &ControlData,
@@ -483,7 +486,7 @@ pub async fn checkpoint_end(
     parse_record_end(&output.stderr)
 }
 
-/// `… error in WAL record at 0/3000028: invalid record length at 0/30000A0: wanted 24, got 0`.
+/// Extracts the second position from `… error in WAL record at 0/3000028: invalid record length at 0/30000A0: wanted 24, got 0`.
 fn parse_record_end(text: &str) -> Option<Lsn> {
     let (_, after) = text.split_once("invalid record length at ")?;
     let position: String = after
@@ -506,7 +509,7 @@ mod tests {
     #[tokio::test]
     async fn a_position_belongs_to_its_timeline_also_while_the_server_passes_to_the_next() {
         use std::cell::Cell;
-        // The timeline is asked first and finds the old one; then the server moves.
+        // The first query returns the old timeline, and then the server switches.
         let asked = Cell::new(0);
         let timeline = async || {
             asked.set(asked.get() + 1);
@@ -568,7 +571,7 @@ mod tests {
             judge(&local, &[], Timeline(3), None),
             Verdict::Undecided { .. }
         ));
-        // A restore with timeline 3 as its target ended on the first one, at 0/3.
+        // A restore with timeline 3 as its target ended on timeline 1, at 0/3.
         let restored = parse_history("1\t0/5\tx\n2\t0/7\ty\n3\t0/3\tbefore a time\n").unwrap();
         for (timeline, at, is_prefix) in [(1, "0/3", true), (1, "0/4", false), (2, "0/6", false)] {
             let local = LocalPosition {

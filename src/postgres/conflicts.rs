@@ -1,8 +1,8 @@
-//! Sessions that hold up the replay of a standby that is to be promoted.
+//! Ends sessions that block WAL replay on a standby that is about to be promoted.
 //!
-//! A query on a standby may need what the next WAL record takes away. The replay waits for it as long as `max_standby_streaming_delay` and
-//! `max_standby_archive_delay` say (PostgreSQL documentation, "Handling Query Conflicts"), and a promotion waits for the replay. Lower limits
-//! count from the next conflict on: a wait that has begun ends with its session only.
+//! A query on a standby may need data that the next WAL record removes. Replay waits for the query as long as `max_standby_streaming_delay` and
+//! `max_standby_archive_delay` allow (PostgreSQL documentation, "Handling Query Conflicts"), and a promotion waits for replay. Lowering these limits
+//! affects only later conflicts, so a wait that has begun can be cut short only by ending the session.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,20 +14,21 @@ use crate::postgres::files::params::Parameters;
 use crate::postgres::promote::titled;
 use crate::types::PgVersion;
 
-/// Between two looks. Most promotions are over before the first one.
+/// The interval between checks. Most promotions are over before the first check.
 const PERIOD: Duration = Duration::from_millis(50);
-/// A replay that waits for snapshots sleeps for a second at most before it looks at them again (`WaitExceedsMaxStandbyDelay` in PostgreSQL's
-/// `standby.c`); until then the next oldest one would seem to be in its way.
+/// The pause after ending a session that held a snapshot. Replay sleeps for up to a second before it checks snapshots again
+/// (`WaitExceedsMaxStandbyDelay` in PostgreSQL's `standby.c`). Until then, the next oldest snapshot would seem to block it.
 const SLEEP: Duration = Duration::from_millis(1100);
 
-/// Makes every conflict that follows end the query at once.
+/// Makes every later conflict cancel the query at once.
 pub fn forbid_delay(parameters: &mut Parameters) {
     for name in ["max_standby_streaming_delay", "max_standby_archive_delay"] {
         parameters.set(name, "0");
     }
 }
 
-/// Ends the sessions for which the replay waits, until it is dropped. Releases before 10 do not say what the replay does.
+/// Keeps ending the sessions that replay waits for, until the future is dropped. Does nothing before PostgreSQL 10, which does not report what replay
+/// waits for.
 pub async fn end_blockers(
     settings: &Settings,
     version: PgVersion,
@@ -39,11 +40,11 @@ pub async fn end_blockers(
     let (mut session, mut pause) = (None, PERIOD);
     loop {
         tokio::time::sleep(pause).await;
-        // Before 13 a conflict over a snapshot has no event; the title of the process says it after half a second.
+        // Before PostgreSQL 13 a snapshot conflict has no wait event, but the process title shows it after half a second.
         let known_to_wait = !version.at_least(13) && is_titled_waiting(postmaster);
         let looked = look(settings, &statement(known_to_wait), &mut session).await;
         pause = looked.unwrap_or_else(|error| {
-            // Without hot_standby, or at the very end of the recovery, nobody is let in, and nobody is there to be ended.
+            // Without hot_standby, or at the very end of recovery, the server refuses connections, and there are no sessions to end.
             tracing::debug!("cannot ask for what the replay waits: {error}");
             session = None;
             PERIOD
@@ -57,7 +58,7 @@ fn is_titled_waiting(postmaster: &Postmaster) -> bool {
     title.is_some_and(|title| title.trim_end_matches(['\0', ' ']).ends_with(" waiting"))
 }
 
-/// How long to wait for the next look.
+/// Ends the blocking sessions once. Returns how long to wait before the next check.
 async fn look(
     settings: &Settings,
     statement: &str,
@@ -86,7 +87,8 @@ async fn look(
     Ok(pause)
 }
 
-/// Who holds a lock is known. Of snapshots and pinned pages it is only known that the oldest snapshot is among those in the way.
+/// The statement that ends the blocking sessions. The holder of a lock is known exactly. For snapshots and buffer pins, it is only known that the
+/// session with the oldest snapshot is among the blockers.
 fn statement(known_to_wait: bool) -> String {
     let waits = match known_to_wait {
         true => "true",
@@ -97,8 +99,8 @@ fn statement(known_to_wait: bool) -> String {
         let columns = what.split(", ").map(|column| format!("{lock}.{column}"));
         columns.collect::<Vec<_>>().join(", ")
     });
-    // pg_blocking_pids knows nothing of the startup process. Sessions are ended in the list of results, and not among the conditions: there
-    // the server may do it to everybody.
+    // pg_blocking_pids does not cover the startup process. pg_terminate_backend is in the select list, because in the WHERE clause the server could
+    // evaluate it for any session.
     format!(
         "WITH replay AS (\
          SELECT pid, COALESCE(wait_event_type, '') = 'Lock' AS locked FROM pg_catalog.pg_stat_activity \

@@ -1,9 +1,8 @@
-//! The control file: what PostgreSQL last wrote about itself (spec §8).
+//! Reads the control file, in which PostgreSQL records its state (spec §8).
 //!
-//! Two readers of one type. [`read_file`] decodes `global/pg_control` itself, for the layouts it knows (13 to 18) and only
-//! when the checksum fits; it costs microseconds, so a promotion or shutdown can be followed closely. [`parse`] understands
-//! what `pg_controldata` of any supported release prints. [`read`] prefers the first and falls back to the second.
-//! Nothing here writes to the data directory.
+//! There are two readers. [`read_file`] decodes `global/pg_control` directly, if it knows the layout (PostgreSQL 13 to 18) and the checksum matches.
+//! That takes microseconds, so a promotion or shutdown can be followed closely. [`parse`] reads the output of `pg_controldata` of any supported
+//! release. [`read`] prefers the first and falls back to the second. This module does not write to the data directory.
 
 mod record;
 
@@ -17,7 +16,7 @@ use crate::postgres::process::watch::Watch;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 use record::{Head, Kind};
 
-/// The control file's facts. `None`: this release does not record it.
+/// The contents of the control file. A setting is `None` if this release does not record it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ControlData {
     /// The database system identifier.
@@ -26,7 +25,7 @@ pub struct ControlData {
     pub state: ControlState,
     /// Position of the latest checkpoint record.
     pub checkpoint: Lsn,
-    /// Where recovery from it would begin.
+    /// The redo position of the latest checkpoint, where recovery would begin.
     pub redo: Lsn,
     /// Timeline of the latest checkpoint.
     pub timeline: Timeline,
@@ -45,7 +44,7 @@ pub struct ControlData {
     pub wal_segment_size: u32,
 }
 
-/// Settings a standby must not have lower than its primary.
+/// Settings that must not be lower on a standby than on its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Limits {
     pub max_connections: Option<u32>,
@@ -56,7 +55,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Whether a standby with those settings has too little room for a primary with these.
+    /// Whether any of these limits is higher than in `those`, so that a standby with `those` could not follow a primary with these.
     #[must_use]
     pub fn exceed(&self, those: &Limits) -> bool {
         let more = |these: Option<u32>, those: Option<u32>| {
@@ -83,8 +82,8 @@ impl ControlData {
         self.data_checksums || self.wal_log_hints == Some(true)
     }
 
-    /// The timeline of the server's latest history. After a promotion it is that of the latest checkpoint only once there has been one;
-    /// before that the end of recovery tells.
+    /// The server's latest timeline. After a promotion, the latest checkpoint is on the old timeline until the next checkpoint. Until then the
+    /// minimum recovery end has the new one.
     #[must_use]
     pub fn latest_timeline(&self) -> Timeline {
         let of_recovery = self.min_recovery_timeline;
@@ -92,7 +91,7 @@ impl ControlData {
     }
 }
 
-/// Why there are no facts.
+/// Why the control file's contents are not available.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// The file could not be read.
@@ -104,13 +103,13 @@ pub enum ControlError {
     /// A layout this program does not know.
     #[error("pg_control has the unknown layout version {0}")]
     UnknownLayout(u32),
-    /// The checksum does not fit: damaged, or caught in the middle of a write.
+    /// The checksum does not match. The file is damaged, or was read in the middle of a write.
     #[error("pg_control has a wrong checksum")]
     Checksum,
     /// `pg_controldata` could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
-    /// `pg_controldata` left out something needed.
+    /// The output of `pg_controldata` lacks a required line.
     #[error("pg_controldata does not say {0:?}")]
     Missing(&'static str),
 }
@@ -118,7 +117,7 @@ pub enum ControlError {
 /// Decodes `global/pg_control`.
 ///
 /// # Errors
-/// Unreadable, unknown layout, wrong checksum (try again: the server may have been writing).
+/// The file is unreadable, has an unknown layout, or has a wrong checksum. In the last case try again, because the server may have been writing it.
 pub fn read_file(data_dir: &Path) -> Result<ControlData, ControlError> {
     let path = data_dir.join("global/pg_control");
     let bytes = std::fs::read(&path).map_err(|source| ControlError::Unreadable {
@@ -128,7 +127,7 @@ pub fn read_file(data_dir: &Path) -> Result<ControlData, ControlError> {
     decode(&bytes)
 }
 
-/// The catalog version in the control file, which is where every release has it; `None`: no such file.
+/// The catalog version in the control file, which every release stores at the same offset. Returns `None` if the file cannot be read.
 #[must_use]
 pub fn catalog_version(data_dir: &Path) -> Option<u32> {
     let bytes = std::fs::read(data_dir.join("global/pg_control")).ok()?;
@@ -138,7 +137,7 @@ pub fn catalog_version(data_dir: &Path) -> Option<u32> {
 /// Reads the control file, whatever the release.
 ///
 /// # Errors
-/// Neither way worked; the error is the one of `pg_controldata`.
+/// The file is unreadable, or it cannot be decoded and `pg_controldata` fails too. In the second case the error is that of `pg_controldata`.
 pub async fn read(settings: &Settings) -> Result<ControlData, ControlError> {
     for _ in 0..5 {
         match read_file(&settings.data_dir) {
@@ -153,7 +152,7 @@ pub async fn read(settings: &Settings) -> Result<ControlData, ControlError> {
     parse(&run_checked(command).await?)
 }
 
-/// The identifier of the data here; `None`: there are none that can be read.
+/// The system identifier of the local data directory, or `None` if there is no readable control file.
 pub async fn system_id(settings: &Settings) -> Option<SystemId> {
     Some(read(settings).await.ok()?.system_id)
 }
@@ -166,8 +165,8 @@ pub(super) fn watch(settings: &Settings) -> Watch {
     )
 }
 
-/// The fixed positions of the layouts 1300 (PostgreSQL 13 to 16), 1700 and 1800, on the 64-bit little- or big-endian
-/// machine that wrote them, which is this one.
+/// Reads fields at fixed offsets of the layouts 1300 (PostgreSQL 13 to 16), 1700 and 1800. It assumes that this 64-bit machine wrote the file, and so
+/// uses the native byte order.
 struct Bytes<'a>(&'a [u8]);
 
 impl Bytes<'_> {
@@ -256,7 +255,7 @@ pub fn wal_file(timeline: Timeline, lsn: Lsn, segment_size: u32) -> String {
     )
 }
 
-/// CRC-32C (Castagnoli), as PostgreSQL computes it. A few hundred bytes at a time: no table needed.
+/// CRC-32C (Castagnoli), as PostgreSQL computes it. The input is only a few hundred bytes, so no lookup table is needed.
 pub(super) fn crc32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
@@ -265,7 +264,7 @@ pub(super) fn crc32c(bytes: &[u8]) -> u32 {
     })
 }
 
-/// Understands the output of `pg_controldata` (run untranslated) of 9.3 to 18.
+/// Parses the untranslated output of `pg_controldata` from PostgreSQL 9.3 to 18.
 ///
 /// # Errors
 /// [`ControlError::Missing`]: a line that every release prints is not there or unreadable.
@@ -328,7 +327,7 @@ pub fn parse(output: &str) -> Result<ControlData, ControlError> {
     })
 }
 
-/// Where a primary that was shut down cleanly ends (spec §8.2, ha.md §7.3).
+/// Where the WAL of a cleanly stopped primary ends (spec §8.2, ha.md §7.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShutdownPositions {
     /// The shutdown checkpoint.
@@ -338,8 +337,8 @@ pub struct ShutdownPositions {
     pub published: Lsn,
 }
 
-/// The positions of a cleanly stopped (or just stopping) primary; `None` if it is not in state "shut down" or its last
-/// record is no shutdown checkpoint.
+/// The positions of a primary that has stopped cleanly or is about to exit. Returns `None` if its state is not "shut down" or its last record is not
+/// a shutdown checkpoint.
 ///
 /// # Errors
 /// The WAL dump tool failed.
@@ -356,7 +355,8 @@ pub async fn shutdown_positions(
         return Ok(None);
     };
     let checkpoint = control.checkpoint;
-    // A switch ends its segment, and no segment is smaller than a megabyte. Clients wait while the record is looked up.
+    // A switch record ends its segment, and segments are at least a megabyte. So a record in the checkpoint's megabyte is not a switch. Skip the
+    // lookup then, because clients wait during it.
     if last.previous.0 >> 20 == checkpoint.0 >> 20 {
         let published = checkpoint;
         return Ok(Some(ShutdownPositions {
@@ -364,7 +364,7 @@ pub async fn shutdown_positions(
             published,
         }));
     }
-    // With little WAL kept, its file may be gone already; the checkpoint is the stricter answer.
+    // If little WAL is kept, the previous record's file may be gone already. Then use the checkpoint, which is the stricter position.
     let before = wal_record(settings, control, last.previous, version)
         .await
         .unwrap_or_else(|error| {
@@ -378,7 +378,7 @@ pub async fn shutdown_positions(
     }))
 }
 
-/// Where the record of the latest checkpoint ends, if its file tells that without more ado.
+/// The end of the latest checkpoint record, if it can be read directly from the WAL file.
 #[must_use]
 pub fn checkpoint_end(
     settings: &Settings,
@@ -406,7 +406,7 @@ async fn wal_record(
     command
         .env("PGDATA", &settings.data_dir)
         .args(["-s", &lsn.to_string(), "-n", "1"])
-        // Without its name another file would tell the size of segments.
+        // Without a file name, the tool would take the segment size from some other file.
         .arg(wal_file(control.timeline, lsn, control.wal_segment_size));
     Ok(run_checked(command)
         .await?
@@ -414,7 +414,7 @@ async fn wal_record(
         .find_map(parse_wal_record))
 }
 
-/// `rmgr: XLOG len (rec/tot): 114/114, tx: 0, lsn: 0/01500718, prev 0/015006A0, desc: CHECKPOINT_SHUTDOWN redo …`
+/// Parses a line of pg_waldump: `rmgr: XLOG len (rec/tot): 114/114, tx: 0, lsn: 0/01500718, prev 0/015006A0, desc: CHECKPOINT_SHUTDOWN redo …`
 /// (before 9.5 `prev 0/…, bkp: 0000, desc: checkpoint: redo …; shutdown`).
 fn parse_wal_record(line: &str) -> Option<Head> {
     let manager = line

@@ -1,5 +1,5 @@
-//! A new cluster that was made from another one's backup, and is there beside that: what the original does to the world around it is in the data, and
-//! the copy would do it a second time.
+//! Disables the outside effects of a cluster that was restored from another cluster's backup and runs alongside it. The original's subscriptions and
+//! scheduled jobs are part of the data, so the copy would run them a second time.
 
 use crate::postgres::Settings;
 use crate::postgres::sql::{Session, SqlError, Target};
@@ -8,23 +8,23 @@ use crate::types::PgVersion;
 
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
 
-/// The extension's own table: whoever owns a database may have made another of this name.
+/// Checks that `cron.job` exists and belongs to the extension. A database owner may have created another table of that name.
 const HAS_JOBS: &str = "SELECT count(*) > 0 FROM pg_catalog.pg_extension AS e
     JOIN pg_catalog.pg_depend AS d ON d.refclassid = 'pg_catalog.pg_extension'::pg_catalog.regclass AND d.refobjid = e.oid AND d.deptype = 'e'
     JOIN pg_catalog.pg_class AS c ON d.classid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.objid = c.oid
     JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
     WHERE e.extname = 'pg_cron' AND n.nspname = 'cron' AND c.relname = 'job'";
 
-/// With the table's trigger the library would be loaded, which refuses that where the server was not started with it.
+/// Turns triggers off. The trigger on `cron.job` would load the pg_cron library, which fails unless the server was started with it.
 const NO_TRIGGERS: &str = "SET session_replication_role = replica";
 const DISABLE_JOBS: &str =
     "UPDATE cron.job SET active = false WHERE active RETURNING jobid::text, schedule::text";
 
-/// `pg_cron` looks for its jobs in this database. No setting that all its releases have keeps it from running those with `@reboot`, and what a server
-/// loads is for others to say. Its complaint in the log tells why.
+/// Points `pg_cron` at a database that does not exist. No setting that all its releases have stops it from running `@reboot` jobs, and the libraries
+/// that a server loads are not decided here. The database's name explains the error that `pg_cron` logs.
 const NO_JOBS: &str = "cron.database_name=no_jobs_in_a_copy";
 
-/// Options of a server that keep it from doing anything by itself, until it is started without them.
+/// Command-line options that keep a server from running subscriptions and `pg_cron` jobs, until it is started without them.
 #[must_use]
 pub fn quiet(version: PgVersion) -> Vec<String> {
     let workers = subscriptions::exist(version).then_some(subscriptions::NO_WORKERS);
@@ -35,7 +35,7 @@ pub fn quiet(version: PgVersion) -> Vec<String> {
 /// Disables subscriptions and jobs of `pg_cron`, on a server that runs with [`quiet`].
 ///
 /// # Errors
-/// Some of them are as they were.
+/// A connection or a statement failed. Some subscriptions or jobs may still be enabled.
 pub async fn disable(settings: &Settings) -> Result<(), SqlError> {
     let target = Target::local(settings).named("Patroni");
     let session = target.connect().await?;

@@ -1,4 +1,4 @@
-//! The data directory as a thing on disk: what is in it, whose it is, moving it aside, removing it
+//! The data directory on disk: what it contains, which cluster and user it belongs to, and how it is set aside or removed
 //! (spec/postgres-management.md §1.3, §14).
 //!
 //! Data is deleted only by [`remove`], which takes the reason (safety rule S4). Contents of files other than
@@ -26,59 +26,59 @@ use crate::types::{PgVersion, SystemId};
 
 pub use removal::{Removal, remove};
 
-/// In a directory that is being filled by us: it is incomplete, and may be removed.
+/// The marker file in a directory that we are still filling. Such a directory is incomplete and may be removed.
 ///
-/// The leading dot keeps a directory that has nothing else "empty" (§1.3).
+/// Because of the leading dot, a directory that has only this file still counts as empty (§1.3).
 const MARKER: &str = ".howdah-incomplete";
 
 /// Why this node cannot use its data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Something else has this name.
+    /// The path exists but is not a directory.
     #[error("{} is not a directory; set postgresql.data_dir to one", path.display())]
     NotADirectory { path: PathBuf },
-    /// It was emptied, or removed, since somebody last looked.
+    /// The directory was emptied or removed since it was last checked.
     #[error("{} is empty; not starting PostgreSQL there", path.display())]
     Emptied { path: PathBuf },
-    /// Some files are the source's already, some still its own. PostgreSQL would not notice.
+    /// An unfinished rewind left a mix of the source's files and the old ones. PostgreSQL would not notice.
     #[error("pg_rewind did not finish in {}, as {} says; not starting PostgreSQL there", path.display(), mark.display())]
     HalfRewound {
         path: PathBuf,
-        /// What [`half_rewound`] found.
+        /// The marker file that [`half_rewound`] found.
         mark: PathBuf,
     },
-    /// PostgreSQL would refuse it.
+    /// The directory belongs to another user, so PostgreSQL would refuse it.
     #[error("{} belongs to user {owner}, but PostgreSQL runs as user {me}; change its owner (chown -R {me})", path.display())]
     WrongOwner {
         path: PathBuf,
         owner: u32,
-        /// Who PostgreSQL is going to run as.
+        /// The user that PostgreSQL will run as.
         me: u32,
     },
-    /// PostgreSQL would refuse it.
+    /// The directory's permissions are too open, so PostgreSQL would refuse it.
     #[error("{} has permissions {mode:04o}; PostgreSQL demands 0700 or 0750 (chmod it)", path.display())]
     TooOpen { path: PathBuf, mode: u32 },
-    /// It was made by another major version.
+    /// The directory was created by another major version.
     #[error("{} was made by PostgreSQL {found}, the programs are {programs}; take an image or packages that have PostgreSQL {found} as well, and then `patronictl upgrade {programs}`",
         path.display())]
     OtherMajor {
         path: PathBuf,
         /// `PG_VERSION`.
         found: String,
-        /// Major of the binaries.
+        /// The major version of the binaries.
         programs: String,
     },
-    /// It belongs to another cluster; joining would destroy one of the two.
+    /// The directory belongs to another cluster. Joining would destroy one of the two.
     #[error("system ID mismatch, node {node} belongs to a different cluster: {cluster} != {found}")]
     OtherCluster {
         /// This member.
         node: String,
-        /// `/initialize`.
+        /// The system identifier in the store's `/initialize` key.
         cluster: SystemId,
         /// The system identifier in pg_control.
         found: SystemId,
     },
-    /// It has content, but is no data directory.
+    /// The directory has content, but is not a data directory.
     #[error(
         "data dir for the cluster is not empty, but system ID is invalid; consider doing reinitialize"
     )]
@@ -88,7 +88,7 @@ pub enum DirectoryError {
     File(#[from] FileError),
 }
 
-/// A directory that the server needs, and why it cannot have it (spec/configuration.md §6.4).
+/// A directory that the server needs, and why it cannot be used (spec/configuration.md §6.4).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{}' is defined in {setting}, {why}", path.display())]
 pub struct SupportError {
@@ -99,11 +99,11 @@ pub struct SupportError {
     pub why: &'static str,
 }
 
-/// Checks, and creates where missing, the directories the server and its tools need: sockets, statistics, the password file's parent.
-/// Relative ones are in the data directory, and are only made there once it has content.
+/// Checks the directories that the server and its tools need, and creates missing ones: those for sockets, statistics and the password file. Relative
+/// paths are inside the data directory, and are created only once it has content.
 ///
 /// # Errors
-/// The first that cannot be used; the server would not start.
+/// Returns the first directory that cannot be used. The server would not start without it.
 pub fn ensure_support(
     settings: &crate::postgres::Settings,
     stats_temp_directory: Option<&str>,
@@ -150,16 +150,16 @@ pub fn ensure_support(
     Ok(())
 }
 
-/// What the data directory is.
+/// What the data directory contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contents {
     /// Missing, or nothing but hidden files and `lost+found`.
     Empty,
-    /// We were filling it and did not finish: it may be removed.
+    /// We began to fill the directory and did not finish, so it may be removed.
     Incomplete(Filling),
-    /// Made by this major.
+    /// A cluster of this major version.
     Cluster(PgVersion),
-    /// Files, but no `PG_VERSION` or `global/pg_control`: made by somebody else, never removed unasked.
+    /// Files that we did not create, without `PG_VERSION` or `global/pg_control`. They are never removed unless that is requested.
     Unrecognised,
 }
 
@@ -181,10 +181,10 @@ impl Filling {
     }
 }
 
-/// Looks what is in the directory.
+/// Determines what the directory contains.
 ///
 /// # Errors
-/// It exists and cannot be read.
+/// The path exists and cannot be read, or is not a directory.
 pub fn contents(data_dir: &Path) -> Result<Contents, DirectoryError> {
     if is_empty(data_dir)? {
         return Ok(Contents::Empty);
@@ -200,10 +200,11 @@ pub fn contents(data_dir: &Path) -> Result<Contents, DirectoryError> {
     }
 }
 
-/// §1.3: not empty with `global/pg_control`; else empty if missing or with nothing but hidden names and `lost+found`.
+/// Whether the directory counts as empty (§1.3): it is missing, or holds only hidden names and `lost+found`. A directory with `global/pg_control` is
+/// never empty.
 ///
 /// # Errors
-/// It exists and cannot be read, or is no directory.
+/// The path exists and cannot be read, or is not a directory.
 pub fn is_empty(data_dir: &Path) -> Result<bool, DirectoryError> {
     if data_dir.join("global/pg_control").exists() {
         return Ok(false);
@@ -230,10 +231,11 @@ pub fn is_empty(data_dir: &Path) -> Result<bool, DirectoryError> {
     Ok(true)
 }
 
-/// Before anything is written for a start: our own files in an emptied directory would be taken for somebody else's later.
+/// Checks that a server may start in the directory. Call it before writing anything for a start, because our own files in an emptied directory would
+/// later be taken for foreign content.
 ///
 /// # Errors
-/// [`DirectoryError::Emptied`], [`DirectoryError::HalfRewound`], or it cannot be read.
+/// The directory is empty ([`DirectoryError::Emptied`]), has an unfinished rewind ([`DirectoryError::HalfRewound`]), or cannot be read.
 pub fn check_startable(data_dir: &Path) -> Result<(), DirectoryError> {
     let path = data_dir.to_owned();
     if is_empty(data_dir)? {
@@ -245,13 +247,13 @@ pub fn check_startable(data_dir: &Path) -> Result<(), DirectoryError> {
     }
 }
 
-/// The major version the directory was made by; `None` if missing or unreadable.
+/// The major version that created the directory, or `None` if `PG_VERSION` is missing or unreadable.
 #[must_use]
 pub fn major_version(data_dir: &Path) -> Option<PgVersion> {
     PgVersion::from_major(&fs::read_to_string(data_dir.join("PG_VERSION")).ok()?).ok()
 }
 
-/// Whether a server on this directory is a standby, or recovers without taking writes: by the files that tell it so.
+/// Whether the directory has a signal file or `recovery.conf`, so that its server is a standby or recovers without taking writes.
 #[must_use]
 pub fn is_standby(data_dir: &Path) -> bool {
     ["standby.signal", "recovery.signal", "recovery.conf"]
@@ -259,19 +261,19 @@ pub fn is_standby(data_dir: &Path) -> bool {
         .any(|name| data_dir.join(name).exists())
 }
 
-/// Marks the directory as being filled by us. Creates it if missing.
+/// Writes the marker file which says that we are filling the directory. The directory must exist.
 ///
 /// # Errors
-/// It could not be written.
+/// The marker could not be written.
 pub fn mark_incomplete(data_dir: &Path, filling: Filling) -> Result<(), FileError> {
     let path = data_dir.join(MARKER);
     fs::write(&path, filling.word()).map_err(FileError::wrap("write", &path))
 }
 
-/// Takes the mark away: the directory is complete. Marks of a rewind were about what was here before.
+/// Removes the marker, because the directory is complete. Also removes any rewind markers, which refer to the previous content.
 ///
 /// # Errors
-/// It could not be removed; the directory would later be taken for incomplete.
+/// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     mark_whole(data_dir)?;
     let path = data_dir.join(MARKER);
@@ -283,7 +285,7 @@ pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Whether the directory carries our mark.
+/// What was filling the directory, or `None` if it does not carry our marker.
 #[must_use]
 pub fn incomplete(data_dir: &Path) -> Option<Filling> {
     match fs::read_to_string(data_dir.join(MARKER)).ok()?.trim() {
@@ -292,8 +294,9 @@ pub fn incomplete(data_dir: &Path) -> Option<Filling> {
     }
 }
 
-/// A directory that a tool fills for us. A cancelled job is dropped while it waits for the tool: what is there by then would be taken for
-/// somebody else's, or even for a whole cluster. Dropped before [`Unfinished::let_go`], this marks it.
+/// A guard for a directory that a tool is filling for us. A cancelled job is dropped while it waits for the tool, and the partial content would then
+/// be taken for foreign files, or even for a complete cluster. So the guard marks the directory as incomplete if it is dropped before
+/// [`Unfinished::let_go`].
 #[derive(Debug)]
 pub(in crate::postgres) struct Unfinished<'a> {
     data_dir: &'a Path,
@@ -302,10 +305,11 @@ pub(in crate::postgres) struct Unfinished<'a> {
 }
 
 impl<'a> Unfinished<'a> {
-    /// Before the tool starts. A directory that has content which is not ours is never marked, whatever the tool does to it.
+    /// Creates the guard, before the tool starts. A directory that already has content which is not ours is never marked, whatever the tool does to
+    /// it.
     ///
     /// # Errors
-    /// It exists and cannot be read.
+    /// The directory exists and cannot be read.
     pub(in crate::postgres) fn begin(
         data_dir: &'a Path,
         filling: Filling,
@@ -318,7 +322,7 @@ impl<'a> Unfinished<'a> {
         })
     }
 
-    /// The tool has ended; what the directory is now is for the caller to say.
+    /// Disarms the guard after the tool has ended. The caller decides how to mark the directory.
     pub(in crate::postgres) fn let_go(mut self) {
         self.is_ours = false;
     }
@@ -326,7 +330,7 @@ impl<'a> Unfinished<'a> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        // The mark alone would make initdb refuse an empty directory.
+        // Do not mark an empty directory, because the marker alone would make initdb refuse it.
         if !self.is_ours || !matches!(is_empty(self.data_dir), Ok(false)) {
             return;
         }
@@ -336,8 +340,8 @@ impl Drop for Unfinished<'_> {
     }
 }
 
-/// Behind the name of a data directory in which pg_rewind is at work, or was when it ended. The mark lies beside the directory because
-/// pg_rewind removes every file from it that the source has not.
+/// The suffix of the marker for a data directory in which pg_rewind is running or did not finish. The marker is next to the directory, because
+/// pg_rewind removes every file inside it that the source does not have.
 const REWINDING: &str = ".rewinding";
 
 /// Marks an unfinished rewind inside the directory, once pg_rewind has ended. The mark beside it may be lost, or may never have been written.
@@ -350,19 +354,19 @@ fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {
     ]
 }
 
-/// Marks the directory as being changed by pg_rewind, which may end at any time: what it leaves then still has the old control file, so
-/// that a server would start from it.
+/// Marks the directory as being changed by pg_rewind. pg_rewind may be interrupted at any time, and the directory then still has the old control
+/// file, so a server would start from it.
 ///
 /// # Errors
-/// Nothing can be written beside the directory.
+/// The marker could not be written next to the directory.
 pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
     leave_mark(&with_suffix(data_dir, REWINDING))
 }
 
-/// Marks the directory, inside, as left half done by a pg_rewind that has ended.
+/// Writes a marker inside the directory, after pg_rewind has ended without finishing.
 ///
 /// # Errors
-/// It could not be written.
+/// The marker could not be written.
 pub fn mark_half_rewound(data_dir: &Path) -> Result<(), FileError> {
     leave_mark(&data_dir.join(HALF_REWOUND))
 }
@@ -374,11 +378,11 @@ fn leave_mark(path: &Path) -> Result<(), FileError> {
         .map_err(FileError::wrap("write", path))
 }
 
-/// The mark that says that pg_rewind has begun to change this directory and not finished. No server may start there: only another copy
-/// can take its place.
+/// The marker file, if pg_rewind has begun to change this directory and has not finished. No server may start there, and the directory can only be
+/// replaced by a new copy.
 #[must_use]
 pub fn half_rewound(data_dir: &Path) -> Option<PathBuf> {
-    // What is being filled anew is not what was rewound.
+    // A directory that is being filled again no longer holds the half-rewound data.
     if incomplete(data_dir).is_some() {
         return None;
     }
@@ -387,12 +391,12 @@ pub fn half_rewound(data_dir: &Path) -> Option<PathBuf> {
         .find(|mark| mark.exists())
 }
 
-/// Takes the marks of a rewind away: it has succeeded, or has changed nothing.
+/// Removes the rewind markers, after a rewind has succeeded or has changed nothing.
 ///
 /// # Errors
-/// One could not be removed; no server will start.
+/// A marker could not be removed. No server will start while it exists.
 pub fn mark_whole(data_dir: &Path) -> Result<(), FileError> {
-    // Not by trying: on a read-only file system even a file that is not there cannot be removed.
+    // Check for existence first, because on a read-only file system removing even a missing file fails.
     for mark in rewind_marks(data_dir).iter().filter(|mark| mark.exists()) {
         fs::remove_file(mark)
             .and_then(|()| mark.parent().map_or(Ok(()), sync_directory))
@@ -401,10 +405,11 @@ pub fn mark_whole(data_dir: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Checks what PostgreSQL checks at its start, so that the message can say what to do. `user`: who PostgreSQL is going to run as.
+/// Checks the owner and permissions as PostgreSQL does at start-up, so that the error can say what to do. `user` is the user that PostgreSQL will run
+/// as.
 ///
 /// # Errors
-/// Wrong owner, too open permissions, no directory. A missing directory is fine.
+/// The owner is wrong, the permissions are too open, or the path is not a directory. A missing directory is not an error.
 pub fn check_access(data_dir: &Path, user: u32) -> Result<(), DirectoryError> {
     let metadata = match fs::metadata(data_dir) {
         Ok(metadata) => metadata,
@@ -430,11 +435,11 @@ pub fn check_access(data_dir: &Path, user: u32) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Takes permissions away that PostgreSQL would refuse: a mount point keeps those it had when a tool fills it. What the group may read
-/// by PostgreSQL's rules (0750) stays.
+/// Sets the mode to 0700 if PostgreSQL would refuse the current one. This is needed because a mount point keeps its permissions when a tool fills it.
+/// A mode with group access that PostgreSQL allows (0750) is kept.
 ///
 /// # Errors
-/// They could not be changed.
+/// The permissions could not be read or changed.
 pub fn close_to_others(data_dir: &Path) -> Result<(), FileError> {
     let metadata = fs::metadata(data_dir).map_err(FileError::wrap("read", data_dir))?;
     let mode = metadata.mode() & 0o7777;
@@ -445,10 +450,10 @@ pub fn close_to_others(data_dir: &Path) -> Result<(), FileError> {
         .map_err(FileError::wrap("change the permissions of", data_dir))
 }
 
-/// Checks that the directory fits the programs. An empty one always does.
+/// Checks that the directory has the same major version as the binaries. An empty directory always passes.
 ///
 /// # Errors
-/// [`DirectoryError::OtherMajor`].
+/// Returns [`DirectoryError::OtherMajor`] if the versions differ.
 pub fn check_major(data_dir: &Path, programs: PgVersion) -> Result<(), DirectoryError> {
     match major_version(data_dir) {
         Some(found) if found.major() != programs.major() => Err(DirectoryError::OtherMajor {
@@ -463,7 +468,7 @@ pub fn check_major(data_dir: &Path, programs: PgVersion) -> Result<(), Directory
 /// Checks that the directory belongs to this cluster.
 ///
 /// # Errors
-/// [`DirectoryError::OtherCluster`].
+/// Returns [`DirectoryError::OtherCluster`] if the system identifiers differ.
 pub fn check_cluster(
     node: &str,
     cluster: &SystemId,
@@ -482,7 +487,7 @@ pub fn check_cluster(
 /// Bytes free for this user on the file system of `path` (or of its nearest existing parent).
 ///
 /// # Errors
-/// The file system could not be asked.
+/// The file system could not be queried.
 pub fn free_space(path: &Path) -> io::Result<u64> {
     let existing = path
         .ancestors()
@@ -492,7 +497,7 @@ pub fn free_space(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Bytes of all files below `path`; links are not followed; what vanishes meanwhile does not count.
+/// The total size in bytes of all files below `path`. Links are not followed, and files that vanish meanwhile are not counted.
 #[must_use]
 pub fn size(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else {
@@ -507,36 +512,38 @@ pub fn size(path: &Path) -> u64 {
     entries.flatten().map(|entry| size(&entry.path())).sum()
 }
 
-/// Moves a failed data directory to `<data_dir>.failed`, and with it the WAL directory and tablespaces outside of it. Only for a
-/// stopped server. An older `.failed` is removed first.
+/// Moves a failed data directory to `<data_dir>.failed`, along with its external WAL directory and tablespaces. The server must be stopped. An older
+/// `.failed` is removed first.
 ///
 /// # Errors
-/// The first step that failed. A mount point cannot be moved (resource busy).
+/// Returns the error of the first step that failed. A mount point cannot be moved (resource busy).
 pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
     rename_with_links(data_dir, ".failed")
 }
 
-/// Behind the name of a diverged data directory that the settings have given up: kept until the next one, or until its room is needed.
+/// The suffix of a diverged data directory that the settings allow to be deleted. It is kept until the next one replaces it or its space is needed.
 const DIVERGED: &str = ".diverged";
 
-/// Behind the name of one that nobody has given up, but that no rewind can mend. Only people remove it (S4).
+/// The suffix of a data directory that cannot be rewound and that no setting allows to be deleted. Only an operator removes it (S4).
 const UNREWINDABLE: &str = ".unrewindable";
 
 /// What became of a diverged directory that is about to be replaced.
 #[derive(Debug)]
 pub enum SetAside {
-    /// It is kept here.
+    /// The directory was renamed to this path.
     Kept(PathBuf),
-    /// It was not kept; the directory is as it was.
+    /// The directory was not set aside and is unchanged.
     NotKept {
-        /// In words, for the log.
+        /// The explanation that is logged.
         reason: String,
     },
 }
 
-/// Renames a diverged data directory before a clone replaces it, if the clone will fit beside it: commits that only this node had can
-/// still be looked up. `limit`: bytes above which it is not kept. If it was `given_up`, it becomes `<data_dir>.diverged` in the place of
-/// the one before; else `<data_dir>.unrewindable`, unless there is one already.
+/// Renames a diverged data directory before a clone replaces it, so that commits which only this node had can still be looked up. It does so only if
+/// the clone will fit next to it and the directory has at most `limit` bytes.
+///
+/// `given_up` means that the directory may be deleted. It then becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
+/// `<data_dir>.unrewindable`, unless that exists already.
 #[must_use]
 pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAside {
     let suffix = if given_up { DIVERGED } else { UNREWINDABLE };
@@ -548,7 +555,7 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
     }
 }
 
-/// The reason if not.
+/// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
 fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), String> {
     if !given_up {
         let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
@@ -567,11 +574,11 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
     }
 }
 
-/// Why no second directory of this size should stand beside this one, with its WAL and tablespaces on their own file systems.
+/// The reason why this directory is too large to keep next to a new copy, if it is. WAL and tablespaces are counted on their own file systems.
 fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
     let parts = outside::parts(data_dir).map_err(io::Error::other)?;
     let outside = parts.into_iter().flat_map(|part| part.own);
-    // By device: what lies there, and what will be free once the directory kept before is gone.
+    // For each device: the bytes used, and the bytes that will be free once the previous `.diverged` directory is gone.
     let mut volumes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     for part in outside.chain([data_dir.to_owned()]) {
         let Ok(found) = fs::metadata(&part) else {
@@ -598,10 +605,10 @@ fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
     }))
 }
 
-/// Removes the diverged directory that was given up and is still kept, because a new copy needs its room. Whether there was one.
+/// Removes the `.diverged` directory because a new copy needs its space. Returns whether there was one.
 ///
 /// # Errors
-/// It could not be removed.
+/// The directory could not be removed.
 pub fn give_up_diverged(data_dir: &Path) -> Result<bool, FileError> {
     let kept = with_suffix(data_dir, DIVERGED);
     let exists = kept.exists();
@@ -612,13 +619,14 @@ pub fn give_up_diverged(data_dir: &Path) -> Result<bool, FileError> {
 }
 
 pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    // Without a slash at its end, behind which the name would be one in the directory.
+    // Strip a trailing slash, or the suffix would name a file inside the directory.
     let mut name = path.components().as_path().as_os_str().to_owned();
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// All or nothing: if one directory cannot be renamed (a mount point), those before it get their names back.
+/// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed (a mount point), the
+/// earlier renames are undone.
 fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
     let parts = outside::parts(data_dir)?;
     let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
@@ -717,7 +725,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let data = cluster(root.path());
         let beside = root.path().join("data.rewinding");
-        // However the configuration spells it.
+        // A trailing slash in the configured path makes no difference.
         mark_rewinding(&data.join("")).unwrap();
         assert_eq!(half_rewound(&data), Some(beside.clone()));
         let error = check_startable(&data).unwrap_err().to_string();
@@ -821,7 +829,7 @@ mod tests {
         );
     }
 
-    /// As pg_upgrade leaves them, and as two clusters may share one volume.
+    /// pg_upgrade leaves tablespaces like this, and so do two clusters that share one volume.
     #[test]
     fn another_clusters_files_in_a_tablespaces_place_stay_where_they_are() {
         let root = tempfile::tempdir().unwrap();
@@ -841,7 +849,7 @@ mod tests {
         assert!(moved.exists(), "{}", moved.display());
         remove(&fill(), Removal::Reinitialise).unwrap();
         assert!(others.exists() && !own.exists());
-        // With a control file it is known to the last digit.
+        // With a control file, the catalog version identifies the subdirectory exactly.
         let newer = space.join("PG_15_202301010");
         fs::create_dir(&newer).unwrap();
         let data = fill();
@@ -863,7 +871,7 @@ mod tests {
         assert!(data.is_symlink());
         assert_eq!(fs::read_dir(&volume).unwrap().count(), 0);
 
-        // No clone could ever succeed there.
+        // No clone could ever succeed in a directory with lost+found.
         fs::create_dir(volume.join("lost+found")).unwrap();
         remove(&data, Removal::OwnUnfinished).unwrap();
         assert!(!data.is_symlink());
@@ -917,7 +925,7 @@ mod tests {
         };
         assert!(reason.contains("keep_diverged_limit"), "{reason}");
         assert!(data.exists());
-        // What lies elsewhere counts.
+        // Files outside the data directory count too.
         let wal = root.path().join("wal");
         fs::create_dir(&wal).unwrap();
         fs::write(wal.join("segment"), [0; 1 << 20]).unwrap();
@@ -947,7 +955,7 @@ mod tests {
             panic!("not kept")
         };
         assert!(other != kept && kept.exists());
-        // Neither for another of its kind, nor for a part of one.
+        // An `.unrewindable` directory is not replaced by a newer one, and neither is its WAL directory.
         let data = cluster(root.path());
         let refused = |data: &Path| match set_aside_diverged(data, u64::MAX, false) {
             SetAside::NotKept { reason } => reason,

@@ -1,5 +1,5 @@
-//! Ends the sessions of clients between their transactions, before a planned stop: a pool that looks at a connection before it uses it sees
-//! no error then, and no transaction is lost half-way.
+//! Ends client sessions between their transactions, before a planned stop. A pool that checks a connection before using it then sees no error, and no
+//! transaction is lost half-way.
 
 use std::time::Duration;
 
@@ -8,22 +8,23 @@ use crate::clock;
 use super::sql::{Session, SqlError, Target};
 use super::{Settings, pooler};
 
-/// Between two looks at the sessions that are left.
+/// The interval between checks of the remaining sessions.
 const PERIOD: Duration = Duration::from_millis(5);
-/// A pool uses a connection within a moment after it has looked at it. Only sessions that have been idle for longer are ended during this time;
-/// then those of clients that never rest are, too.
+/// The length of the first phase, which ends only sessions that have been idle for [`REST`]. A pool uses a connection right after checking it, so one
+/// that has only just become idle is spared. After this phase, the sessions of clients that never pause are ended too.
 const CONSIDERATE: Duration = Duration::from_millis(50);
 /// How long a session must have been idle to be ended during [`CONSIDERATE`].
 const REST: Duration = Duration::from_millis(5);
-/// Replaces both times in a cluster with poolers. A paused pooler closes its own connections, and one that it keeps belongs to a client whose
-/// transaction is on its way, although the server shows it as idle.
+/// Replaces [`CONSIDERATE`] and [`REST`] in a cluster with poolers. A paused pooler closes its own connections. One that it keeps open belongs to a
+/// client whose transaction is about to arrive, although the server shows it as idle.
 const POOLER_GRACE: Duration = Duration::from_millis(500);
 
-/// Ends every session as soon as it has no transaction, for `limit` at most. Returns how many still had one then; those end with the server.
+/// Ends every session as soon as it has no transaction, for at most `limit`. Returns how many sessions still had one at the end. Those end when the
+/// server stops.
 ///
-/// Poolers are waited for first, as long at most: until they have paused they would give a client a connection that has just ended.
+/// It first waits for poolers to pause, also for at most `limit`. Until then they could give a client a connection that has just been ended.
 ///
-/// Sessions that hold something which outlives a transaction (an advisory lock, a `LISTEN`) keep it until all others have left.
+/// Sessions with state that outlives a transaction (an advisory lock, a `LISTEN`) are ended only after all others.
 ///
 /// # Errors
 /// The server does not answer.
@@ -46,7 +47,7 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
             };
             let is_over = clock::now().since(began) >= limit;
             if is_over || look(&session, whom).await? == 0 {
-                // Somebody may have begun something since.
+                // A client may have begun a transaction since the last check.
                 let left = look(&session, Whom::Everybody).await?;
                 if is_over || left == 0 {
                     return Ok(left);
@@ -55,31 +56,32 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
             tokio::time::sleep(PERIOD).await;
         }
     };
-    // A server that hangs does not get much more time than one that answers.
+    // Limit the total time, so that a hanging server does not get much longer than a responsive one.
     tokio::time::timeout(limit.saturating_mul(3), draining)
         .await
         .unwrap_or(Err(SqlError::Timeout("end idle sessions")))
 }
 
-/// Which idle sessions a look ends.
+/// Which idle sessions a pass ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Whom {
-    /// A session has to have been idle for this long, and must not hold anything.
+    /// Sessions that have been idle for this long, and neither hold an advisory lock nor listen.
     Resting(Duration),
-    /// A session that holds an advisory lock or listens is left alone.
+    /// Sessions that neither hold an advisory lock nor listen.
     Unbound,
     Everybody,
 }
 
-/// Ends idle sessions; how many have a transaction or run a statement.
+/// Ends idle sessions. Returns how many sessions are in a transaction, run a statement, or have not been idle for long enough.
 async fn look(session: &Session, whom: Whom) -> Result<usize, SqlError> {
     let rows = session.simple(&statement(whom)).await?;
     let is_busy = |row: &&Vec<Option<String>>| row.first() == Some(&Some("busy".to_owned()));
     Ok(rows.iter().filter(is_busy).count())
 }
 
-/// Sessions are ended in the list of results, and not among the conditions, which the server may ask of any row. The agent's own connections
-/// stay. Where `track_activities` is off nobody knows what a session does: it is neither ended nor waited for.
+/// The statement that ends idle sessions. `pg_terminate_backend` is in the select list, because in the WHERE clause the server could evaluate it for
+/// any row. The agent's own connections are spared. If `track_activities` is off, a session's state is unknown, so it is neither ended nor waited
+/// for.
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
 /// while the sessions before it are being ended.

@@ -1,14 +1,14 @@
-//! Sessions that have nothing to do, and no transaction.
+//! Ends idle sessions that have no open transaction.
 
 use std::net::SocketAddr;
 
 use super::Settings;
 use super::sql::{SqlError, Target};
 
-/// Ends the sessions of these clients that are idle; an address is the one that the server sees. Returns how many were told.
+/// Ends the idle sessions of these clients, whose addresses are given as the server sees them. Returns how many sessions were signalled.
 ///
 /// # Errors
-/// [`SqlError`].
+/// The connection or the query failed.
 pub async fn end(settings: &Settings, clients: &[SocketAddr]) -> Result<usize, SqlError> {
     if clients.is_empty() {
         return Ok(0);

@@ -1,15 +1,16 @@
-//! Functions in databases that are being imported. Some run while the structure is made: what a generated column calls with constants, what a
-//! constraint or a cast calls for rows that are there. The superuser who restores it must not lend them his rights, so until a database is whole
-//! each function of an ordinary role runs with the rights of that role.
+//! Limits the privileges of functions in databases that are being imported. Some functions run while the schema is restored: those that a generated
+//! column calls with constants, and those that a constraint or a cast calls for existing rows. They must not get the privileges of the superuser that
+//! restores the dump. So until a database is complete, each function of an ordinary role runs as that role (`SECURITY DEFINER`).
 
 use super::Settings;
 use super::provision::session;
 use super::sql::SqlError;
 
-/// Every database of a dump begins as a copy of this one.
+/// The template from which every database of a dump is created.
 const ORIGIN: &str = "template0";
 
-/// An owner can make and change functions as well, from one that is called. `pg_restore` makes each as a superuser's and then gives it away.
+/// Installs an event trigger that makes the functions of ordinary roles `SECURITY DEFINER`. It also fires on `ALTER`, because `pg_restore` creates
+/// each function as a superuser and then changes its owner. An owner can also create and alter functions from within a called function.
 const WATCH: &str = "CREATE SCHEMA howdah_import; \
     CREATE TABLE howdah_import.changed (routine oid); \
     CREATE FUNCTION howdah_import.watch() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog AS $$ \
@@ -38,26 +39,26 @@ const RELEASE: &str = "DROP EVENT TRIGGER howdah_import; \
     END $$; \
     DROP SCHEMA howdah_import CASCADE";
 
-/// From here on each new database holds the functions that are made in it to their owners' rights.
+/// Installs the event trigger in the template, so that functions in every new database run with their owners' privileges.
 ///
 /// # Errors
-/// The server cannot be reached or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn watch(inside: &Settings) -> Result<(), SqlError> {
     in_origin(inside, WATCH).await
 }
 
-/// Databases that are made later are ordinary ones again.
+/// Removes the event trigger from the template, so that databases created later are ordinary ones.
 ///
 /// # Errors
-/// The server cannot be reached or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn end(inside: &Settings) -> Result<(), SqlError> {
     in_origin(inside, RELEASE).await
 }
 
-/// This database is whole: its functions are as they were made.
+/// Removes the event trigger from a completely restored database, and makes the changed functions `SECURITY INVOKER` again.
 ///
 /// # Errors
-/// The server cannot be reached or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn release(inside: &Settings, database: &str) -> Result<(), SqlError> {
     session(inside, database).await?.execute(RELEASE).await
 }

@@ -1,5 +1,5 @@
-//! The role that writes imported rows. Constraints, domains and generated columns call functions of whoever made them, with the rights of who
-//! writes the row, so this role has those of one table owner at a time, and never a superuser's.
+//! The role that writes imported rows. Constraints, domains and generated columns call user-defined functions with the privileges of the role that
+//! writes the row. So this role has the privileges of one table owner at a time, and never those of a superuser.
 
 use super::bootstrap::quote_identifier;
 use super::provision::session;
@@ -9,7 +9,7 @@ use super::{Credentials, Settings};
 
 const NAME: &str = "howdah_import";
 
-/// What a table's owner may have taken from himself, and whoever writes its rows needs: grants without their grantee.
+/// Lists the grants that are needed to write an owner's tables but that the owner lacks, having revoked them. The statements have no `TO` clause yet.
 const LACKING: &str = "WITH own AS (SELECT c.oid, c.relname, n.oid AS schema, n.nspname FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.relkind IN ('r', 'p') AND pg_catalog.pg_get_userbyid(c.relowner) = $1::text::name) \
@@ -18,29 +18,29 @@ const LACKING: &str = "WITH own AS (SELECT c.oid, c.relname, n.oid AS schema, n.
      UNION ALL SELECT pg_catalog.format('GRANT INSERT ON TABLE %I.%I', nspname, relname) FROM own \
          WHERE NOT pg_catalog.has_table_privilege($1::text::name, oid, 'INSERT')";
 
-/// It exists from [`Loader::create`] to [`Loader::remove`].
+/// The import role, which exists from [`Loader::create`] to [`Loader::remove`].
 #[derive(Debug)]
 pub struct Loader<'a> {
-    /// How the superuser reaches the server, which lets everybody in there without a password.
+    /// The superuser's connection settings. With these, the server accepts every role without a password.
     inside: &'a Settings,
 }
 
 impl<'a> Loader<'a> {
-    /// Makes the role.
+    /// Creates the role.
     ///
     /// # Errors
-    /// The server cannot be reached or refuses, as when there is a role of this name.
+    /// The server cannot be reached or rejects a statement, for example because a role of this name exists.
     pub async fn create(inside: &'a Settings) -> Result<Loader<'a>, SqlError> {
         let session = session(inside, &inside.database).await?;
         let role = format!("CREATE ROLE {NAME} LOGIN");
         session.execute(&role).await?;
-        // Only a superuser may choose it.
+        // Only a superuser may set lc_messages, so the role cannot do it itself.
         let language = format!("ALTER ROLE {NAME} SET lc_messages TO 'C'");
         session.execute(&language).await?;
         Ok(Loader { inside })
     }
 
-    /// How its programs connect, and their `PGOPTIONS`.
+    /// The connection settings and `PGOPTIONS` for tools that connect as this role.
     #[must_use]
     pub fn login(&self) -> (Settings, String) {
         let superuser = Credentials {
@@ -56,10 +56,11 @@ impl<'a> Loader<'a> {
         (settings, session_settings::options(&options))
     }
 
-    /// Gives it the rights of a role in a database, and lets it in there. The answer is the database's limit of connections, which it is freed from.
+    /// Grants the role the privileges of `owner` and access to the database, and lifts the database's connection limit. Returns the previous limit,
+    /// for [`Loader::stand_back`].
     ///
     /// # Errors
-    /// The server cannot be reached or refuses.
+    /// The server cannot be reached or rejects a statement.
     pub async fn stand_in_for(&self, owner: &str, database: &str) -> Result<i32, SqlError> {
         let session = session(self.inside, database).await?;
         let limit = "SELECT datconnlimit FROM pg_catalog.pg_database WHERE datname = $1::text";
@@ -80,10 +81,10 @@ impl<'a> Loader<'a> {
         Ok(limit)
     }
 
-    /// Takes from it all that it has got and made meanwhile.
+    /// Revokes what the role was granted, drops what it has created, and restores the database's connection limit.
     ///
     /// # Errors
-    /// The server cannot be reached or refuses.
+    /// The server cannot be reached or rejects a statement.
     pub async fn stand_back(
         &self,
         owner: &str,
@@ -103,7 +104,7 @@ impl<'a> Loader<'a> {
     /// Removes the role.
     ///
     /// # Errors
-    /// The server cannot be reached or refuses.
+    /// The server cannot be reached or rejects the statement.
     pub async fn remove(self) -> Result<(), SqlError> {
         let session = session(self.inside, &self.inside.database).await?;
         session.execute(&format!("DROP ROLE {NAME}")).await

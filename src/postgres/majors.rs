@@ -1,5 +1,5 @@
-//! The major versions of PostgreSQL whose programs this host has. A data directory is served by the programs of the major that made it, so a
-//! host or an image that has several can go from one to the next (`postgres::upgrade`).
+//! Finds the major versions of PostgreSQL that are installed on this host. A data directory runs with the binaries of the major version that created
+//! it, so a host or an image with several can upgrade from one to the next (`postgres::upgrade`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use crate::postgres::Settings;
 use crate::postgres::files::inquire;
 use crate::types::PgVersion;
 
-/// The directory of the programs of each major, which is named by its first release. Where there are several of one, the configured one comes
-/// first, and then what lies beside it.
+/// The binary directory of each installed major version, keyed by that major's first release. If a major is installed more than once, the configured
+/// directory is preferred, and then its siblings.
 pub async fn all(settings: &Settings) -> BTreeMap<PgVersion, PathBuf> {
     let mut found = BTreeMap::new();
     for place in places(settings.bin_dir.as_deref(), env::postgres_dirs()) {
@@ -25,14 +25,14 @@ pub async fn all(settings: &Settings) -> BTreeMap<PgVersion, PathBuf> {
     found
 }
 
-/// Where the programs of this major are; `None`: this host has none.
+/// The binary directory of this major version, or `None` if it is not installed.
 pub async fn of(settings: &Settings, major: PgVersion) -> Option<PathBuf> {
     all(settings).await.remove(&major.first_of_major())
 }
 
-/// Where to look, in this order.
+/// The directories to search, in order of preference.
 fn places(configured: Option<&Path>, usual: Vec<PathBuf>) -> Vec<PathBuf> {
-    // `/usr/lib/postgresql/17/bin` lies beside `/usr/lib/postgresql/15/bin`, wherever that is.
+    // Search the siblings of the configured directory, as `/usr/lib/postgresql/17/bin` is of `/usr/lib/postgresql/15/bin`, under any prefix.
     let versions = configured.and_then(|dir| Some((dir.parent()?.parent()?, dir.file_name()?)));
     let beside = versions.and_then(|(versions, name)| {
         let entries = std::fs::read_dir(versions).ok()?;

@@ -1,4 +1,4 @@
-//! What the running server says about itself: one statement per turn, on one connection that is kept (spec §2.1).
+//! Queries the state of the running server, with one statement per turn on a persistent connection (spec §2.1).
 //!
 //! Observing never changes anything and never waits longer than the limits of `sql`.
 
@@ -13,7 +13,7 @@ use crate::clock;
 use crate::node::{PgTimestamp, PostgresStatus, Walsender, Xlog};
 use crate::types::{Lsn, Moment, PgVersion, ReplicationState, Timeline};
 
-/// What a sample shall contain beyond the positions.
+/// The optional parts of a sample, beyond the positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Wants {
     pub slots: bool,
@@ -21,20 +21,20 @@ pub struct Wants {
     pub checkpointer: bool,
 }
 
-/// The server at one moment.
+/// The server's state at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// When it was asked for.
+    /// When the query was sent.
     pub at: Moment,
     /// `server_version_num`.
     pub version: PgVersion,
-    /// When the postmaster started: tells one postmaster from the next.
+    /// When the postmaster started. It distinguishes one postmaster from the next.
     pub postmaster_start_time: PgTimestamp,
-    /// It is a standby.
+    /// The server is a standby.
     pub in_recovery: bool,
     /// A primary's own timeline, from the name of its current WAL file.
     pub primary_timeline: Option<Timeline>,
-    /// The last timeline a standby is known to have received or replayed, for when it has no receiver.
+    /// The last timeline that a standby is known to have received or replayed. It is used when there is no WAL receiver.
     pub known_timeline: Option<Timeline>,
     /// The timeline of the last checkpoint; from 9.6 on.
     pub checkpoint_timeline: Option<Timeline>,
@@ -47,25 +47,25 @@ pub struct Sample {
     /// Commit time of the last replayed transaction.
     pub replayed_timestamp: Option<PgTimestamp>,
     pub replay_paused: bool,
-    /// What this standby has room for, while replay is paused; from 14 on, where a standby pauses when its primary needs more. Before, and
-    /// otherwise, an operator has paused it.
+    /// The standby's `max_*` settings while replay is paused. Set only from PostgreSQL 14 on, where a standby pauses itself if its primary's values
+    /// are higher. Any other pause was made by an operator.
     pub limits: Option<Limits>,
     /// The WAL receiver; from 9.6 on.
     pub receiver: Option<Receiver>,
-    /// Replay has not come to the end of what was on disk when the standby was started, so its positions say less than it has; from 10
-    /// on. The WAL receiver is asked for more only after that end; without an upstream replay then sleeps between attempts.
+    /// Replay has not reached the end of the WAL that was on disk when the standby started, so its positions understate what it has; from 10 on. The
+    /// WAL receiver is started only after that end. Without an upstream, replay then sleeps between attempts.
     pub replaying: bool,
-    /// `restore_command` is set; from 12 on, before always `false` here.
+    /// `restore_command` is set. Always `false` before PostgreSQL 12.
     pub restores: bool,
-    /// `synchronous_commit`, as far as it tells which position of a standby counts: `remote_apply`, `remote_write`, or else `on`.
+    /// `synchronous_commit`, reduced to which position of a standby counts: `remote_apply`, `remote_write`, or otherwise `on`.
     pub synchronous_commit: String,
     pub synchronous_standby_names: String,
     /// `pg_stat_replication`, in its order.
     pub walsenders: Vec<Sender>,
     /// The replication slots, if asked for.
     pub slots: Option<Vec<Slot>>,
-    /// The checkpointer is at work, and reads its settings again only when it next rests; if asked for, from 10 on. It rests between
-    /// checkpoints and, seen from 14 on, between the writes of one that takes its time.
+    /// The checkpointer is busy, and rereads its settings only when it next sleeps; if asked for, from 10 on. It sleeps between checkpoints, and
+    /// between the writes of a spread checkpoint, which is visible from 14 on.
     pub checkpointing: bool,
 }
 
@@ -78,7 +78,7 @@ pub struct Receiver {
     pub timeline: Option<Timeline>,
     /// Written, not necessarily flushed; from 13 on.
     pub written: Option<Lsn>,
-    /// What the upstream last said it has.
+    /// The end of WAL that the upstream last reported.
     pub latest_end: Option<Lsn>,
     /// The slot it uses.
     pub slot_name: Option<String>,
@@ -96,12 +96,12 @@ pub struct Sender {
     pub written: Option<Lsn>,
     pub flushed: Option<Lsn>,
     pub replayed: Option<Lsn>,
-    /// When its last message was sent, by its own clock; from 12 on.
+    /// When the standby sent its last message, by its own clock; from 12 on.
     pub replied: Option<String>,
 }
 
 impl Sender {
-    /// A later row of the same process tells of a message that has come in between.
+    /// Whether `later`, a later row of the same WAL sender, shows that the standby has sent a message in between.
     #[must_use]
     pub fn has_spoken_since(&self, later: &Sender) -> bool {
         let said = |sender: &Sender| {
@@ -116,7 +116,7 @@ impl Sender {
     }
 }
 
-/// One row of `pg_replication_slots`. `None`: null, or this release has no such column.
+/// One row of `pg_replication_slots`. A field is `None` if it is null or this release has no such column.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Slot {
     pub name: String,
@@ -153,8 +153,8 @@ impl Sample {
         self.in_recovery && !self.replaying && received > Lsn::ZERO && self.replayed >= received
     }
 
-    /// The timeline as published: a primary's own; a standby's received one, else the last it is known to have received or
-    /// replayed. The one of its last checkpoint does not count: it may be older than what was received since.
+    /// The timeline to publish. For a primary it is its own. For a standby it is the WAL receiver's, or else the last one known to be received or
+    /// replayed. The last checkpoint's timeline is not used, because the standby may have received a newer one since.
     #[must_use]
     pub fn timeline(&self) -> Option<Timeline> {
         match self.in_recovery {
@@ -210,30 +210,29 @@ impl Sample {
     }
 }
 
-/// The connection that is kept, and what the server has prepared on it: planning the statement takes it twenty times as long as carrying it
-/// out.
+/// The persistent connection and the statements prepared on it. Planning the statement takes twenty times as long as executing it.
 struct Connection {
     session: Session,
     version: PgVersion,
     prepared: BTreeSet<Wants>,
 }
 
-/// Keeps the connection between turns.
+/// Samples the server, and keeps the connection between turns.
 #[derive(Default)]
 pub struct Observer {
     connection: Option<Connection>,
-    /// The last timeline received by the standby that started at this time.
+    /// The standby's postmaster start time, its last known timeline, and its WAL position when that timeline was determined.
     received: Option<(PgTimestamp, Timeline, Lsn)>,
 }
 
 impl Observer {
-    /// Without a connection yet.
+    /// Creates an observer, which connects on first use.
     #[must_use]
     pub fn new() -> Observer {
         Observer::default()
     }
 
-    /// The kept connection, if there is one: for statements of the same turn.
+    /// The persistent connection, if there is one, for other statements in the same turn.
     #[must_use]
     pub fn session(&self) -> Option<&Session> {
         self.connection
@@ -246,11 +245,11 @@ impl Observer {
         self.connection = None;
     }
 
-    /// Asks the server. If the kept connection turns out to be broken, a new one is tried once. A standby without a receiver may
-    /// cost one replication connection in its life.
+    /// Samples the server. If the persistent connection turns out to be broken, a new one is tried once. A standby without a WAL receiver may need
+    /// one replication connection during its lifetime.
     ///
     /// # Errors
-    /// [`SqlError`]: see [`SqlError::is_not_yet`] and [`SqlError::is_cancelled`] for what the loop tells apart.
+    /// The connection or the query failed. [`SqlError::is_not_yet`] and [`SqlError::is_cancelled`] identify the cases that the loop distinguishes.
     pub async fn observe(&mut self, settings: &Settings, wants: Wants) -> Result<Sample, SqlError> {
         let mut sample = self.ask(settings, wants).await?;
         if sample.in_recovery {
@@ -259,8 +258,8 @@ impl Observer {
         Ok(sample)
     }
 
-    /// What the receiver says; without one, what it said last, if nothing came after that: it may have passed to another timeline since. Else
-    /// what the server replays.
+    /// The timeline of the standby's WAL receiver. Without a receiver, its last timeline is used if the standby cannot have switched since: no more
+    /// WAL has arrived, or there is no newer history file. Otherwise the server is asked which timeline it replays.
     async fn standby_timeline(&mut self, settings: &Settings, sample: &Sample) -> Option<Timeline> {
         let started = sample.postmaster_start_time;
         let upto = sample.received_effectively().max(sample.replayed);
@@ -287,7 +286,7 @@ impl Observer {
         let Ok(system) = identify.await else {
             return heard;
         };
-        // Replay may be behind.
+        // Replay may still be on an older timeline than the one received.
         let timeline = heard.map_or(system.timeline, |heard| heard.max(system.timeline));
         self.received = Some((started, timeline, upto));
         Some(timeline)
@@ -314,7 +313,7 @@ impl Observer {
             .is_ok_and(|found| found.is_empty())
     }
 
-    /// One statement; if the kept connection turns out to be broken, a new one is tried once.
+    /// Runs the monitoring query. If the persistent connection turns out to be broken, a new one is tried once.
     async fn ask(&mut self, settings: &Settings, wants: Wants) -> Result<Sample, SqlError> {
         if let Some(mut connection) = self.connection.take() {
             match connection.sample(wants).await {
@@ -388,7 +387,7 @@ fn statement(version: PgVersion, wants: Wants) -> String {
         wants.slots && version >= PgVersion(90_400),
         "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM pg_replication_slots s)",
     );
-    // Whoever may not look into pg_stat_activity finds no such row, and knows nothing.
+    // A role that may not read pg_stat_activity finds no such row, so the result is null.
     let replaying = match version.at_least(10) {
         true => format!(
             "CASE WHEN in_recovery AND {receive} IS NULL THEN \
@@ -413,11 +412,11 @@ fn statement(version: PgVersion, wants: Wants) -> String {
         ),
         false => "NULL".to_owned(),
     };
-    // What commits wait for, by the server's own setting: that of the session may come from its role or database. The view is dear.
+    // Use the server-wide setting, because the session's may come from its role or database. pg_settings is expensive, so read it only if needed.
     let synchronous_commit = "CASE WHEN current_setting('synchronous_commit') LIKE 'remote%' THEN \
          (SELECT CASE WHEN source IN ('global', 'database', 'user', 'database user') THEN 'on' ELSE setting END \
          FROM pg_settings WHERE name = 'synchronous_commit') ELSE 'on' END";
-    // The checkpointer is looked at before the positions are read: what was committed without waiting lies before those.
+    // The checkpointer's state is read before the positions, so that anything committed without waiting for standbys lies before those positions.
     format!(
         "SELECT in_recovery, \
          (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, \
@@ -529,7 +528,7 @@ fn receiver(row: &Map<String, Value>) -> Option<Receiver> {
     let timeline = number(row, "received_tli").and_then(|n| u32::try_from(n).ok());
     Some(Receiver {
         status: string(row, "status").unwrap_or_default(),
-        // Before its upstream has spoken this is only the timeline it asked for.
+        // Until the upstream's first message, received_tli is only the timeline that the receiver asked for.
         timeline: latest_end.and(timeline).filter(|n| *n != 0).map(Timeline),
         written: position(row, "written_lsn"),
         latest_end,
@@ -632,7 +631,7 @@ mod tests {
 
     #[test]
     fn a_standby_without_receiver_shows_what_is_known_and_its_archive() {
-        // What the receiver function returns when there is none: a row of nulls.
+        // Without a WAL receiver, pg_stat_get_wal_receiver returns a row of nulls.
         let values = [
             Some("t"),
             Some("1"),

@@ -1,4 +1,4 @@
-//! What a server has for poolers: the role that tells them who may log in, by whose sessions a server knows that there are poolers, too.
+//! The server's side of pooling: the role with which poolers look up users. Its sessions also show that poolers are connected.
 
 use super::Settings;
 use super::bootstrap::{create_role, quote_identifier};
@@ -7,22 +7,22 @@ use super::sql::{Session, SqlError};
 use crate::config::Secret;
 use crate::config::superusers::is_password;
 
-/// Looks users up in the database, and may do nothing else.
+/// The role with which poolers look up users. It has no other privileges.
 pub const ROLE: &str = "howdah_pooler";
 
-/// Who may log in, and with which password, in the words of PgBouncer's `auth_query`.
+/// PgBouncer's `auth_query`, which returns the name and password of a role that may log in.
 pub const LOOK_UP: &str = "SELECT rolname, CASE WHEN rolvaliduntil < pg_catalog.now() THEN NULL ELSE rolpassword END FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin";
 
-/// The columns that this reads.
+/// The columns that [`LOOK_UP`] reads.
 const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";
 
-/// Nobody gets these by another way.
+/// The role's attributes, which deny it these privileges even if it was given them in another way.
 const ATTRIBUTES: &str = "NOSUPERUSER NOCREATEDB NOCREATEROLE NOREPLICATION NOBYPASSRLS NOINHERIT";
 
-/// Makes the role, or makes it so again; `true`: something was missing. It reads the passwords in the database of the agent.
+/// Creates or repairs the role, which may read the passwords in the agent's database. Returns `true` if anything had to be changed.
 ///
 /// # Errors
-/// The server cannot be reached, or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool, SqlError> {
     let session = session(settings, &settings.database).await?;
     let found = "SELECT rolpassword, pg_catalog.has_column_privilege(rolname, 'pg_catalog.pg_authid', 'rolpassword', 'SELECT') AND NOT rolsuper FROM pg_catalog.pg_authid WHERE rolname = $1::text";
@@ -30,7 +30,7 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     let is_made = found.first().is_some_and(|row| {
         let stored: Option<String> = row.try_get(0).unwrap_or_default();
         let same = stored.and_then(|stored| is_password(&stored, password.expose()));
-        // One that cannot be compared is written anew.
+        // A stored password that cannot be compared is set again.
         same == Some(true) && row.try_get(1).unwrap_or(false)
     });
     if is_made {
@@ -44,8 +44,8 @@ pub async fn provide_role(settings: &Settings, password: &Secret) -> Result<bool
     Ok(true)
 }
 
-/// Whether a pooler still works with this server. Each keeps a session of its role there, which it closes with all others that are idle when it
-/// is paused. Whoever ended sessions before that would end some that a pooler gives to its next client.
+/// Whether a pooler is still using this server. Each pooler keeps a session of [`ROLE`] open, and closes it with its other idle connections when it
+/// is paused. Ending sessions before then would end some that the pooler hands to its next client.
 ///
 /// # Errors
 /// The server does not answer.

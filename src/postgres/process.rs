@@ -1,10 +1,10 @@
-//! Processes by handle: a pid, its start time and a pidfd, so that a reused pid is never mistaken or signalled.
+//! Process handles. Each has a pid, its start time and a pidfd, so that a process which reuses the pid is never mistaken for the old one or
+//! signalled.
 //!
-//! The postmaster is a plain child in a process group of its own, started through the standard library and never waited
-//! for by the runtime. That is enough for it to outlive the agent: an orphan is adopted by init, nothing kills it, and
-//! terminal signals do not reach its group. While the agent lives, the exit of its own child is collected here
-//! ([`Process::exited`], [`Process::is_alive`]) through the pidfd; for an adopted postmaster that call finds no child and
-//! is harmless. So one handle serves both kinds, and no intermediate process, no `setsid` and no unsafe code is needed.
+//! The postmaster is a plain child in its own process group. It is started through the standard library, and the runtime never waits for it. That is
+//! enough for it to outlive the agent: init adopts the orphan, nothing kills it, and terminal signals do not reach its group. While the agent lives,
+//! [`Process::exited`] and [`Process::is_alive`] reap its own child through the pidfd. For an adopted postmaster that call finds no child and is
+//! harmless. So one handle serves both cases, without an intermediate process, `setsid` or unsafe code.
 //!
 //! The server sets its own umask from the data directory's mode (spec §2.2), so none is passed on.
 
@@ -33,7 +33,7 @@ use super::Settings;
 use crate::types::Moment;
 use crate::{clock, killed};
 
-/// One process, child or not.
+/// A handle to a process, which need not be our child.
 #[derive(Debug, Clone)]
 pub struct Process {
     pid: Pid,
@@ -42,7 +42,7 @@ pub struct Process {
     collect: bool,
 }
 
-/// The postmaster is a process like others; the name says which one a function wants.
+/// An alias that shows where a function expects the postmaster.
 pub type Postmaster = Process;
 
 impl PartialEq for Process {
@@ -55,10 +55,10 @@ impl PartialEq for Process {
 impl Eq for Process {}
 
 impl Process {
-    /// A handle of a live process; `None` if there is none (a zombie counts as none).
+    /// Opens a handle to a live process. Returns `None` if there is no such process, or it is a zombie.
     ///
     /// # Errors
-    /// The kernel refuses a pidfd for another reason (descriptor limit, too old).
+    /// The kernel refuses a pidfd for another reason, such as the descriptor limit or being too old.
     pub fn open(pid: i32) -> io::Result<Option<Process>> {
         let Some(pid) = Pid::from_raw(pid).filter(|pid| pid.as_raw_nonzero().get() > 0) else {
             return Ok(None);
@@ -81,7 +81,7 @@ impl Process {
         Ok(process.is_alive().then_some(process))
     }
 
-    /// Makes the handle collect the exit status if the process is our child. Do not use it for children that somebody waits for.
+    /// Makes the handle reap the process if it is our child. Do not use it for a child that other code waits for.
     #[must_use]
     pub(super) fn collecting(mut self) -> Process {
         self.collect = true;
@@ -99,7 +99,7 @@ impl Process {
         self.started
     }
 
-    /// Whether it still runs.
+    /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         let mut fds = [PollFd::new(&*self.pidfd, PollFlags::IN)];
@@ -114,7 +114,7 @@ impl Process {
         !ended
     }
 
-    /// Blocks until it has ended, or until then; whether it has.
+    /// Blocks until the process has ended or `until` has passed. Returns whether it has ended.
     fn gone_by(&self, until: Moment) -> bool {
         let left = until.since(clock::now());
         let left = rustix::time::Timespec {
@@ -125,9 +125,9 @@ impl Process {
         poll(&mut fds, Some(&left)).is_ok_and(|ready| ready > 0)
     }
 
-    /// Completes when it has ended; at once if it already has.
+    /// Completes when the process has ended, at once if it already has.
     pub async fn exited(&self) {
-        // A descriptor of its own per waiter: epoll accepts one registration per descriptor.
+        // Each waiter needs its own descriptor, because epoll accepts one registration per descriptor.
         let registered = self.pidfd.try_clone().and_then(watch::readable);
         if let Ok(fd) = registered {
             while self.is_alive() {
@@ -137,16 +137,16 @@ impl Process {
                 }
             }
         }
-        // Only reached with work to do when the descriptor could not be registered.
+        // Fall back to polling if the descriptor could not be registered.
         while self.is_alive() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Sends a signal; `false` if it has already ended.
+    /// Sends a signal. Returns `false` if the process has already ended.
     ///
     /// # Errors
-    /// Not permitted.
+    /// Signalling the process is not permitted.
     pub fn signal(&self, signal: Signal) -> io::Result<bool> {
         match pidfd_send_signal(&*self.pidfd, signal) {
             Ok(()) => Ok(true),
@@ -155,27 +155,27 @@ impl Process {
         }
     }
 
-    /// It runs nothing of its own any more: it has ended, or will before that ([`killed`]).
+    /// Whether the process will run no more of its own code, because it has ended or has SIGKILL pending ([`killed`]).
     #[must_use]
     pub fn is_doomed(&self) -> bool {
-        // In this order: whoever finds that it has ended collects it. A dead child that nobody has collected counts as running to
-        // PostgreSQL, which then refuses to start.
+        // Call is_alive first, because it reaps a child that has ended. PostgreSQL takes an unreaped child for a running one, and then refuses to
+        // start.
         !self.is_alive() || killed::is_pending(self.pid())
     }
 
-    /// Its command line as `/proc` shows it: for PostgreSQL's children their title. Arguments separated by NUL.
+    /// The command line from `/proc`, with arguments separated by NUL. For the postmaster's children it is the process title.
     #[must_use]
     pub fn command_line(&self) -> Option<String> {
         command_line(self.pid()).filter(|_| self.is_alive())
     }
 
-    /// Whether SIGSTOP has stopped it.
+    /// Whether SIGSTOP has stopped the process.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         Stat::read(self.pid()).is_some_and(|stat| stat.state == 'T')
     }
 
-    /// Its living children.
+    /// The live children of the process.
     #[must_use]
     pub fn children(&self) -> Vec<Process> {
         scan()
@@ -185,7 +185,7 @@ impl Process {
             .collect()
     }
 
-    /// Its living children whose command line is wanted. A busy server has hundreds, so only these are opened.
+    /// The live children whose command line satisfies `is_wanted`. A busy server has hundreds of children, so only the matching ones are opened.
     #[must_use]
     pub fn children_that(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Process> {
         scan()
@@ -197,7 +197,7 @@ impl Process {
             .collect()
     }
 
-    /// Its living descendants, nearest first.
+    /// The live descendants of the process, nearest first.
     #[must_use]
     pub fn descendants(&self) -> Vec<Process> {
         let all = scan();
@@ -216,7 +216,7 @@ impl Process {
         found
     }
 
-    /// Collects the exit status if it is our child, so that no zombie stays.
+    /// Reaps the process if it is our child, so that no zombie remains.
     fn collect(&self) {
         if !self.collect {
             return;
@@ -242,7 +242,7 @@ impl Stat {
         Stat::parse(&String::from_utf8_lossy(&text))
     }
 
-    /// `pid (name) state parent …`; the name may hold blanks and parentheses.
+    /// Parses `pid (name) state parent …`. The name may contain spaces and parentheses.
     fn parse(text: &str) -> Option<Stat> {
         let (pid, rest) = text.split_once(" (")?;
         let (_, rest) = rest.rsplit_once(") ")?;
@@ -282,7 +282,7 @@ fn scan() -> Vec<Stat> {
         .collect()
 }
 
-/// All processes that can be seen from here, without this one.
+/// All visible processes except this one.
 pub(super) fn all() -> impl Iterator<Item = Process> {
     let me = std::process::id();
     scan()
@@ -291,8 +291,8 @@ pub(super) fn all() -> impl Iterator<Item = Process> {
         .filter_map(|stat| stat.handle())
 }
 
-/// Whether a thread of this process or a child of the server waits uninterruptibly: for a disk, most likely, as all do for a moment that write
-/// much. Costs a few small files of `/proc`, and nothing wakes a disk.
+/// Whether a thread of this process, the postmaster or one of its children is in uninterruptible sleep. That is most likely a wait for a disk, which
+/// also happens briefly to any process that writes a lot. It reads only a few small files in `/proc` and does not touch a disk.
 #[must_use]
 pub fn waits_for_disk(server: Option<&Postmaster>) -> bool {
     let waits = |path: String| {
@@ -330,8 +330,8 @@ pub async fn kill_tree(process: &Process) {
     process.exited().await;
 }
 
-/// Kills a server with everything below it and does not wait for their end, which a disk may hold up; `true`: not one of them runs anything of
-/// its own any more. It looks at `/proc` alone.
+/// Kills a server and all its descendants without waiting for them to exit, which a hanging disk may delay. Returns `true` if none of them will run
+/// any more of its own code. It reads only `/proc`.
 #[must_use]
 pub fn condemn(server: &Postmaster) -> bool {
     let _ = server.signal(Signal::STOP);
@@ -345,7 +345,8 @@ pub fn condemn(server: &Postmaster) -> bool {
     };
     let mut all = server.descendants();
     let _ = server.signal(Signal::KILL);
-    // One that waits for a disk may be starting a child. From now on it starts nothing; but once it is gone, nothing tells its children.
+    // List again, because a postmaster that waits for a disk may have been starting a child. After SIGKILL it starts no more, but once it has exited
+    // its children cannot be identified.
     all.extend(server.descendants());
     let is_complete = matches!(state, Some('T' | 't')) || server.is_alive();
     for process in &all {
@@ -354,7 +355,7 @@ pub fn condemn(server: &Postmaster) -> bool {
     is_complete && server.is_doomed() && all.iter().all(Process::is_doomed)
 }
 
-/// How long a server may take to notice that it was stopped, if it is not waiting for a disk.
+/// How long to wait for SIGSTOP to take effect on a postmaster that is not waiting for a disk.
 const STANDS: Duration = Duration::from_millis(100);
 
 /// Like [`condemn`], for what is left of a server whose postmaster has ended.
@@ -367,8 +368,8 @@ pub fn condemn_survivors(settings: &Settings) -> bool {
     all.iter().all(Process::is_doomed)
 }
 
-/// Like [`kill_tree`] for where nobody can wait, as in a destructor: blocks until all are gone, at most for `limit`. What is killed
-/// ends within milliseconds, unless a disk does not answer it.
+/// A blocking [`kill_tree`] for code that cannot await, such as a destructor. It waits at most `limit`. A killed process ends within milliseconds,
+/// unless it waits for a hanging disk.
 pub(super) fn kill_tree_now(process: &Process, limit: Duration) {
     let _ = process.signal(Signal::STOP);
     let mut all = process.descendants();
@@ -382,7 +383,7 @@ pub(super) fn kill_tree_now(process: &Process, limit: Duration) {
     }
 }
 
-/// Kills all of them and waits until they are gone.
+/// Kills all these processes and waits until they have ended.
 pub async fn kill_all(processes: &[Process]) {
     for process in processes {
         let _ = process.signal(Signal::KILL);
@@ -392,12 +393,11 @@ pub async fn kill_all(processes: &[Process]) {
     }
 }
 
-/// Processes of a server on this data directory that no postmaster of ours accounts for: what a killed postmaster leaves
-/// behind. A backend that is busy does not notice the death of its postmaster at once and may still commit, so a node is
-/// not down before this list is empty.
+/// The server processes on this data directory, used to find what a killed postmaster left behind. A busy backend does not notice its postmaster's
+/// death at once and may still commit, so a node is not down until this list is empty.
 ///
-/// Recognised by their working directory (the server and all its children live in the data directory, also when that was removed from
-/// below them) and by running the same program as configured or a program called `postgres`.
+/// A process matches if its working directory is the data directory, even a removed one, as is true of the server and all its children. It must also
+/// run the configured server program or one called `postgres`.
 #[must_use]
 pub fn survivors(settings: &Settings) -> Vec<Process> {
     let home = Identity::of(&settings.data_dir);
@@ -417,10 +417,10 @@ pub fn survivors(settings: &Settings) -> Vec<Process> {
         .collect()
 }
 
-/// How `/proc` names a directory that was removed from this place.
+/// The name that `/proc` shows for a directory that was removed from this path.
 fn name_when_removed(path: &Path) -> Option<PathBuf> {
     let parent = path.parent()?;
-    // A link may be left that leads nowhere.
+    // The path may be a dangling symbolic link.
     let place = fs::read_link(path).map_or_else(|_| path.to_owned(), |to| parent.join(to));
     let parent = fs::canonicalize(place.parent()?).ok()?;
     let mut name = parent.join(place.file_name()?).into_os_string();
@@ -428,13 +428,13 @@ fn name_when_removed(path: &Path) -> Option<PathBuf> {
     Some(name.into())
 }
 
-/// Whether a path means the same to this process and to us: it is not in a container of its own.
+/// Whether the process shares our mount namespace, so that paths mean the same to both. That is not so if it is in another container.
 fn sees_our_files(pid: i32) -> bool {
     let ours = fs::read_link("/proc/self/ns/mnt").ok();
     ours.is_some() && ours == fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()
 }
 
-/// Which directory a path leads to, however it is spelled or mounted.
+/// The device and inode of a directory, which identify it however its path is spelled or mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Identity(u64, u64);
 
@@ -450,7 +450,7 @@ impl Identity {
     }
 }
 
-/// The program a process runs, without the mark of a replaced file.
+/// The path of the program that a process runs, without the ` (deleted)` suffix of a replaced file.
 pub(super) fn executable(pid: i32) -> Option<PathBuf> {
     let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     match path.to_str().and_then(|p| p.strip_suffix(" (deleted)")) {
@@ -467,10 +467,10 @@ pub(super) fn is_server(settings: &Settings, program: &Path) -> bool {
     })
 }
 
-/// Asks a postmaster to re-read its configuration; `false` if it has ended.
+/// Asks a postmaster to reload its configuration. Returns `false` if it has ended.
 ///
 /// # Errors
-/// Not permitted.
+/// Signalling the postmaster is not permitted.
 pub fn reload(postmaster: &Postmaster) -> io::Result<bool> {
     postmaster.signal(Signal::HUP)
 }

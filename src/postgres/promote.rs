@@ -1,9 +1,8 @@
-//! Promoting a standby, as `pg_ctl promote` does it, and seeing it through (spec §5).
+//! Promotes a standby as `pg_ctl promote` does, and waits for the promotion to finish (spec §5).
 //!
-//! One trap shapes this file. The startup process of a standby that has just lost its primary can swallow the wake-up of a
-//! promotion and then sleep a whole `wal_retrieve_retry_interval` (5 s by default). Two remedies, both harmless: stop
-//! the WAL receiver before promoting ([`cut_receiver`]), and nudge the startup process until the promotion shows
-//! ([`finished`]). Neither needs a connection to the server.
+//! The startup process of a standby that has just lost its primary can miss the wake-up of a promotion, and then sleep for a whole
+//! `wal_retrieve_retry_interval` (5 s by default). There are two harmless remedies: [`cut_receiver`] stops the WAL receiver before the promotion, and
+//! [`finished`] keeps waking the startup process until the promotion is visible. Neither needs a connection to the server.
 
 use std::fs;
 use std::io;
@@ -17,10 +16,10 @@ use crate::postgres::directory::promotion;
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::{self, Postmaster, Process};
 
-/// How long [`cut_receiver`] waits for the WAL receiver to go.
+/// How long [`cut_receiver`] waits for the WAL receiver to exit.
 pub const CUT_LIMIT: Duration = Duration::from_millis(500);
 
-/// The first nudge comes after this time, the next ones after twice the time before, up to a second.
+/// The delay before the startup process is first woken. It doubles each time, up to a second.
 const NUDGE: Duration = Duration::from_millis(20);
 
 /// The file that tells a signalled postmaster to promote.
@@ -32,16 +31,16 @@ pub enum PromoteError {
     /// The postmaster has ended.
     #[error("cannot promote: PostgreSQL is not running")]
     NotRunning,
-    /// It is no standby.
+    /// The server is not a standby.
     #[error("cannot promote: PostgreSQL is not in recovery ({0:?})")]
     NotInRecovery(ControlState),
     /// The control file cannot be read.
     #[error("cannot promote: {0}")]
     Control(#[from] control::ControlError),
-    /// The mark beside the data cannot be written.
+    /// The promotion marker file cannot be written.
     #[error("cannot promote: {0}")]
     Mark(#[from] FileError),
-    /// The trigger file cannot be written or the postmaster not be signalled.
+    /// The trigger file cannot be written, or the postmaster cannot be signalled.
     #[error("cannot promote: {0}")]
     Io(#[from] io::Error),
 }
@@ -49,17 +48,17 @@ pub enum PromoteError {
 /// How a promotion ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promoted {
-    /// The control file says "in production": it accepts writes.
+    /// The control file says "in production", so the server accepts writes.
     InProduction,
     /// The postmaster has ended.
     Exited,
 }
 
-/// Tells the server to leave recovery. Returns as soon as it has been told; from then on it cannot be taken back, and its directory says so
-/// ([`promotion`]). Told twice it does nothing more.
+/// Signals the server to leave recovery, and returns without waiting. From then on the promotion cannot be cancelled, and a marker file records it
+/// ([`promotion`]). A second call has no further effect.
 ///
 /// # Errors
-/// [`PromoteError`]; the server goes on as a standby then.
+/// The server is not a running standby, a file cannot be read or written, or the signal cannot be sent. This call has then not started a promotion.
 pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(), PromoteError> {
     let before = promotion::is_pending(&settings.data_dir);
     match control::read(settings).await?.state {
@@ -73,7 +72,7 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
     let trigger = settings.data_dir.join(TRIGGER);
     let told = fs::write(&trigger, "").and_then(|()| postmaster.signal(Signal::USR1));
     if !matches!(told, Ok(true)) {
-        // Left in place it would promote the standby at its next start.
+        // If the trigger file stayed, it would promote the standby at its next start.
         let _ = fs::remove_file(&trigger);
         if !before {
             promotion::remove(&settings.data_dir);
@@ -85,8 +84,8 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
     }
 }
 
-/// Waits until a promotion that was started is through. How long that takes depends on how much there is to replay: bound
-/// it with a timeout; dropping it does not stop the promotion.
+/// Waits until a promotion that was started has finished. That depends on how much WAL is left to replay, so use a timeout. Dropping the future does
+/// not stop the promotion.
 pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted {
     let mut watch = control::watch(settings);
     let mut pause = NUDGE;
@@ -115,21 +114,21 @@ pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted 
     }
 }
 
-/// Wakes the startup process where it sleeps between two attempts to get WAL. Its signal is the one for reading the configuration again;
-/// where it does not sleep nothing else happens.
+/// Wakes the startup process if it sleeps between two attempts to get WAL. It sends SIGHUP, which otherwise only makes the process reread its
+/// configuration.
 pub fn wake_startup(postmaster: &Postmaster) {
     for startup in titled(postmaster, "startup") {
         let _ = startup.signal(Signal::HUP);
     }
 }
 
-/// Stops a standby's WAL receiver for good: `rewrite` removes `primary_conninfo` from the configuration, the server
-/// re-reads it, and the receiver goes. Returns whether it has gone within [`CUT_LIMIT`].
+/// Stops a standby's WAL receiver for good. `rewrite` removes `primary_conninfo` from the configuration, the server reloads it, and the receiver
+/// exits. Returns whether it has exited within [`CUT_LIMIT`].
 ///
 /// From 13 on; older servers need a restart for this setting.
 ///
 /// # Errors
-/// Whatever `rewrite` returns, or the postmaster may not be signalled.
+/// `rewrite` failed, or signalling the postmaster is not permitted.
 pub async fn cut_receiver(
     postmaster: &Postmaster,
     rewrite: impl Future<Output = io::Result<()>>,
@@ -140,7 +139,7 @@ pub async fn cut_receiver(
     }
     let gone = async {
         let mut quiet = 0;
-        // Seen gone twice: one that was already being started with the old setting appears in between.
+        // Require two checks without a receiver. One that was already being started with the old setting appears between them.
         loop {
             let receivers = receivers(postmaster);
             quiet = if receivers.is_empty() { quiet + 1 } else { 0 };
@@ -156,7 +155,7 @@ pub async fn cut_receiver(
     Ok(tokio::time::timeout(CUT_LIMIT, gone).await.is_ok())
 }
 
-/// The WAL receiver's process; more than one only for an instant.
+/// The WAL receiver processes. There is more than one only for an instant.
 #[must_use]
 pub fn receivers(postmaster: &Postmaster) -> Vec<Process> {
     postmaster.children_that(|title| {

@@ -1,5 +1,5 @@
-//! What a new cluster has for those who use it: a database of the superuser's, and an ordinary role with a database of its own. They are
-//! created while no client can reach the server.
+//! Creates what a new cluster offers its users: a database owned by the superuser, and an ordinary role with its own database. They are created while
+//! no client can reach the server.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -12,10 +12,10 @@ use super::sql::{Session, SqlError, Target};
 use crate::config::{Application, Secret};
 use crate::postgres::files::write::FileError;
 
-/// SQLSTATE of a database that is there already.
+/// The SQLSTATE for a database that already exists.
 const DUPLICATE_DATABASE: &str = "42P04";
 
-/// Who may connect to it.
+/// The name of the closed server's own access file.
 const ACCESS: &str = "pg_hba.conf";
 
 /// A server that only the agent and the init scripts can reach while they set it up.
@@ -23,16 +23,16 @@ const ACCESS: &str = "pg_hba.conf";
 pub struct Closed {
     /// The settings for connecting to this server.
     pub settings: Settings,
-    /// What it is started with besides.
+    /// Additional command-line arguments for starting the server.
     pub arguments: Vec<String>,
     directory: PathBuf,
 }
 
 impl Closed {
-    /// It listens on a socket in a directory of its own: `pg_isready` in the container must not call it ready either.
+    /// Prepares a server that listens only on a socket in a private directory, so that not even `pg_isready` in the container reports it as ready.
     ///
     /// # Errors
-    /// The directory cannot be made.
+    /// The directory or the access file in it cannot be created.
     pub fn prepare(settings: &Settings) -> Result<Closed, FileError> {
         let configured = settings.unix_socket_directories.iter().flatten();
         let sockets = configured
@@ -46,7 +46,7 @@ impl Closed {
             made => made.map_err(FileError::wrap("create", &directory))?,
         }
         let shown = directory.display().to_string();
-        // Whoever comes that far may be anybody, whatever the cluster's own rules will say.
+        // A client that can reach this socket may connect as any role, whatever the cluster's own rules will be.
         let access = directory.join(ACCESS);
         fs::write(&access, "local all all trust\n").map_err(FileError::wrap("write", &access))?;
         Ok(Closed {
@@ -68,15 +68,15 @@ impl Closed {
 impl Drop for Closed {
     fn drop(&mut self) {
         let _ = fs::remove_file(self.directory.join(ACCESS));
-        // One that is not empty is found again by the next.
+        // If the directory is not empty, it stays and is reused next time.
         let _ = fs::remove_dir(&self.directory);
     }
 }
 
-/// Creates a database of the superuser's unless it is there.
+/// Creates a database owned by the superuser, unless it exists.
 ///
 /// # Errors
-/// The server cannot be reached, or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapError> {
     let created = async {
         let session = session(settings, &settings.database).await?;
@@ -85,10 +85,11 @@ pub async fn database(settings: &Settings, name: &str) -> Result<(), BootstrapEr
     created.await.map_err(|source| failed(name, source))
 }
 
-/// Creates the role, and the database that it owns together with its schema `public`. What of it is there already is made so.
+/// Creates the application's role and database, and makes the role the owner of the database and of its schema `public`. A role or database that
+/// exists already is altered to match.
 ///
 /// # Errors
-/// The server cannot be reached, or refuses.
+/// The server cannot be reached or rejects a statement.
 pub async fn application(
     settings: &Settings,
     application: &Application,
@@ -128,7 +129,7 @@ fn failed(name: &str, source: SqlError) -> BootstrapError {
     }
 }
 
-/// One that waits for no standby, of which there is none yet.
+/// Opens a superuser session whose commits do not wait for standbys, because there are none yet.
 pub(crate) async fn session(settings: &Settings, database: &str) -> Result<Session, SqlError> {
     let target = Target::local(settings)
         .named("Patroni")
@@ -139,9 +140,9 @@ pub(crate) async fn session(settings: &Settings, database: &str) -> Result<Sessi
     Ok(session)
 }
 
-/// Creates a database unless it is there.
+/// Creates a database unless it exists.
 pub(super) async fn create_database(session: &Session, name: &str) -> Result<(), SqlError> {
-    // To be refused would leave an error in the server's log.
+    // Check first, because a failed CREATE DATABASE would leave an error in the server's log.
     let there = "SELECT FROM pg_catalog.pg_database WHERE datname = $1::text";
     if !session.query(there, &[&name]).await?.is_empty() {
         return Ok(());

@@ -1,7 +1,7 @@
-//! Knowing when a server accepts connections, within milliseconds.
+//! Detects within milliseconds when a server begins to accept connections.
 //!
-//! From 10 on the server itself writes its progress into `postmaster.pid`; that file is watched. For older ones, and for a
-//! server found running, [`ping`] asks on the wire what `pg_isready` would ask. Nothing here needs a password.
+//! From PostgreSQL 10 on, the server writes its progress into `postmaster.pid`, and that file is watched. For older releases, and for a server that
+//! is found running, [`ping`] probes it as `pg_isready` would. Neither needs a password.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use crate::types::PgVersion;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     Accepting,
-    /// It is up, in recovery, and accepts no connections before it is promoted (`hot_standby` off).
+    /// The server is in recovery and accepts no connections until it is promoted (`hot_standby` is off).
     Standby,
-    /// It is going down.
+    /// The server is shutting down.
     Stopping,
     /// The process has ended.
     Exited,
@@ -28,7 +28,7 @@ pub enum Readiness {
 /// Asks the local server whether it accepts connections.
 pub async fn ping(settings: &Settings) -> Ping {
     let address = local_address(settings, &settings.local_host());
-    // A name the server knows keeps its log quiet.
+    // Use an existing role, so that the server logs no error.
     let user = settings.superuser.username.as_deref().unwrap_or("postgres");
     let parameters = [("user", user), ("database", settings.database.as_str())];
     let asked = wire::ping(&address, &parameters);
@@ -38,13 +38,13 @@ pub async fn ping(settings: &Settings) -> Ping {
     }
 }
 
-/// Asks a server elsewhere whether it accepts replication connections of this role.
+/// Asks a remote server whether it accepts replication connections of this role.
 pub async fn ping_for_replication(address: &Address, user: &str) -> Ping {
     wire::ping(address, &[("user", user), ("replication", "true")]).await
 }
 
-/// Where the local server listens. Until it is restarted that is where it was told to at its start, whatever the configuration says by
-/// now (spec/configuration.md §3.3): whoever asks elsewhere would take a healthy server for a dead one.
+/// The address of the local server. Until it is restarted, it listens where it was configured to at its start, even if the configuration has changed
+/// (spec/configuration.md §3.3). Probing the new address would make a healthy server look dead.
 #[must_use]
 pub fn local_address(settings: &Settings, host: &LocalHost) -> Address {
     let file = PidFile::read(&settings.data_dir);
@@ -67,7 +67,7 @@ pub fn local_address(settings: &Settings, host: &LocalHost) -> Address {
     }
 }
 
-/// Whether the server that runs, if any, listens where the configuration says by now.
+/// Whether the running server, if there is one, listens on the currently configured addresses and port.
 #[must_use]
 pub fn is_where_configured(settings: &Settings) -> bool {
     let port = PidFile::read(&settings.data_dir).and_then(|file| file.port);
@@ -75,14 +75,14 @@ pub fn is_where_configured(settings: &Settings) -> bool {
         && listened_on(settings).is_none_or(|started| started == settings.listen_addresses)
 }
 
-/// The addresses of the last start, if they were on its command line.
+/// The `listen_addresses` of the last start, if they were on its command line.
 fn listened_on(settings: &Settings) -> Option<Vec<String>> {
     let options = crate::postgres::process::single_user::last_start(&settings.data_dir);
     let (_, addresses) = (options.into_iter()).find(|(name, _)| name == "listen_addresses")?;
     Some((addresses.split(',').map(|a| a.trim().to_owned())).collect())
 }
 
-/// How far the server is now; `None` = still starting.
+/// The server's current readiness, or `None` if it is still starting.
 async fn look(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness> {
     if !postmaster.is_alive() {
         return Some(Readiness::Exited);
@@ -101,14 +101,13 @@ async fn look(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness>
     }
 }
 
-/// Whether this release writes its progress into `postmaster.pid`: then a file without it is not complete yet.
+/// Whether this release writes its progress into `postmaster.pid`. If so, a file without a status is not complete yet.
 fn writes_status(settings: &Settings) -> bool {
     std::fs::read_to_string(settings.data_dir.join("PG_VERSION"))
         .is_ok_and(|text| PgVersion::from_major(&text).is_ok_and(|version| version.at_least(10)))
 }
 
-/// Waits until the start-up has an outcome. Without one it waits forever: bound it with a timeout, and dropping it has no
-/// effect on the server.
+/// Waits until the start-up has an outcome. That may take for ever, so use a timeout. Dropping the future has no effect on the server.
 pub async fn wait(settings: &Settings, postmaster: &Postmaster) -> Readiness {
     let mut watch = Watch::new(&settings.data_dir, Duration::from_millis(50));
     loop {

@@ -1,4 +1,4 @@
-//! pg_rewind, for a node whose history has left the leader's (spec/postgres-management.md §10.5).
+//! Runs pg_rewind on a node whose history has diverged from the leader's (spec/postgres-management.md §10.5).
 //!
 //! This module does not choose between rewinding and a new clone, and does not stop or start the server.
 
@@ -23,11 +23,12 @@ use crate::postgres::process::output::in_message;
 use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 
-/// Makes sure that the source's control file has the timeline it is on (§10.5): pg_rewind reads it there, and a primary that was just promoted
-/// writes it with its next checkpoint. A superuser runs one; a rewind user can only look, `false` then says "not yet".
+/// Makes sure that the source's control file has its current timeline (§10.5). pg_rewind reads the timeline there, and a newly promoted primary
+/// writes it only with its next checkpoint. With superuser credentials, this runs a checkpoint. A rewind user can only check, so the result is
+/// `false` until the source has made one.
 ///
 /// # Errors
-/// The source could not be asked, is in recovery, or has another cluster's data.
+/// The source could not be queried, is in recovery, or has another cluster's data.
 pub async fn source_is_ready(
     settings: &Settings,
     version: PgVersion,
@@ -75,25 +76,25 @@ pub enum RewindError {
     #[error("pg_rewind of {} failed: {output}", data_dir.display())]
     Failed {
         data_dir: PathBuf,
-        /// The last lines it wrote.
+        /// The last lines of pg_rewind's output.
         output: String,
-        /// It lacks WAL of this directory, and there is no archive: no other attempt can succeed.
+        /// WAL that pg_rewind needs is missing from this directory and there is no archive, so no later attempt can succeed.
         for_good: bool,
-        /// It may have changed files: no server may start there ([`directory::half_rewound`]).
+        /// pg_rewind may have changed files, so no server may start there ([`directory::half_rewound`]).
         half_done: bool,
     },
-    /// The source has another cluster's data; the directory is as it was.
+    /// The source has another cluster's data. The directory is unchanged.
     #[error("no rewind of {}: another cluster's server has the address of the source", data_dir.display())]
     OtherSystem { data_dir: PathBuf },
-    /// There is no room for what it would copy; the directory is as it was.
+    /// There is not enough space for what pg_rewind would copy. The directory is unchanged.
     #[error("no room for pg_rewind: it needs {needed_mb} MB and {free_mb} MB are free in {}", data_dir.display())]
     NoRoom {
         data_dir: PathBuf,
-        /// What it would copy, and a little for the start afterwards.
+        /// The space for what pg_rewind would copy, plus a margin for the server's start afterwards.
         needed_mb: u64,
         free_mb: u64,
     },
-    /// It could not be started, or was cancelled.
+    /// pg_rewind could not be started, or was cancelled.
     #[error(transparent)]
     NotRun(#[from] ToolError),
     /// A file could not be written.
@@ -107,11 +108,11 @@ pub fn options(section: &Value) -> (Vec<String>, Vec<OptionProblem>) {
     options::parse("pg_rewind", section, &FORBIDDEN_REWIND)
 }
 
-/// Runs pg_rewind on the stopped server (§10.5). The directory is marked until it has succeeded, or failed without having changed
+/// Runs pg_rewind on the stopped server's directory (§10.5). The directory is marked until pg_rewind has succeeded, or has failed without changing
 /// anything.
 ///
 /// # Errors
-/// See [`RewindError`].
+/// There is not enough space, a file cannot be written, or pg_rewind fails or is cancelled. See [`RewindError`] for the state of the directory.
 pub async fn run(
     request: &RewindRequest<'_>,
     cancelled: impl Future<Output = ()>,
@@ -122,13 +123,13 @@ pub async fn run(
     }
     let mut cancelled = std::pin::pin!(cancelled);
     look_for_room(request, cancelled.as_mut()).await?;
-    // Without it a rewind is still better than none: only one that is cut short together with this process is not recognised later.
+    // A rewind without this marker is still better than none. It goes unnoticed only if it is interrupted together with this process.
     if let Err(error) = directory::mark_rewinding(&settings.data_dir) {
         tracing::warn!(
             "{error}; should this node go down while pg_rewind runs, nothing will tell that its data directory is unusable"
         );
     }
-    // Dropped after pg_rewind, which is killed then.
+    // If the future is dropped, pg_rewind is killed first and this guard is dropped after it.
     let mut unfinished = HalfDone(Some(&settings.data_dir));
     let result = rewind(request, cancelled).await;
     let half_done = match &result {
@@ -149,8 +150,8 @@ pub async fn run(
     result
 }
 
-/// Marks the directory inside, too, when a rewind has not come to its end, also because its job was dropped: what lies beside it may stay
-/// behind, as a container's own files do when only the directory is a volume.
+/// A guard that also writes a marker inside the directory if a rewind does not finish, even if its job is dropped. The marker next to the directory
+/// may be lost, as it is with a container in which only the data directory is a volume.
 struct HalfDone<'a>(Option<&'a Path>);
 
 impl Drop for HalfDone<'_> {
@@ -163,7 +164,8 @@ impl Drop for HalfDone<'_> {
     }
 }
 
-/// WAL that is missing locally is fetched with `restore_command`, by pg_rewind itself where it can (13+), by us below.
+/// Runs pg_rewind. WAL that is missing locally is fetched with `restore_command`, by pg_rewind itself where it can (PostgreSQL 13 and later), and
+/// otherwise by this function.
 async fn rewind(
     request: &RewindRequest<'_>,
     mut cancelled: Pin<&mut impl Future<Output = ()>>,
@@ -182,7 +184,7 @@ async fn rewind(
         if output.status.success() {
             break;
         }
-        // Its first check, before it changes anything.
+        // This is pg_rewind's first check, before it changes anything.
         let foreign = "source and target clusters are from different systems";
         if output.stderr.contains(foreign) || output.stdout.contains(foreign) {
             let data_dir = settings.data_dir.clone();
@@ -228,8 +230,8 @@ async fn rewind(
     Ok(())
 }
 
-/// Whether pg_rewind may have changed files before it failed. It says from where on it rewinds, then it reads the WAL of the directory from
-/// there, and only then it writes.
+/// Whether pg_rewind may have changed files before it failed. It first prints the checkpoint from which it rewinds, then reads the local WAL from
+/// there, and only then writes.
 fn may_have_written(output: &ToolOutput) -> bool {
     let said = |text: &str| output.stderr.contains(text) || output.stdout.contains(text);
     let reading = [
@@ -237,7 +239,7 @@ fn may_have_written(output: &ToolOutput) -> bool {
         "could not find previous WAL record",
         "could not restore file",
     ];
-    // The last words of one that was killed may be lost.
+    // If pg_rewind was killed, its last output may be lost.
     output.status.code().is_none()
         || (said("rewinding from last common checkpoint") && !reading.into_iter().any(said))
 }
@@ -254,13 +256,13 @@ fn command(request: &RewindRequest<'_>) -> Command {
     command
 }
 
-/// With this much there is no need to ask.
+/// With this much free space, the dry run is skipped.
 const PLENTY_MB: u64 = 1024;
-/// For the server that starts afterwards: it writes WAL before anything else.
+/// The margin for the server's start after the rewind, which writes WAL before anything else.
 const SLACK_MB: u64 = 64;
 
-/// A rewind that runs out of space leaves a directory that can neither be started nor rewound, so where little is left a dry run
-/// says first how much it takes.
+/// Checks with a dry run that the rewind fits, if little space is free. A rewind that runs out of space leaves a directory that can be neither
+/// started nor rewound.
 async fn look_for_room(
     request: &RewindRequest<'_>,
     cancelled: impl Future<Output = ()>,
@@ -283,8 +285,8 @@ async fn look_for_room(
     }
 }
 
-/// The free megabytes that [`run`] asks for: what the directory grows by, and a little for the start afterwards. `None` if the dry run
-/// that tells it failed: the rewind itself says why.
+/// The free megabytes that [`run`] requires: the growth of the directory, plus a margin for the start afterwards. Returns `None` if the dry run
+/// failed. The real rewind will then report why.
 ///
 /// # Errors
 /// pg_rewind could not be started, or was cancelled.
@@ -301,8 +303,9 @@ pub async fn room_needed(
     Ok(growth.map(|bytes| bytes.div_ceil(1024 * 1024) + SLACK_MB))
 }
 
-/// `pg_rewind: need to copy 52 MB (total source directory size is 70 MB)`, less the WAL segments among it that are here already, of the
-/// same size: `pg_rewind: pg_wal/000000010000000000000003 (COPY)`. Each is emptied when its turn comes, and then fetched. In bytes.
+/// The growth of the directory in bytes, from the output of a dry run. It is the amount in
+/// `pg_rewind: need to copy 52 MB (total source directory size is 70 MB)`, less the listed WAL segments that already exist here with the same size
+/// (`pg_rewind: pg_wal/000000010000000000000003 (COPY)`). pg_rewind truncates each of those just before it fetches it.
 fn growth(said: &str, data_dir: &Path) -> Option<u64> {
     let (_, after) = said.split_once("need to copy ")?;
     let megabytes: u64 = after.split_once(" MB")?.0.trim().parse().ok()?;
@@ -422,7 +425,7 @@ mod tests {
             ("kill -9 $$".to_owned(), true),
         ];
         for (ends, half_done) in cases {
-            // The mark is there before anything is changed.
+            // The script checks that the marker exists before anything is changed.
             let mark = mark.display();
             let script = format!("#!/bin/sh\ntest -e {mark} || {{ {begun}; exit 1; }}\n{ends}\n");
             fs::write(&program, script).unwrap();
@@ -447,7 +450,7 @@ mod tests {
         }
     }
 
-    /// As a cancelled job is; and what lay beside the directory is gone with the container.
+    /// Cancelling a job drops its future in the same way. The marker next to the directory is then lost with the container.
     #[tokio::test]
     async fn a_rewind_that_is_dropped_leaves_its_mark_in_the_directory() {
         let root = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
-//! The scripts for a new cluster, as the image `postgres` runs them: `*.sh`, `*.sql` and packed `*.sql`, in the order of their names, each to its
-//! success.
+//! Runs the init scripts of a new cluster as the `postgres` image does: `*.sh`, `*.sql` and compressed `*.sql`, in the order of their names. Each
+//! must succeed.
 //!
-//! They run as the agent's user on a server that nobody else reaches. What they print goes where the agent's own output goes.
+//! They run as the agent's user, against a server that other clients cannot reach. Their output goes where the agent's own output goes.
 
 use std::fs;
 use std::io;
@@ -14,8 +14,9 @@ use crate::config::Secret;
 use crate::postgres::process::binaries::{self, ChildKind, KillOnDrop};
 use crate::postgres::{LocalHost, Settings};
 
-/// Runs the scripts, all in one shell: what a sourced one sets is there for those after it, with what the image `postgres` has for them. The first
-/// word is the locale by which they are sorted, if they are to be. A sourced script that ends the shell ends only itself.
+/// The bash program that runs all scripts in one shell, with the helpers that the `postgres` image provides. What a sourced script sets is visible to
+/// later ones. The first argument is the locale for sorting the scripts, or empty to keep their order. If a sourced script exits the shell with
+/// success, the remaining scripts still run.
 const RUN: &str = r#"
 set -Eeo pipefail
 docker_process_sql() {
@@ -60,13 +61,13 @@ while [ "${#howdah_rest[@]}" != 0 ]; do
 done
 "#;
 
-/// The locale of the image `postgres`, by which it sorts scripts: `1-x` comes after `10-x`.
+/// The locale by which the `postgres` image sorts scripts. In it, `1-x` comes after `10-x`.
 const LOCALE: &str = "en_US.UTF-8";
 
-/// What can be run.
+/// The file name endings of scripts that can be run.
 const ENDINGS: [&str; 5] = [".sh", ".sql", ".sql.gz", ".sql.xz", ".sql.zst"];
 
-/// Why the cluster is not what its scripts were to make of it.
+/// Why the init scripts did not all run successfully.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
     /// The directory cannot be read.
@@ -75,7 +76,7 @@ pub enum ScriptError {
         directory: PathBuf,
         source: io::Error,
     },
-    /// There is no bash, as a rule.
+    /// The shell could not be run, usually because bash is not installed.
     #[error("cannot run the scripts for a new cluster with bash: {0}")]
     Unstartable(io::Error),
     #[error(
@@ -84,10 +85,10 @@ pub enum ScriptError {
     Failed(ExitStatus),
 }
 
-/// What lies in the directory, in the order of the names; nothing if it is not there. Hidden files are nobody's scripts.
+/// Lists the directory's entries by name, without hidden files. The list is empty if the directory does not exist.
 ///
 /// # Errors
-/// It cannot be read.
+/// The directory cannot be read.
 pub fn find(directory: &Path) -> Result<Vec<PathBuf>, ScriptError> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -113,11 +114,11 @@ fn name_of(path: &Path) -> String {
         .into_owned()
 }
 
-/// Runs them, as superuser in this database. `settings`: how the server is reached now. `official`: where and in which order the image `postgres`
-/// does.
+/// Runs the scripts as the superuser in this database. `settings` say how to reach the server at present. With `official`, the scripts run in the
+/// same working directory and order as in the `postgres` image.
 ///
 /// # Errors
-/// The first that fails; those after it are not run.
+/// Bash cannot be run, or a script fails. The scripts after a failed one are not run.
 pub async fn run(
     settings: &Settings,
     database: &str,

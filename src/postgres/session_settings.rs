@@ -1,16 +1,16 @@
-//! The settings under which our own statements and programs work, at whichever server. Whoever owns a database may set others for everybody who
-//! connects to it (`ALTER DATABASE … SET`): with a `search_path` that finds his functions before PostgreSQL's a superuser would call them.
+//! The session settings for our own statements and tools, on any server. A database owner can change settings for every session in that database
+//! (`ALTER DATABASE … SET`). With a `search_path` that puts the owner's functions before PostgreSQL's, a superuser would call them.
 //!
-//! What people run themselves, in scripts, hooks and `ctl query`, has the settings that the server has for them.
+//! What users run themselves, in scripts, hooks and `ctl query`, keeps the server's settings for them.
 
-/// The settings that the owner of a database may set and that change what a statement does, or whether it is let in at all. All supported releases
-/// know them, and let everybody set them.
+/// Fixed values for the settings that a database owner may set and that change what a statement does, or whether it is accepted at all. All supported
+/// releases have them and let any role set them.
 const FIXED: [(&str, &str); 10] = [
     ("search_path", "pg_catalog"),
     ("role", "none"),
     ("local_preload_libraries", ""),
     ("default_transaction_read_only", "off"),
-    // A standby refuses statements that would be serializable.
+    // A standby rejects serializable transactions.
     ("default_transaction_isolation", "read committed"),
     ("default_transaction_deferrable", "off"),
     ("statement_timeout", "0"),
@@ -19,8 +19,8 @@ const FIXED: [(&str, &str); 10] = [
     ("quote_all_identifiers", "off"),
 ];
 
-/// What a client asks for when it connects, as the startup packet and `PGOPTIONS` have it: it wins over what is set for the server, the
-/// database and the role. `more`: further settings, which win over these.
+/// The `options` of a connection, in the form of the startup packet and `PGOPTIONS`. They override the settings of the server, the database and the
+/// role. `more` are further settings, which override the fixed ones.
 #[must_use]
 pub fn options(more: &[(&str, &str)]) -> String {
     let all = FIXED.iter().chain(more);
@@ -32,16 +32,17 @@ fn escaped(value: &str) -> String {
     value.replace('\\', r"\\").replace(' ', r"\ ")
 }
 
-/// Sets in an open session what only some releases know, and what only a superuser may set; no row where all is so already. A kept session
-/// may be idle for long, and no trigger or statistic of the users' has anything to do with it.
+/// Applies, in an open session, the settings that only some releases have or that only a superuser may set. It returns no row if all have their
+/// values already. A persistent session may be idle for long, and the users' triggers and statistics should not apply to it.
 pub const REST: &str = "SELECT pg_catalog.set_config(s.name, w.value, false) FROM (VALUES ('idle_session_timeout', '0'), \
      ('idle_in_transaction_session_timeout', '0'), ('transaction_timeout', '0'), ('event_triggers', 'off'), \
      ('session_replication_role', 'origin'), ('pg_stat_statements.track', 'none')) w (name, value) \
      JOIN pg_catalog.pg_settings s ON s.name = w.name \
      WHERE s.setting <> w.value AND (s.context = 'user' OR pg_catalog.current_setting('is_superuser') = 'on')";
 
-/// A query for `psql`, as one message that sets within its transaction what counts: it does so behind a pooler that refuses `options`, too, whose
-/// other clients go on with their own. The transaction ends with the connection: `psql` before 15 shows only the last answer.
+/// Wraps a query for `psql` into one message that applies the relevant settings within its transaction. This also works behind a pooler that rejects
+/// `options`, and does not affect the pooler's other clients. The transaction is left to end with the connection, because `psql` before 15 shows only
+/// the last result.
 #[must_use]
 pub fn in_transaction(query: &str) -> String {
     let counts_later = |name: &str| !name.starts_with("default_") && !name.ends_with("_libraries");

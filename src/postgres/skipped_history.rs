@@ -1,7 +1,7 @@
-//! Numbers of timelines that a promotion has skipped, as the archive had them from somebody else.
+//! Fetches the history files of timelines that a promotion skipped because another server had already used their numbers in the archive.
 //!
-//! A standby that has yet to pass to the new timeline asks its upstream for the history file of every number up to that one
-//! (`WalRcvFetchTimeLineHistoryFiles` in PostgreSQL's `walreceiver.c`), and receives nothing where one is missing.
+//! A standby that has not yet switched to the new timeline asks its upstream for the history file of every number up to that one
+//! (`WalRcvFetchTimeLineHistoryFiles` in PostgreSQL's `walreceiver.c`). If one is missing, it receives no WAL.
 
 use std::fs::{self, File};
 
@@ -11,7 +11,7 @@ use crate::postgres::process::binaries::ToolError;
 use crate::postgres::wal::archive;
 use crate::types::{PgVersion, Timeline};
 
-/// The numbers between the newest timeline here and its parent whose files are not here.
+/// The timelines between the newest local timeline and its parent that have no local history file.
 fn skipped(settings: &Settings, version: PgVersion) -> Vec<Timeline> {
     let wal = fs::read_dir(archive::wal_dir(settings, version));
     let names = wal.into_iter().flatten().filter_map(|entry| {
@@ -29,10 +29,10 @@ fn skipped(settings: &Settings, version: PgVersion) -> Vec<Timeline> {
         .collect()
 }
 
-/// Brings the files of skipped timelines from the archive into the WAL directory of a new primary. How many those were.
+/// Copies the history files of skipped timelines from the archive into the WAL directory of a new primary. Returns how many were copied.
 ///
 /// # Errors
-/// The command could not be run.
+/// `restore_command` could not be run.
 pub async fn supply(
     settings: &Settings,
     version: PgVersion,
@@ -46,7 +46,7 @@ pub async fn supply(
         if !archive::fetch(settings, restore_command, &name, &path, never).await? {
             continue;
         }
-        // The archive has it.
+        // Mark the file as archived, since it came from the archive.
         let done = archive::wal_dir(settings, version).join(format!("archive_status/{name}.done"));
         if let Err(error) = File::create(&done) {
             tracing::debug!("cannot create {}: {error}", done.display());

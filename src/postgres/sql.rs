@@ -1,4 +1,4 @@
-//! Connections to PostgreSQL servers, local and remote, and the few statements that need no more than one line.
+//! Connections to local and remote PostgreSQL servers, and a few one-line statements.
 //!
 //! Every wait has a limit: connecting, and each statement both in the server (`statement_timeout`) and here, so that a server
 //! that has stopped answering cannot hold the agent up. Nothing is retried here.
@@ -24,14 +24,14 @@ pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
 /// How long a statement may take in the server (spec §2).
 pub const STATEMENT_LIMIT: Duration = Duration::from_secs(2);
 
-/// How much longer than the server's own limit is waited for its answer.
+/// How much longer than the server's `statement_timeout` the client waits for an answer.
 const ANSWER_MARGIN: Duration = Duration::from_secs(1);
 
 /// Where and as whom to connect, and what the session is for.
 #[derive(Clone)]
 pub struct Target {
     addresses: Vec<Address>,
-    /// Another way to the same server, for when it refuses the user.
+    /// A fallback address of the same server, which is tried if the server refuses the user.
     detour: Option<Address>,
     database: String,
     credentials: Credentials,
@@ -39,9 +39,9 @@ pub struct Target {
     statement_limit: Option<Duration>,
     replication: bool,
     writable: bool,
-    /// The only data that are wanted; `None`: any.
+    /// The system identifier that the server must have, or `None` to accept any.
     system_id: Option<SystemId>,
-    /// Somebody's own statements, under the server's settings for them.
+    /// The session runs a user's own statements, with the server's settings for that user.
     personal: bool,
 }
 
@@ -56,8 +56,8 @@ impl fmt::Debug for Target {
 }
 
 impl Target {
-    /// The local server as superuser. Where it refuses the configured password over TCP, its socket may let the agent in all the same, as
-    /// in every cluster that initdb made for us.
+    /// The local server, as the superuser. If it rejects the configured password over TCP, the Unix socket is tried. That may still admit the agent,
+    /// as it does in every cluster that we created with initdb.
     #[must_use]
     pub fn local(settings: &Settings) -> Target {
         let host = settings.local_host();
@@ -77,7 +77,7 @@ impl Target {
         Target::new(vec![address], &settings.database, &settings.replication).replication()
     }
 
-    /// Another server: its hosts are tried in order (spec §6.1).
+    /// A remote server, whose hosts are tried in order (spec §6.1).
     #[must_use]
     pub fn remote(upstream: &Upstream, database: &str, credentials: &Credentials) -> Target {
         let ports: Vec<&str> = upstream.port.split(',').collect();
@@ -117,14 +117,14 @@ impl Target {
         }
     }
 
-    /// For a person's own statements: with the settings that the server has for this user, and as long as they take.
+    /// Prepares for a user's own statements, which run with the server's settings for that user and without our timeout.
     #[must_use]
     pub fn personal(mut self) -> Target {
         self.personal = true;
         self.statement_limit(None)
     }
 
-    /// With another `application_name`.
+    /// Sets the `application_name`.
     #[must_use]
     pub fn named(mut self, application_name: &str) -> Target {
         application_name.clone_into(&mut self.application_name);
@@ -138,28 +138,28 @@ impl Target {
         self
     }
 
-    /// With another limit per statement; `None` = no limit.
+    /// Sets the timeout per statement. `None` means no limit.
     #[must_use]
     pub fn statement_limit(mut self, limit: Option<Duration>) -> Target {
         self.statement_limit = limit;
         self
     }
 
-    /// As a replication connection: only replication commands are understood.
+    /// Makes this a replication connection, which accepts only replication commands.
     #[must_use]
     pub fn replication(mut self) -> Target {
         self.replication = true;
         self
     }
 
-    /// Only to a primary. Whether its users write by default is their affair.
+    /// Accepts only a primary. It does not matter whether transactions there are read-only by default.
     #[must_use]
     pub fn writable(mut self) -> Target {
         self.writable = true;
         self
     }
 
-    /// Only to a server whose data have this system identifier: another cluster's may have got the address. `None`: to any.
+    /// Accepts only a server with this system identifier, because another cluster's server may have taken over the address. `None` accepts any.
     #[must_use]
     pub fn of_system(mut self, system_id: Option<SystemId>) -> Target {
         self.system_id = system_id;
@@ -169,7 +169,7 @@ impl Target {
     /// Connects to the first address that accepts.
     ///
     /// # Errors
-    /// None accepts; the error is the one of the last address.
+    /// No address accepts the connection. The error is that of the last address.
     pub async fn connect(&self) -> Result<Session, SqlError> {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
@@ -200,7 +200,7 @@ impl Target {
                 self.attempt(address, tokio_postgres::config::SslMode::Disable)
                     .await?
             }
-            // libpq's order for the two modes that would rather have it the other way than not at all.
+            // `allow` and `prefer` fall back to the other kind of connection, in the same order as in libpq.
             SslMode::Allow => match self
                 .attempt(address, tokio_postgres::config::SslMode::Disable)
                 .await
@@ -293,7 +293,7 @@ impl Target {
             return String::new();
         }
         let limit = self.statement_limit.map_or(0, |limit| limit.as_millis());
-        // A replication connection belongs to no database, whose owner could have set anything.
+        // A replication connection has no database, so there are no settings of a database owner to override.
         match self.replication {
             true => format!("-c statement_timeout={limit}"),
             false => session_settings::options(&[("statement_timeout", &limit.to_string())]),
@@ -301,7 +301,7 @@ impl Target {
     }
 }
 
-/// The default user of libpq, as far as this process has a name.
+/// libpq's default user: the name of this process's user, if it has one.
 pub(super) fn operating_system_user() -> Option<String> {
     let uid = rustix::process::geteuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -312,7 +312,7 @@ pub(super) fn operating_system_user() -> Option<String> {
     })
 }
 
-/// Moves a connection's bytes until either side closes it; the client reports what went wrong.
+/// Drives a connection until either side closes it. Errors are reported through the client.
 async fn drive<T>(connection: tokio_postgres::Connection<Replication<Box<dyn Stream>>, T>)
 where
     T: tokio_postgres::tls::TlsStream + Unpin,
@@ -325,32 +325,32 @@ where
 /// Why a statement has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// Nobody listens there, or the network is broken.
+    /// Nothing listens at the address, or the network is broken.
     #[error("cannot connect to PostgreSQL: {0}")]
     Connect(#[from] std::io::Error),
     /// TLS is not possible as configured.
     #[error("cannot connect to PostgreSQL: {0}")]
     Tls(#[from] TlsError),
-    /// The server said no, or the connection broke.
+    /// The server returned an error, or the connection broke.
     #[error("{}", describe(.0))]
     Postgres(#[from] tokio_postgres::Error),
-    /// No answer in time.
+    /// The server did not answer in time.
     #[error("PostgreSQL did not answer in time ({0})")]
     Timeout(&'static str),
-    /// A primary was asked for.
+    /// A primary was required, but the server is in recovery.
     #[error("the server is in recovery and accepts no writes")]
     ReadOnly,
-    /// The data there are not the ones that were asked for.
+    /// The server has another system identifier than the required one.
     #[error(
         "another cluster's server has this address: its system identifier is {found}, not {wanted}"
     )]
     OtherSystem {
-        /// What the server says.
+        /// The server's system identifier.
         found: SystemId,
-        /// What this cluster's data have.
+        /// This cluster's system identifier.
         wanted: SystemId,
     },
-    /// An answer that is not as documented.
+    /// The server's answer does not have the documented form.
     #[error("unexpected answer from PostgreSQL: {0}")]
     Unexpected(String),
 }
@@ -364,7 +364,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
 }
 
 impl SqlError {
-    /// What the server itself advises.
+    /// The hint in the server's error message, if there is one.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         match self {
@@ -387,20 +387,20 @@ impl SqlError {
         }
     }
 
-    /// The server is starting, stopping or in recovery without hot standby: it is there, and refuses everybody.
+    /// Whether the server runs but refuses all connections, because it is starting, stopping, or in recovery without hot standby.
     #[must_use]
     pub fn is_not_yet(&self) -> bool {
         self.code() == Some("57P03")
     }
 
-    /// Cancelled by the statement timeout.
+    /// Whether the statement was cancelled, as by the statement timeout.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.code() == Some("57014")
     }
 
-    /// The server did not say anything, or only that it cannot now. Anything else is an answer, although perhaps not the wanted one: it is
-    /// well enough to refuse a password.
+    /// Whether the server did not answer, or answered only that it cannot serve at present. Any other error counts as an answer: a server that
+    /// rejects a password is responsive.
     #[must_use]
     pub fn is_silence(&self) -> bool {
         match self {
@@ -432,7 +432,7 @@ impl SqlError {
         }
     }
 
-    /// Whether a new connection could do better: the statement itself was not at fault.
+    /// Whether the connection failed rather than the statement, so that a new connection might succeed.
     #[must_use]
     pub fn is_connection(&self) -> bool {
         match self {
@@ -448,7 +448,7 @@ impl SqlError {
         }
     }
 
-    /// The server does not let this user in this way.
+    /// Whether the server rejected the user's authentication on this kind of connection.
     fn is_refusal(&self) -> bool {
         self.code().is_some_and(|code| code.starts_with("28"))
     }
@@ -464,11 +464,11 @@ impl SqlError {
 }
 
 pub struct Session {
-    /// Why it does not go the configured way.
+    /// Why the server refused the configured address, if this session uses the fallback.
     refused: Option<SqlError>,
     client: Client,
     driver: JoinHandle<()>,
-    /// How long an answer is waited for.
+    /// The client-side timeout for an answer.
     limit: Option<Duration>,
 }
 
@@ -483,20 +483,20 @@ impl Drop for Session {
 pub struct SystemIdentity {
     /// The database system identifier.
     pub system_id: SystemId,
-    /// The current timeline; of a standby, the one it replays.
+    /// The current timeline. On a standby, the one that it replays.
     pub timeline: Timeline,
-    /// The flush position; of a standby, what it has received.
+    /// The flush position. On a standby, the position that it has received.
     pub position: Lsn,
 }
 
-/// One line of a timeline's history: up to where an ancestor belongs to it.
+/// One line of a timeline's history: an ancestor timeline and where it was left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ancestor {
     /// The ancestor.
     pub timeline: Timeline,
     /// Where its successor branched off.
     pub switch: Lsn,
-    /// PostgreSQL's remark.
+    /// The reason that PostgreSQL recorded for the switch.
     pub reason: String,
 }
 
@@ -510,19 +510,19 @@ impl Session {
         }
     }
 
-    /// The driver's client, for what has no function here.
+    /// The driver's client, for operations that have no method here.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Why the server refuses the configured way to it, if this session had to take another.
+    /// Why the server refused the configured address, if this session uses the fallback.
     #[must_use]
     pub fn refused(&self) -> Option<&SqlError> {
         self.refused.as_ref()
     }
 
-    /// The connection is known to be broken.
+    /// Whether the connection is known to be closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
@@ -541,10 +541,10 @@ impl Session {
         }
     }
 
-    /// Rows of one statement with parameters.
+    /// Runs one statement with parameters and returns its rows.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The statement fails or times out, or the connection breaks.
     pub async fn query(
         &self,
         statement: &str,
@@ -553,10 +553,10 @@ impl Session {
         self.limited(self.client.query(statement, parameters)).await
     }
 
-    /// The only row of one statement.
+    /// Runs one statement and returns its only row.
     ///
     /// # Errors
-    /// [`SqlError`]; not exactly one row is one.
+    /// Fails like [`Session::query`], and also if the result does not have exactly one row.
     pub async fn query_one(
         &self,
         statement: &str,
@@ -566,10 +566,10 @@ impl Session {
             .await
     }
 
-    /// Rows of text of statements without parameters; the only form a replication connection has.
+    /// Runs statements without parameters and returns their rows as text. A replication connection supports only this simple query protocol.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// A statement fails or times out, or the connection breaks.
     pub async fn simple(&self, statements: &str) -> Result<Vec<Vec<Option<String>>>, SqlError> {
         let messages = self.limited(self.client.simple_query(statements)).await?;
         let rows = messages.into_iter().filter_map(|message| match message {
@@ -586,7 +586,7 @@ impl Session {
     /// Runs statements without looking at their rows.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// A statement fails or times out, or the connection breaks.
     pub async fn execute(&self, statements: &str) -> Result<(), SqlError> {
         self.limited(self.client.batch_execute(statements)).await
     }
@@ -594,7 +594,7 @@ impl Session {
     /// The server's version.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The query fails, or its result is not a version number.
     pub async fn version(&self) -> Result<PgVersion, SqlError> {
         let text = self.single("SHOW server_version_num").await?;
         text.parse()
@@ -605,23 +605,23 @@ impl Session {
     /// Whether the server is in recovery.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The query fails.
     pub async fn is_in_recovery(&self) -> Result<bool, SqlError> {
         Ok(self.single("SELECT pg_catalog.pg_is_in_recovery()").await? == "t")
     }
 
-    /// Whether the server is in recovery, on a replication connection, which knows no functions. PostgreSQL tells it from 14 on.
+    /// Whether the server is in recovery, for a replication connection, which cannot call functions. Requires PostgreSQL 14 or later.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The query fails.
     pub async fn replicates_in_recovery(&self) -> Result<bool, SqlError> {
         Ok(self.single("SHOW in_hot_standby").await? == "on")
     }
 
-    /// The identifier of the server's data; `None`: it does not say, as releases before 9.6.
+    /// The server's system identifier, or `None` if the function for it is missing (before 9.6) or this role may not call it.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The query fails for another reason.
     pub async fn system_id(&self) -> Result<Option<SystemId>, SqlError> {
         let asked = self
             .single("SELECT system_identifier FROM pg_catalog.pg_control_system()")
@@ -642,10 +642,10 @@ impl Session {
             .ok_or_else(|| SqlError::Unexpected(format!("{statement}: no value")))
     }
 
-    /// `CHECKPOINT`, on this connection: open it without a statement limit. From 19 on unlogged relations are flushed too.
+    /// Runs `CHECKPOINT`, for which the session should have no statement limit. From 19 on, unlogged relations are flushed too.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The statement fails.
     pub async fn checkpoint(&self, version: PgVersion) -> Result<(), SqlError> {
         let statement = if version.at_least(19) {
             "CHECKPOINT (FLUSH_UNLOGGED)"
@@ -655,10 +655,10 @@ impl Session {
         self.execute(statement).await
     }
 
-    /// Ends every client backend but this one. Returns how many were told.
+    /// Ends every client backend except this one. Returns how many were signalled.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The query fails.
     pub async fn terminate_clients(&self) -> Result<usize, SqlError> {
         // `backend_type` exists from 10 on; before, only clients have rows there besides the WAL senders.
         let statement = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity a \
@@ -671,7 +671,7 @@ impl Session {
     /// `IDENTIFY_SYSTEM`, on a replication connection.
     ///
     /// # Errors
-    /// [`SqlError`].
+    /// The command fails, or its result cannot be parsed.
     pub async fn identify_system(&self) -> Result<SystemIdentity, SqlError> {
         let rows = self.simple("IDENTIFY_SYSTEM").await?;
         let row = rows.first().map(Vec::as_slice);
@@ -691,9 +691,9 @@ impl Session {
     /// `TIMELINE_HISTORY`, on a replication connection: the ancestors of a timeline, oldest first.
     ///
     /// # Errors
-    /// [`SqlError`]; the server not having the file is one (SQLSTATE 58P01).
+    /// The command fails, for example because the server does not have the history file (SQLSTATE 58P01).
     pub async fn timeline_history(&self, timeline: Timeline) -> Result<Vec<Ancestor>, SqlError> {
-        // The first timeline has no ancestors and no file: the question would leave an error in the server's log.
+        // The first timeline has no ancestors and no history file. Asking for it would leave an error in the server's log.
         if timeline <= Timeline(1) {
             return Ok(Vec::new());
         }
@@ -708,7 +708,7 @@ impl Session {
     }
 }
 
-/// Understands a timeline history file; lines that are none of its entries are skipped, as PostgreSQL skips comments.
+/// Parses a timeline history file. Lines that are not entries are skipped, as PostgreSQL skips comments.
 #[must_use]
 pub fn parse_history(content: &str) -> Vec<Ancestor> {
     content

@@ -1,9 +1,8 @@
-//! Stopping a server: one signal, then waiting for events, with a ladder of harder signals when a deadline passes
-//! (spec §4.1, ha.md §7.2).
+//! Stops a server. It sends one signal, waits for events, and escalates to harder signals when a deadline passes (spec §4.1, ha.md §7.2).
 //!
-//! It reports two moments the caller may act on before the postmaster has gone: the safe point (no client can get a commit
-//! acknowledged any more) and the shutdown checkpoint (the end of this primary's history is known). It never returns
-//! success while any process of the server is left.
+//! It reports two moments at which the caller may act before the postmaster has exited. At the safe point, no client can get a commit acknowledged
+//! any more. At the shutdown checkpoint, the end of this primary's history is known. A stop never returns success while any process of the server is
+//! left.
 
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::consumers::Consumers;
 use crate::types::{Lsn, PgVersion};
 
-/// How hard to stop.
+/// PostgreSQL's shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Wait for the clients (SIGTERM).
@@ -32,7 +31,7 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// As `pg_ctl` calls it.
+    /// The mode's name in `pg_ctl`.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -51,10 +50,10 @@ impl Mode {
     }
 }
 
-/// What the caller does at the moments a stop passes. The stop goes on only after a hook has returned.
+/// The caller's callbacks for the stages of a stop. The stop continues only after a hook has returned.
 #[async_trait(?Send)]
 pub trait Hooks: Send {
-    /// The server is told right after this. Returns the consumers of logical slots that are disconnected if the stop waits for them.
+    /// Called right before the server is signalled. Returns the consumers of logical slots to disconnect if the stop waits for them.
     async fn before_signal(&mut self) -> Consumers {
         Consumers::default()
     }
@@ -64,12 +63,12 @@ pub trait Hooks: Send {
         CLIENTS_LIMIT
     }
 
-    /// Every client backend has ended and none can start: nothing is acknowledged any more. Called once, also when there was
+    /// Called when every client backend has ended and none can start, so no more commits are acknowledged. It is called once, even if there was
     /// nothing to stop.
     async fn safepoint(&mut self) {}
 
-    /// The control file says "shut down": the shutdown checkpoint is written and the postmaster is waiting for its WAL
-    /// senders and archiver, or has just gone. Called at most once and only for a primary stopped smart or fast.
+    /// Called when the control file says "shut down". The shutdown checkpoint is then written, and the postmaster is waiting for its WAL senders and
+    /// archiver, or has just exited. It is called at most once, and only for a smart or fast stop of a primary.
     async fn shut_down(&mut self, _control: &ControlData) {}
 }
 
@@ -79,7 +78,7 @@ impl Hooks for () {}
 /// How a stop ended. In every case no process of the server is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stopped {
-    /// In the mode that was asked for.
+    /// The server stopped in the requested mode.
     AsAsked,
     /// The server stopped only after SIGQUIT.
     Immediate,
@@ -88,7 +87,7 @@ pub enum Stopped {
 }
 
 impl Stopped {
-    /// What a log line about it adds.
+    /// The suffix for a log line about this stop.
     #[must_use]
     pub fn detour(self) -> &'static str {
         match self {
@@ -108,26 +107,27 @@ pub struct StopError {
     pub source: std::io::Error,
 }
 
-/// How long an immediate stop may take if its caller does not say. PostgreSQL needs milliseconds for it; a postmaster that hangs, or is
-/// not through with its start, hears nothing at all, and its clients go on meanwhile.
+/// The default timeout of an immediate stop. PostgreSQL needs only milliseconds for it. But a postmaster that hangs, or has not finished starting,
+/// does not react to the signal, and its clients keep working meanwhile.
 const IMMEDIATE_LIMIT: Duration = Duration::from_secs(1);
 
-/// Every client is told to end its session at once in a fast stop. One that hangs (a file system that does not answer, an extension that never
-/// looks up) would keep the others without a server for ever; a checkpoint after that may take as long as it has to.
+/// The default time that clients have to exit in a fast stop, which tells them all to do so at once. A backend that hangs (on a file system, or in an
+/// extension that never checks for interrupts) would otherwise leave the other clients without a server for ever. The checkpoint that follows is not
+/// subject to this limit.
 const CLIENTS_LIMIT: Duration = Duration::from_secs(60);
 
-/// A shutdown counts as stalled when so many looks in a row, at this interval, find nothing at work.
+/// A shutdown counts as stalled when this many consecutive checks, [`STALLED_INTERVAL`] apart, find no activity.
 const STALLED_LOOKS: u32 = 10;
 const STALLED_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Stops a postmaster. `rung` bounds the mode that is asked for; then an immediate stop has a second, or the same if that is less, and what
-/// is left is killed. `None` waits for a smart stop as long as it takes, for a fast one unless a client hangs, and for an immediate one a second.
+/// Stops a postmaster. `rung` is the timeout for the requested mode. After it, an immediate stop gets a second, or `rung` if that is less, and what
+/// is left is killed. With `None`, a smart stop has no timeout, a fast stop has none unless a client hangs, and an immediate stop gets a second.
 ///
-/// The time a hook takes counts for its rung, and a hook is dropped when the rung ends; a hook that must not be interrupted
-/// hands its work to a task. Dropping the future leaves the server stopping.
+/// The time spent in hooks counts towards `rung`, and a hook is dropped when that timeout ends. A hook that must not be interrupted hands its work to
+/// a task. If the future is dropped, the server goes on stopping.
 ///
 /// # Errors
-/// The postmaster may not be signalled; nothing has happened then.
+/// Signalling the postmaster is not permitted. The server is then unaffected.
 pub async fn stop(
     settings: &Settings,
     postmaster: &Postmaster,
@@ -142,7 +142,7 @@ pub async fn stop(
             source,
         })
     };
-    // A server that is still starting may have the last shutdown in its control file.
+    // The control file of a server that is still starting may still show the previous shutdown.
     let old_shutdown = match mode {
         Mode::Immediate => None,
         Mode::Smart | Mode::Fast => control::read(settings)
@@ -193,11 +193,11 @@ pub async fn stop(
     Ok(how)
 }
 
-/// Writes a checkpoint, so that the one the shutdown itself has to write is short (spec §4.1 step 2). The clients are served
-/// meanwhile. A failure is no reason not to stop.
+/// Runs a checkpoint, so that the shutdown checkpoint is short (spec §4.1 step 2). Clients are served meanwhile. The caller should stop the server
+/// even if this fails.
 ///
 /// # Errors
-/// The server refuses, or `limit` has passed (the checkpoint then goes on in the server).
+/// The connection or the statement fails, or `limit` has passed. In the last case the checkpoint goes on in the server.
 pub async fn checkpoint_first(
     settings: &Settings,
     version: PgVersion,
@@ -218,8 +218,8 @@ pub async fn checkpoint_first(
     }
 }
 
-/// What is left of a server whose postmaster has ended, by itself or by us: waits a moment for its processes to notice, then
-/// kills them. Returns when none is left; only then the node has stopped accepting writes.
+/// Ends the processes that are left after the postmaster has exited or was killed. It gives them a moment to notice, and then kills them. Returns
+/// when none is left. Only then has the node stopped accepting writes.
 pub async fn bury(settings: &Settings) {
     let left = process::survivors(settings);
     if left.is_empty() {
@@ -250,15 +250,16 @@ pub async fn bury(settings: &Settings) {
 }
 
 struct Progress {
-    /// The hook has been called.
+    /// [`Hooks::safepoint`] has been called.
     safepoint: bool,
     /// The shutdown checkpoint the control file showed before the signal.
     old_shutdown: Option<Lsn>,
-    /// Who is sent changes from logical slots.
+    /// The consumers of logical slots, from [`Hooks::before_signal`].
     consumers: Consumers,
 }
 
-/// The first rung: safe point, shutdown checkpoint, exit. `false`: a client does not go, or the shutdown has stalled.
+/// Follows a stop in the requested mode through the safe point and the shutdown checkpoint to the exit. Returns `false` if a client does not exit or
+/// the shutdown has stalled.
 async fn step(
     settings: &Settings,
     postmaster: &Postmaster,
@@ -301,7 +302,7 @@ async fn stalled(settings: &Settings, postmaster: &Postmaster) {
     }
 }
 
-/// Whether nothing is left but the processes that end last, and all of them sleep. Clients that are being turned away do not count.
+/// Whether only the processes that exit last are left, and all of them sleep. Clients that are being rejected do not count.
 fn has_only_idle_helpers(postmaster: &Postmaster) -> bool {
     let cluster_name = cluster_name(postmaster);
     postmaster.children().iter().all(|child| {
@@ -312,7 +313,7 @@ fn has_only_idle_helpers(postmaster: &Postmaster) -> bool {
     })
 }
 
-/// From the last client's end to the server's.
+/// Follows the stop from the last client's exit to the postmaster's, and calls the hooks.
 async fn shut_down(
     settings: &Settings,
     postmaster: &Postmaster,
@@ -321,7 +322,7 @@ async fn shut_down(
     progress: &mut Progress,
 ) {
     if postmaster.is_alive() {
-        // A dead postmaster proves nothing about its children: then the safe point comes after they are buried.
+        // Only with a live postmaster are its clients known to be gone. Otherwise the safe point comes after `bury` has ended them.
         progress.safepoint = true;
         hooks.safepoint().await;
     }
@@ -329,7 +330,7 @@ async fn shut_down(
         && let Some(control) = written_down(settings, postmaster, progress.old_shutdown).await
     {
         if !progress.safepoint {
-            // It was faster than we could look. A checkpointer that got this far has outlived every client.
+            // The postmaster exited before the check above. But the shutdown checkpoint is written only after every client has exited.
             progress.safepoint = true;
             hooks.safepoint().await;
         }
@@ -338,13 +339,13 @@ async fn shut_down(
     postmaster.exited().await;
 }
 
-/// Waits until the postmaster has taken notice of the signal: before that it may still accept a client.
+/// Waits until the postmaster has reacted to the signal. Until then it may still accept a client.
 async fn heard(settings: &Settings, postmaster: &Postmaster) {
     let mut watch = Watch::new(&settings.data_dir, Duration::from_millis(10));
     while postmaster.is_alive() {
         match PidFile::read(&settings.data_dir).map(|file| file.status) {
             Some(Some(Status::Stopping)) | None => return,
-            // Before 10 it leaves no sign; one more turn is all there is to give.
+            // Before PostgreSQL 10 the file has no status, so just wait one more interval.
             Some(None) => return watch.changed().await,
             Some(Some(_)) => {}
         }
@@ -355,8 +356,8 @@ async fn heard(settings: &Settings, postmaster: &Postmaster) {
     }
 }
 
-/// Waits until the control file says "shut down" and returns it; `None` when there will be no such moment: a standby, or the
-/// postmaster ended otherwise.
+/// Waits until the control file says "shut down" and returns it. Returns `None` if that will not happen, because the server is a standby or the
+/// postmaster ended in another way.
 async fn written_down(
     settings: &Settings,
     postmaster: &Postmaster,
@@ -364,7 +365,7 @@ async fn written_down(
 ) -> Option<ControlData> {
     let mut watch = control::watch(settings);
     loop {
-        // Asked before the file is read: what a dead postmaster wrote is final.
+        // Check this before reading the file, so that the file is final if the postmaster is dead.
         let alive = postmaster.is_alive();
         if let Ok(control) = control::read(settings).await {
             match control.state {
@@ -406,7 +407,7 @@ pub async fn clients_gone(postmaster: &Postmaster) {
     }
 }
 
-/// `cluster_name` as the agent passed it on the command line; it is part of every title.
+/// The `cluster_name` that the agent passed on the command line. It is part of every process title.
 fn cluster_name(postmaster: &Postmaster) -> Option<String> {
     let line = postmaster.command_line()?;
     line.split('\0')
@@ -414,7 +415,7 @@ fn cluster_name(postmaster: &Postmaster) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Titles that are complete: nothing but a remark about progress can follow.
+/// The titles of auxiliary processes that can be followed only by a progress note.
 const AUXILIARY: [&str; 20] = [
     "archiver",
     "startup",
@@ -438,7 +439,7 @@ const AUXILIARY: [&str; 20] = [
     "datachecksums worker",
 ];
 
-/// Auxiliary titles that go on with a name.
+/// The titles of auxiliary processes that continue with a name.
 const AUXILIARY_WITH_NAME: [&str; 9] = [
     "autovacuum worker",
     "bgworker:",
@@ -451,8 +452,8 @@ const AUXILIARY_WITH_NAME: [&str; 9] = [
     "checkpointer process",
 ];
 
-/// Whether a child of the postmaster serves a client, by its title (spec §4.1 step 6). Anything unknown does: a child that has
-/// not set its title yet may be about to.
+/// Whether a child of the postmaster serves a client, judging by its title (spec §4.1 step 6). An unknown title counts as a client, because a child
+/// that has not set its title yet may be about to serve one.
 fn is_client(title: &str, cluster_name: Option<&str>) -> bool {
     let title = title.trim_end_matches(['\0', ' ']);
     let Some(rest) = title.strip_prefix("postgres: ") else {

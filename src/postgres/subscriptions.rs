@@ -1,21 +1,21 @@
-//! Subscriptions of a copy. The publisher knows a subscriber by its replication slot, and hands each change out once: what a copy takes never
-//! reaches the original. So a copy takes nothing until somebody says so, as after `pg_dump`, whose subscriptions are disabled as well
-//! (PostgreSQL documentation, pg_dump, "Notes").
+//! Disables the subscriptions of a copied cluster. The publisher identifies a subscriber by its replication slot and sends each change once, so a
+//! change that the copy consumes never reaches the original. The copy therefore consumes nothing until an operator enables it. `pg_dump` disables
+//! subscriptions too (PostgreSQL documentation, pg_dump, "Notes").
 
 use tokio_postgres::Row;
 
 use crate::postgres::sql::{Session, SqlError};
 use crate::types::PgVersion;
 
-/// Keeps a server from running its subscriptions, until it is started without this.
+/// A setting that keeps a server from running its subscriptions, until it is started without it.
 pub const NO_WORKERS: &str = "max_logical_replication_workers=0";
 
-/// The row itself: the command works in the subscription's own database only, and calls event triggers there.
+/// Updates the catalogue directly, because `ALTER SUBSCRIPTION` works only in the subscription's own database and fires event triggers there.
 const DISABLE: &str =
     "UPDATE pg_catalog.pg_subscription AS s SET subenabled = false FROM pg_catalog.pg_database AS d
     WHERE s.subenabled AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text";
 
-/// Whether a server of this version has any.
+/// Whether this release supports subscriptions.
 #[must_use]
 pub fn exist(version: PgVersion) -> bool {
     version.at_least(10)
@@ -28,7 +28,7 @@ const ENABLED: &str =
 /// Names the subscriptions that are enabled, with their databases.
 ///
 /// # Errors
-/// [`SqlError`].
+/// The query fails.
 pub async fn enabled(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
     match exist(version) {
         true => Ok(names(&session.query(ENABLED, &[]).await?)),
@@ -42,10 +42,10 @@ fn names(rows: &[Row]) -> Vec<String> {
         .collect()
 }
 
-/// Disables all of them, on a server that runs with [`NO_WORKERS`]. Those that were enabled, for people.
+/// Disables all subscriptions, on a server that runs with [`NO_WORKERS`]. Returns the names of those that were enabled, for display.
 ///
 /// # Errors
-/// They are as they were.
+/// The statement fails. The subscriptions are then unchanged.
 pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
     if !exist(version) {
         return Ok(Vec::new());

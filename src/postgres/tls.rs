@@ -1,8 +1,8 @@
-//! TLS towards a PostgreSQL server with libpq's meaning of `sslmode` (spec/configuration.md §3.3).
+//! TLS for connections to a PostgreSQL server, with libpq's meaning of `sslmode` (spec/configuration.md §3.3).
 //!
-//! `verify-full` checks the chain and the name, `verify-ca` the chain, `require` and `prefer` only what a given root
-//! certificate allows (as libpq does), else nothing. Certificates are read anew for each connection, so a renewed file is
-//! used at once. Not supported: channel binding to the certificate.
+//! `verify-full` checks the chain and the name, and `verify-ca` only the chain. `require` checks the chain if a root certificate is given, as libpq
+//! does. `prefer` and `allow` check nothing. Certificates are read again for each connection, so a renewed file is used at once. Channel binding to
+//! the certificate is not supported.
 
 use std::fs;
 use std::io;
@@ -37,10 +37,10 @@ pub enum SslMode {
 }
 
 impl SslMode {
-    /// The mode credentials ask for; `prefer` if they do not say.
+    /// The `sslmode` of these credentials, or `prefer` if they have none.
     ///
     /// # Errors
-    /// An unknown word.
+    /// The value is not a known mode.
     pub fn of(credentials: &Credentials) -> Result<SslMode, TlsError> {
         match credentials.sslmode.as_deref() {
             Some("disable") => Ok(SslMode::Disable),
@@ -60,15 +60,15 @@ pub enum TlsError {
     /// An unknown `sslmode`.
     #[error("sslmode {0:?} is not one of disable, allow, prefer, require, verify-ca, verify-full")]
     Mode(String),
-    /// A file is missing or not what it should be.
+    /// A file is missing or invalid.
     #[error("{setting} {path:?}: {reason}")]
     File {
-        /// Which setting names it.
+        /// The setting that names the file.
         setting: &'static str,
         path: String,
         reason: String,
     },
-    /// Something this program cannot do.
+    /// The settings ask for something that is not supported.
     #[error("{0}")]
     Unsupported(&'static str),
     /// The TLS library refuses the combination.
@@ -88,7 +88,7 @@ fn file_error(setting: &'static str, path: &str, reason: impl std::fmt::Display)
     }
 }
 
-/// A file's fault, told of the setting that names it.
+/// Converts an error about a PEM file into one that names its setting.
 fn naming(setting: &'static str, path: &str) -> impl Fn(pem::TlsError) -> TlsError {
     move |error| file_error(setting, path, error.detail)
 }
@@ -115,7 +115,7 @@ fn revocations(
     Ok(found)
 }
 
-/// What one connection needs to speak TLS.
+/// The TLS configuration and server name for one connection.
 #[derive(Clone)]
 pub(super) struct Connector {
     config: Arc<ClientConfig>,
@@ -163,7 +163,7 @@ impl Connector {
     }
 }
 
-/// Checks a server's certificate as far as the mode asks.
+/// A verifier that checks a server's certificate as strictly as the mode requires.
 fn verifier(
     credentials: &Credentials,
     mode: SslMode,
@@ -187,7 +187,7 @@ fn verifier(
     let chain: Arc<dyn ServerCertVerifier> = if revocations.is_empty() {
         server_verifier(roots, Arc::clone(provider)).map_err(library)?
     } else {
-        // An authority's own certificate is believed without a chain in which a revocation would show: not here.
+        // Do not use `server_verifier` here. It accepts a CA's own certificate without building a chain, so it would miss a revocation.
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
             .with_crls(revocations)
             .allow_unknown_revocation_status()
@@ -200,7 +200,7 @@ fn verifier(
     })
 }
 
-/// A TLS session inside a connection, with the startup message inside the session.
+/// A TLS session on a connection. [`Replication`] wraps it again, because the startup message is sent inside the session.
 pub(super) struct Session<S>(Replication<tokio_rustls::client::TlsStream<S>>);
 
 impl<S> TlsConnect<Replication<S>> for Connector

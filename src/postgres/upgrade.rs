@@ -1,8 +1,8 @@
-//! To another major version in place: PostgreSQL's own `pg_upgrade` makes a new data directory beside the present one, whose tables are hard
-//! links to those of the present one, so that it takes seconds for any amount of data.
+//! Upgrades to another major version in place. `pg_upgrade` creates a new data directory next to the current one, with hard links to the current
+//! table files, so it takes seconds for any amount of data.
 //!
-//! It comes in two halves. Everything that can be known beforehand is found out while clients are served ([`Preparation`]); with the server
-//! stopped, only the links are made ([`Prepared::link`]). Until a server has been started on the new directory, there is a way back ([`marks`]).
+//! There are two phases. Everything that can be checked in advance is checked while clients are served ([`Preparation`]). With the server stopped,
+//! only the links are made ([`Prepared::link`]). The upgrade can be reverted until a server has been started on the new directory ([`marks`]).
 
 pub mod carry;
 pub mod marks;
@@ -38,25 +38,26 @@ use crate::types::PgVersion;
 
 use sorting::Resort;
 
-/// The configuration of both servers while they are upgraded, and who may connect to them, in the working directory.
+/// The configuration file of both servers during the upgrade. Like the access file [`ACCESS`], it is in the working directory.
 const CONFIGURATION: &str = "upgrade.conf";
 const ACCESS: &str = "access.conf";
-/// What [`Prepared`] is, for whoever stops the server.
+/// The file that passes [`Prepared`] to the job that stops the server.
 const PREPARED: &str = "prepared.json";
-/// Why it came to nothing.
+/// The file that holds the reason why the upgrade failed.
 const FAILURE: &str = "failure";
-/// How both servers are told. Relative to where they are started: the option goes through a shell, and a path may have any character.
+/// The options that point both servers to their configuration. The paths are relative to the working directory, because the options go through a
+/// shell and an absolute path may contain any character.
 const OPTIONS: &str = "-c config_file=upgrade.conf -c hba_file=access.conf";
 
-/// What both servers take from the present one. Extensions may insist on being loaded at the start, and a large schema needs as many locks as
-/// there are tables.
+/// Reads the settings that both servers take from the running one. Extensions may need to be preloaded, and a large schema needs as many locks as it
+/// has tables.
 const SHARED: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
     'shared_preload_libraries', 'max_connections', 'max_locks_per_transaction', 'max_worker_processes', 'max_wal_senders',
     'max_replication_slots', 'max_prepared_transactions', 'wal_level')";
 
-/// The role that made the cluster: `pg_upgrade` must be that one.
+/// Finds the bootstrap superuser, as which `pg_upgrade` must connect.
 const FOUNDER: &str = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE oid = 10";
-/// The database that nobody changes: what the cluster was made with. Its columns differ from major to major.
+/// Reads the row of `template0`, which is never changed and so shows the cluster's initdb options. The columns differ between major versions.
 const TEMPLATE: &str =
     "SELECT pg_catalog.to_jsonb(d)::text, pg_catalog.pg_encoding_to_char(d.encoding)::text
     FROM pg_catalog.pg_database AS d WHERE datname = 'template0'";
@@ -64,22 +65,22 @@ const TEMPLATE: &str =
 /// How many lines of a report of `pg_upgrade` are shown.
 const LINES: usize = 20;
 
-/// Why the data cannot get another major version.
+/// Why the data cannot be upgraded.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    /// In the words of `pg_upgrade`.
+    /// `pg_upgrade` or the new server failed with this message.
     #[error("{0}")]
     Refused(String),
-    /// A setting in files that are not in the data directory.
+    /// The new major version rejects the configuration, for example a setting in a file outside the data directory.
     #[error("PostgreSQL {major} does not take the configuration in {}: {reason}", path.display())]
     Configuration {
-        /// The other major.
+        /// The new major version.
         major: String,
         path: PathBuf,
-        /// In the program's words.
+        /// PostgreSQL's error message.
         reason: String,
     },
-    /// The new directory could not take the place of the present one.
+    /// The new directory could not replace the current one.
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     /// A file could not be read or written.
@@ -91,7 +92,7 @@ pub enum UpgradeError {
     /// A program could not be run, or failed.
     #[error(transparent)]
     Tool(#[from] ToolError),
-    /// The server did not say what it is.
+    /// A connection or a query failed.
     #[error("cannot ask PostgreSQL: {0}")]
     Sql(#[from] SqlError),
     /// The server's control file could not be read.
@@ -99,30 +100,30 @@ pub enum UpgradeError {
     Control(#[from] ControlError),
 }
 
-/// Where both directories' programs are, and who they are run by.
+/// The inputs for preparing an upgrade: the current server, and the binaries of both versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preparation {
-    /// The present server.
+    /// The settings of the current server.
     pub settings: Settings,
     pub old_programs: PathBuf,
     /// The programs of the new major version.
     pub new_programs: PathBuf,
-    /// Which one that is.
+    /// The new major version.
     pub to: PgVersion,
 }
 
-/// What an upgrade will not take along.
+/// The problems that the preparation has found, which do not prevent the upgrade from being tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Foreseen {
-    /// Settings that the other major does not know.
+    /// Settings that the new major version does not have.
     pub gone: Vec<String>,
-    /// What it does not take of the schema, in its words: most likely `pg_upgrade` will fail for it.
+    /// The new version's errors when it restored the schema. `pg_upgrade` will most likely fail because of them.
     pub refused: Vec<String>,
-    /// What it sorts otherwise, and is built anew while nobody can write.
+    /// What the new version sorts differently. These indexes are rebuilt while no client can write.
     pub resorted: Vec<Stale>,
 }
 
-/// A new data directory that lacks nothing but the data.
+/// A prepared upgrade, whose new data directory lacks only the data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
     old_programs: PathBuf,
@@ -132,7 +133,7 @@ pub struct Prepared {
     sorting: Vec<Resort>,
 }
 
-/// Where the programs work and leave their reports.
+/// The working directory of the upgrade's programs, where they leave their reports.
 fn workplace(data_dir: &Path) -> PathBuf {
     with_suffix(&Occasion::Upgrade.grows(data_dir), ".work")
 }
@@ -140,7 +141,7 @@ fn workplace(data_dir: &Path) -> PathBuf {
 /// Ends an upgrade that was not completed, and removes what is left of it.
 ///
 /// # Errors
-/// Something of it is still there.
+/// A leftover could not be removed, or the old control file could not be restored.
 pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
     end(data_dir).await;
     marks::revive(data_dir)?;
@@ -148,10 +149,10 @@ pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
     Occasion::Upgrade.clear(data_dir)
 }
 
-/// Removes what was replaced by upgraded data, once those are in use.
+/// Removes the old data directory and the working directory, once the upgraded data are in use.
 ///
 /// # Errors
-/// It is still there.
+/// A directory could not be removed.
 pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     if marks::is_unused(data_dir) {
         return Ok(());
@@ -163,7 +164,7 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     )
 }
 
-/// Ends the programs of an upgrade and their servers: an agent that was killed could not.
+/// Kills the programs of an upgrade and their servers, which a killed agent may have left running.
 async fn end(data_dir: &Path) {
     let places = [workplace(data_dir), Occasion::Upgrade.grows(data_dir)];
     let [Ok(work), Ok(new), Ok(old)] =
@@ -174,7 +175,7 @@ async fn end(data_dir: &Path) {
     let belongs = |process: &Process| {
         let place = fs::read_link(format!("/proc/{}/cwd", process.pid()));
         place.is_ok_and(|place| {
-            // The old server is told its configuration in the same way.
+            // In the old directory, only a server started with the upgrade's configuration file belongs to the upgrade.
             let is_told = || {
                 process
                     .command_line()
@@ -191,7 +192,7 @@ async fn end(data_dir: &Path) {
 }
 
 impl Preparation {
-    /// The other major's programs.
+    /// The settings for running the new version's binaries on `data_dir`.
     fn new_settings(&self, data_dir: PathBuf) -> Settings {
         Settings {
             config_dir: match self.settings.config_dir == self.settings.data_dir {
@@ -204,10 +205,10 @@ impl Preparation {
         }
     }
 
-    /// Makes the new data directory and has `pg_upgrade` look at the running server.
+    /// Creates the new data directory, and runs `pg_upgrade --check` against the running server.
     ///
     /// # Errors
-    /// [`UpgradeError`]; what is there then is for [`abandon`].
+    /// A step fails, or `pg_upgrade` refuses the upgrade. Call [`abandon`] to remove what is left.
     pub async fn prepare(&self) -> Result<Foreseen, UpgradeError> {
         let data_dir = &self.settings.data_dir;
         abandon(data_dir).await?;
@@ -231,7 +232,7 @@ impl Preparation {
         let empty = self.new_settings(new.clone());
         let rehearsed = rehearsal::rehearse(&self.settings, &empty, &work, version).await?;
         let (sorting, resorted) = rehearsed.sorting;
-        // `pg_upgrade` wants an empty one.
+        // `pg_upgrade` needs an empty cluster, and the rehearsal has filled this one.
         Occasion::Upgrade.begin(data_dir)?;
         self.initdb(&session, &founder, &control, &new).await?;
         drop(session);
@@ -252,7 +253,7 @@ impl Preparation {
         })
     }
 
-    /// An empty cluster that is like the present one in everything that cannot be changed later.
+    /// Creates an empty cluster that matches the current one in everything that cannot be changed later.
     async fn initdb(
         &self,
         session: &Session,
@@ -284,7 +285,7 @@ impl Preparation {
         Ok(())
     }
 
-    /// What both servers go by while they are upgraded.
+    /// Writes the configuration and access files that both servers use during the upgrade.
     async fn configure(&self, session: &Session, work: &Path) -> Result<(), UpgradeError> {
         let shared = session.query(SHARED, &[]).await?;
         let mut shared: Parameters = shared
@@ -292,7 +293,7 @@ impl Preparation {
             .map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)))
             .collect();
         shared.set("logging_collector", "off");
-        // From 17 on `pg_upgrade` sees to it itself.
+        // Keep subscriptions from running. From 17 on, `pg_upgrade` does that itself.
         if subscriptions::exist(session.version().await?)
             && let Some((name, value)) = subscriptions::NO_WORKERS.split_once('=')
         {
@@ -308,7 +309,7 @@ impl Preparation {
         Ok(())
     }
 
-    /// Whether the other major takes the configuration files that are there; the settings that it does not know.
+    /// Checks that the new major version accepts the existing configuration files. Returns the settings that it does not have.
     async fn try_configuration(&self, work: &Path) -> Result<Vec<String>, UpgradeError> {
         let trial = work.join("configuration");
         fs::create_dir(&trial).map_err(FileError::wrap("create", &trial))?;
@@ -339,9 +340,9 @@ fn locale(database: &Value, to: PgVersion) -> Vec<String> {
     };
     add("lc-collate", text("datcollate"));
     add("lc-ctype", text("datctype"));
-    // Before 15 there was but one provider, and no such option.
+    // Before PostgreSQL 15 there is only one provider, and no option for it.
     if to.at_least(15) {
-        // From 17 on it has this name; before, only ICU had one.
+        // The column is `datlocale` from PostgreSQL 17 on. Before that only ICU has one, `daticulocale`.
         let name = text("datlocale").or_else(|| text("daticulocale"));
         match text("datlocprovider") {
             Some("i") => {
@@ -360,10 +361,10 @@ fn locale(database: &Value, to: PgVersion) -> Vec<String> {
 }
 
 impl Prepared {
-    /// What was prepared beside this data directory.
+    /// Reads the upgrade that was prepared for this data directory.
     ///
     /// # Errors
-    /// Nothing was, or it cannot be read.
+    /// No upgrade was prepared, or its file cannot be read.
     pub fn read(data_dir: &Path) -> Result<Prepared, FileError> {
         let path = workplace(data_dir).join(PREPARED);
         let text = fs::read(&path);
@@ -371,7 +372,7 @@ impl Prepared {
             .map_err(FileError::wrap("read", &path))
     }
 
-    /// Leaves the reason why it came to nothing where whoever has prepared it looks ([`Prepared::failure`]).
+    /// Records why the upgrade failed, for the task that prepared it ([`Prepared::failure`]).
     pub fn give_up(data_dir: &Path, reason: &str) {
         let path = workplace(data_dir).join(FAILURE);
         if let Err(error) = fs::write(&path, reason) {
@@ -379,16 +380,17 @@ impl Prepared {
         }
     }
 
-    /// Why it came to nothing; `None`: nobody has said so.
+    /// Why the upgrade failed, or `None` if no reason was recorded.
     #[must_use]
     pub fn failure(data_dir: &Path) -> Option<String> {
         fs::read_to_string(workplace(data_dir).join(FAILURE)).ok()
     }
 
-    /// Makes the new directory of the present one, on which no server runs. The settings that are left out.
+    /// Runs `pg_upgrade --link` and copies the configuration files to the new directory. The server must be stopped. Returns the settings that were
+    /// left out.
     ///
     /// # Errors
-    /// [`UpgradeError`]. The present directory is whole, but for [`marks::revive`].
+    /// `pg_upgrade` or the copying fails. The current directory is intact, except that it may need [`marks::revive`].
     pub async fn link(&self, settings: &Settings) -> Result<Vec<String>, UpgradeError> {
         self.run(settings, "--link").await?;
         let new = Settings {
@@ -401,11 +403,11 @@ impl Prepared {
         Ok(carry::carry(&settings.data_dir, &place, base, &known)?)
     }
 
-    /// Builds anew what the new programs sort otherwise, once the new directory is in its place and before a server is started there. `archives`: the
-    /// cluster has an archive.
+    /// Rebuilds the indexes that the new binaries sort differently. Call it once the new directory is in place and before a server is started there.
+    /// `archives` says whether the cluster has a WAL archive.
     ///
     /// # Errors
-    /// Some of it is as it was, and counts as made by other rules.
+    /// Some indexes were not rebuilt. They still count as built with the old collation version.
     pub async fn resort(&self, settings: &Settings, archives: bool) -> Result<(), UpgradeError> {
         let new = Settings {
             bin_dir: Some(self.new_programs.clone()),
@@ -465,9 +467,9 @@ impl Prepared {
                 "--jobs={}",
                 std::thread::available_parallelism().map_or(1, NonZero::get)
             ));
-        // Both servers are asked, and the older one knows less.
+        // These options reach both servers, so use only those that the older one has.
         command.env("PGOPTIONS", settings.program_options(&[]));
-        // For the look at the running server, which asks as it asks everybody.
+        // The check connects to the running server, which applies its normal authentication.
         if let Some(password) = settings.superuser.password.as_ref().map(Secret::expose) {
             command.env("PGPASSWORD", password);
         }
@@ -475,11 +477,11 @@ impl Prepared {
     }
 }
 
-/// Why `pg_upgrade` refuses, in its words, with what it has written into files about it.
+/// The reason why `pg_upgrade` failed, taken from its output and from the report files that it names.
 fn complaint(output: &ToolOutput, work: &Path) -> String {
     let said = format!("{}\n{}", output.stdout, output.stderr);
     let lines: Vec<&str> = said.lines().map(str::trim).collect();
-    // Everything before is a list of what was in order.
+    // The output before the failure only lists the checks that passed.
     let failed = |line: &&str| line.ends_with("fatal") || line.contains("*failure*");
     let from = lines.iter().rposition(failed).unwrap_or_default();
     let told = lines.iter().skip(from).filter(|line| {
@@ -503,12 +505,12 @@ fn complaint(output: &ToolOutput, work: &Path) -> String {
     }
 }
 
-/// A report in one line.
+/// Summarises a report file in one line.
 fn report(path: &Path) -> String {
     report_of(&fs::read_to_string(path).unwrap_or_default())
 }
 
-/// The errors in it, or else its end.
+/// Joins a report's error lines, or its last lines if it has no errors.
 fn report_of(text: &str) -> String {
     let is_error = |line: &&str| {
         ["error:", "ERROR:", "FATAL:"]

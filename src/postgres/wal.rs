@@ -1,4 +1,4 @@
-//! The write-ahead log where it leaves one server: its archive, what of it is missing, and the slots that hold it back.
+//! The write-ahead log beyond one server: the archive, missing WAL, and the slots that retain WAL.
 
 pub mod archive;
 pub mod archiver;

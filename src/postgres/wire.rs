@@ -1,7 +1,7 @@
-//! As much of the frontend protocol as the driver does not offer: asking whether a server is up, and opening a
-//! replication connection with the driver's own client.
+//! The parts of the frontend protocol that the driver lacks: checking whether a server is up, and opening a replication connection with the driver's
+//! own client.
 //!
-//! No authentication and no query is spoken here.
+//! This module does not implement authentication or queries.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,18 +23,18 @@ pub enum Address {
     Unix(PathBuf, u16),
 }
 
-/// What a server says to a newcomer (spec §2, `pg_isready`).
+/// How a server responds to a new connection (spec §2, `pg_isready`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ping {
-    /// It would let a client in, given the right credentials.
+    /// The server would accept a client with the right credentials.
     Accepting,
-    /// It is there and refuses everybody: starting, stopping, in recovery without hot standby.
+    /// The server runs but refuses all connections, because it is starting, stopping, or in recovery without hot standby.
     Rejecting,
-    /// Nobody answers.
+    /// The server does not answer.
     NoResponse,
 }
 
-/// A connection of either kind.
+/// A TCP or Unix socket connection.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
@@ -76,7 +76,7 @@ pub(super) async fn ping(address: &Address, parameters: &[(&str, &str)]) -> Ping
     ask().await.unwrap_or(Ping::NoResponse)
 }
 
-/// The SQLSTATE of an error message's body.
+/// The SQLSTATE in the body of an error message.
 fn error_code(body: &[u8]) -> Option<&str> {
     body.split(|byte| *byte == 0)
         .find(|field| field.first() == Some(&b'C'))
@@ -100,17 +100,17 @@ fn framed(body: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), body].concat()
 }
 
-/// A connection that adds `replication=true` to the startup message the driver sends through it, which the driver cannot
-/// express itself. Everything else, a TLS request before it included, passes unchanged.
+/// A stream that adds `replication=true` to the driver's startup message, because the driver has no option for it. Everything else passes unchanged,
+/// including a preceding TLS request.
 pub(super) struct Replication<S> {
     inner: S,
-    /// The rewritten startup message, as far as it has not been sent.
+    /// The unsent part of the rewritten startup message.
     pending: Vec<u8>,
     wanted: bool,
 }
 
 impl<S> Replication<S> {
-    /// `wanted`: whether anything is to be added at all.
+    /// Wraps a stream. The startup message is changed only if `wanted` is true.
     pub(super) fn new(inner: S, wanted: bool) -> Self {
         Replication {
             inner,
@@ -119,7 +119,7 @@ impl<S> Replication<S> {
         }
     }
 
-    /// Whether the startup message is still to come and to be changed.
+    /// Whether a startup message has yet to be rewritten.
     pub(super) fn wanted(&self) -> bool {
         self.wanted
     }

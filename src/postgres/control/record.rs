@@ -1,7 +1,7 @@
-//! The head of one WAL record, read from its file.
+//! Reads the header of one WAL record directly from its file.
 //!
-//! pg_waldump tells the same, and takes a process for each record. It also learns the size of a segment from whatever file the directory shows
-//! first, and fails if that is one which PostgreSQL has made in advance and not written to yet.
+//! pg_waldump gives the same information, but needs a process for each record. It also takes the segment size from whichever file the directory lists
+//! first, and fails if PostgreSQL has preallocated that file and not yet written to it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,15 +12,16 @@ use crate::types::{Lsn, PgVersion};
 
 /// The size of a page, unless PostgreSQL was compiled with another one.
 const PAGE: u64 = 8192;
-/// What every record begins with, from 9.5 on: its length, the transaction, the record before it, two bytes for what it is, a checksum.
+/// The size of a record header from 9.5 on. It holds the length, the transaction ID, the previous record's position, two bytes for the type, and a
+/// checksum.
 const HEAD: usize = 24;
 const ALIGNMENT: u64 = 8;
 
-/// What a record is, as far as it matters to whoever looks for the end of a history.
+/// The record types that matter for finding the end of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     ShutdownCheckpoint,
-    /// The rest of the segment is empty.
+    /// A segment switch. The rest of the segment is empty.
     Switch,
     Other,
 }
@@ -29,11 +30,12 @@ pub(super) enum Kind {
 pub(super) struct Head {
     pub(super) kind: Kind,
     pub(super) previous: Lsn,
-    /// Where the next record begins; `None`: not on the same page.
+    /// Where the next record begins, or `None` if that is not on the same page.
     pub(super) end: Option<Lsn>,
 }
 
-/// The record at this position of the control file's timeline. `None`: it has to be read otherwise.
+/// Reads the header of the record at this position on the control file's timeline. Returns `None` if it cannot be read directly, so that the caller
+/// must use pg_waldump.
 pub(super) fn head(
     data_dir: &Path,
     control: &ControlData,
@@ -55,11 +57,11 @@ pub(super) fn head(
 fn decode(bytes: &[u8; HEAD], at: Lsn) -> Option<Head> {
     let length = u64::from(u32::from_ne_bytes(bytes[..4].try_into().ok()?));
     let previous = Lsn(u64::from_ne_bytes(bytes[8..16].try_into().ok()?));
-    // Not a record: a file of another server, or pages of another size.
+    // This is not a record. The file may be another server's, or have another page size.
     if length < HEAD as u64 || previous >= at {
         return None;
     }
-    // The lower half of the first byte has flags that any record may have.
+    // The low four bits of the info byte are flags that any record may have.
     let kind = match (bytes[17], bytes[16] & 0xF0) {
         (0, 0x00) => Kind::ShutdownCheckpoint,
         (0, 0x40) => Kind::Switch,
@@ -100,7 +102,7 @@ mod tests {
             "a checkpoint of a running server"
         );
         assert_eq!(kind(0x00, 1), Kind::Other, "a commit");
-        // The next one comes after the head of a page.
+        // The next record begins after a page header.
         assert_eq!(
             decode(&record(114, 1, 0, 0), Lsn(0x150_1F90)).unwrap().end,
             None

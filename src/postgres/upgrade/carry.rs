@@ -1,5 +1,5 @@
-//! The files of a data directory that PostgreSQL does not make: configuration, certificates, what people have put there. They come along to
-//! another major version, without the settings that it does not know: one of those keeps a server from starting.
+//! Copies the files that PostgreSQL does not create to the upgraded data directory: configuration, certificates and other files of users. Settings
+//! that the new major version does not have are commented out, because any of them would keep the server from starting.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::postgres::files::write::FileError;
 
-/// What belongs to the server that had them, or to its present state.
+/// Files that are not copied, because they belong to the old server or describe its current state.
 const LEFT: [&str; 8] = [
     "PG_VERSION",
     "backup_label",
@@ -19,11 +19,11 @@ const LEFT: [&str; 8] = [
     "tablespace_map",
 ];
 
-/// Copies them; the settings that were left out, each with its file. `base`: how the names of the server's own configuration files begin. `known`:
-/// the names of the settings that the other major has, lower case.
+/// Copies the files, and returns the settings that were left out, each with its file. `base` is the prefix of the server's own configuration file
+/// names. `known` has the lower-case names of the new major version's settings.
 ///
 /// # Errors
-/// The first file that could not be read or written.
+/// A file could not be read or written.
 pub fn carry(
     from: &Path,
     to: &Path,
@@ -38,7 +38,7 @@ pub fn carry(
         let shown = name.to_string_lossy();
         let target = to.join(&name);
         if path.is_dir() {
-            // Where an `include_dir` of people's own configuration usually leads.
+            // A directory named `*.d` is usually the target of a user's `include_dir`.
             if shown.ends_with(".d") {
                 fs::create_dir_all(&target).map_err(FileError::wrap("create", &target))?;
                 gone.extend(carry(&path, &target, "", known)?);
@@ -49,7 +49,7 @@ pub fn carry(
         if !path.is_file() || is_mark || LEFT.contains(&shown.as_ref()) {
             continue;
         }
-        // With its rights, which matter to a key.
+        // The copy keeps the permissions, which matter for a private key.
         fs::copy(&path, &target).map_err(FileError::wrap("copy", &path))?;
         if is_configuration(&shown, base) {
             let bytes = fs::read(&path).map_err(FileError::wrap("read", &path))?;
@@ -64,13 +64,13 @@ pub fn carry(
     Ok(gone)
 }
 
-/// Whether a file has the server's settings. Others may be there whose form is not known.
+/// Whether a file holds server settings. Other files may have an unknown format.
 fn is_configuration(name: &str, base: &str) -> bool {
     let name = name.strip_suffix(".backup").unwrap_or(name);
     name.ends_with(".conf") && (name.starts_with(base) || name.starts_with("postgresql"))
 }
 
-/// The text with unknown settings as comments, and their names. Names with a dot belong to extensions, and anything goes there.
+/// Returns the text with unknown settings commented out, and their names. Names with a dot belong to extensions and are always accepted.
 fn without_unknown(text: &str, known: &BTreeSet<String>) -> (String, Vec<String>) {
     let mut unknown = Vec::new();
     let mut kept = String::with_capacity(text.len());
@@ -85,7 +85,7 @@ fn without_unknown(text: &str, known: &BTreeSet<String>) -> (String, Vec<String>
     (kept, unknown)
 }
 
-/// The setting that a line sets, lower case.
+/// The lower-case name of the setting on this line.
 fn setting(line: &str) -> Option<String> {
     let is_of_name = |c: &char| c.is_ascii_alphanumeric() || ['_', '.', '$'].contains(c);
     let name: String = line.trim_start().chars().take_while(is_of_name).collect();

@@ -1,6 +1,6 @@
-//! What a data directory says of its upgrade: whose successor it is, and that no server has been started on it yet.
+//! The marker files of an upgraded data directory. They record which cluster it was upgraded from, and that no server has been started on it yet.
 //!
-//! Until then the directory that it has replaced is whole and can come back (PostgreSQL documentation, pg_upgrade, "Reverting to old cluster").
+//! Until that first start, the replaced directory is intact and can be put back (PostgreSQL documentation, pg_upgrade, "Reverting to old cluster").
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,18 +10,18 @@ use crate::postgres::directory::exchange::Occasion;
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::types::SystemId;
 
-/// The identifier of the data that were upgraded. A copy of the directory is their successor, too.
+/// The file with the system identifier from before the upgrade. A copy of the directory inherits it.
 const SUCCEEDS: &str = ".howdah-succeeds";
-/// There until the first start.
+/// A marker that exists until the first start after the upgrade.
 const UNUSED: &str = ".howdah-upgraded";
 
-/// Where PostgreSQL's control file is, and what `pg_upgrade --link` makes of it, so that nobody starts a server there.
+/// The path of the control file, and the name to which `pg_upgrade --link` renames it so that the old server cannot be started.
 const CONTROL: [&str; 2] = ["global/pg_control", "global/pg_control.old"];
 
-/// Writes down whose successor the data in this directory are.
+/// Marks the directory as upgraded from the cluster with the identifier `before`, and as not yet started.
 ///
 /// # Errors
-/// They cannot be written to.
+/// A marker could not be written.
 pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
     for (name, text) in [(SUCCEEDS, before.as_str()), (UNUSED, "")] {
         let mark = dir.join(name);
@@ -35,7 +35,7 @@ pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
     sync_directory(dir).map_err(FileError::wrap("sync", dir))
 }
 
-/// The identifier of the data from which these were made by an upgrade.
+/// The system identifier that these data had before their upgrade, if there was one.
 #[must_use]
 pub fn predecessor(data_dir: &Path) -> Option<SystemId> {
     let text = fs::read_to_string(data_dir.join(SUCCEEDS)).ok()?;
@@ -48,10 +48,10 @@ pub fn is_unused(data_dir: &Path) -> bool {
     data_dir.join(UNUSED).exists()
 }
 
-/// A server is about to be started here: from then on there is no way back.
+/// Removes the marker before a server is started here. From then on the upgrade cannot be reverted.
 ///
 /// # Errors
-/// The mark is still there.
+/// The marker could not be removed.
 pub fn use_up(data_dir: &Path) -> Result<(), FileError> {
     let mark = data_dir.join(UNUSED);
     match fs::remove_file(&mark) {
@@ -62,10 +62,10 @@ pub fn use_up(data_dir: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Gives the control file its name back that an upgrade has taken away and not been completed.
+/// Restores the name of the control file after an unfinished upgrade has renamed it.
 ///
 /// # Errors
-/// It still has the other one.
+/// The file could not be renamed.
 pub fn revive(dir: &Path) -> Result<(), FileError> {
     let [name, disabled] = CONTROL.map(|name| dir.join(name));
     if name.exists() || !disabled.exists() {
@@ -74,10 +74,10 @@ pub fn revive(dir: &Path) -> Result<(), FileError> {
     fs::rename(&disabled, &name).map_err(FileError::wrap("rename", &disabled))
 }
 
-/// Puts the data back from which these were made. Only for unused ones ([`is_unused`]).
+/// Reverts the upgrade by putting the old data directory back. Call it only if the new one is unused ([`is_unused`]).
 ///
 /// # Errors
-/// They are not back.
+/// The old directory could not be put back.
 pub fn take_back(data_dir: &Path) -> Result<(), FileError> {
     revive(&Occasion::Upgrade.keeps(data_dir))?;
     Occasion::Upgrade.take_back(data_dir)

@@ -1,6 +1,6 @@
-//! `pg_upgrade` looks at much before it begins, but not at whether the other major version takes the schema: a view of a column that is gone, or
-//! something that only a later release of it knows, shows when the server is stopped. So the schema is written into the empty cluster first, and
-//! whatever is refused is told while clients are served.
+//! Tests the schema against the new major version. `pg_upgrade` checks a lot before it begins, but not whether the new version accepts the schema. A
+//! view on a removed column, or a feature that only a later minor release has, would fail only once the server is stopped. So the schema is first
+//! restored into an empty cluster, and any errors are reported while clients are still served.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -18,26 +18,26 @@ use crate::types::PgVersion;
 use super::sorting::{self, Resort};
 use super::{CONFIGURATION, UpgradeError, report_of};
 
-/// For a server without data to start.
+/// How long the empty server may take to start.
 const START: Duration = Duration::from_secs(60);
-/// Between two questions whether it has.
+/// The interval between attempts to connect to the starting server.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Only its socket has it.
+/// The port of the rehearsal server. It appears only in the name of its Unix socket.
 const PORT: u16 = 50432;
 
-/// What the new programs make of the schema.
+/// The result of restoring the schema with the new binaries.
 pub(super) struct Rehearsed {
-    /// What they refuse, each line once.
+    /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
-    /// What is to be done about text that they sort otherwise, and what that is about.
+    /// The work needed for text that the new binaries sort differently, and the affected objects.
     pub(super) sorting: (Vec<Resort>, Vec<Stale>),
 }
 
-/// Writes the schema of the running server into a new cluster. `empty`: that one, which is of no use afterwards; `work`: where both servers'
-/// configuration is.
+/// Restores the schema of the running server into the new cluster `empty`, which is of no use afterwards. `work` is the directory with both servers'
+/// configuration.
 ///
 /// # Errors
-/// A program could not be run, or the server not be started.
+/// A program or a query failed, or the server could not be started.
 pub(super) async fn rehearse(
     old: &Settings,
     empty: &Settings,
@@ -99,7 +99,7 @@ pub(super) async fn rehearse(
     Ok(rehearsed)
 }
 
-/// Writes it, whatever is refused.
+/// Waits for the server, restores the schema without stopping at errors, and returns psql's standard error.
 async fn write(
     inside: &Settings,
     schema: &Path,
@@ -120,7 +120,7 @@ async fn write(
     Ok(binaries::run(restore).await?.stderr)
 }
 
-/// The errors in what psql says, without those about what every cluster has.
+/// The errors in psql's output, except those about objects that already exist, as some do in every cluster.
 fn refusals(said: &str) -> Vec<String> {
     let mut refusals: Vec<String> = Vec::new();
     for line in said.lines() {

@@ -1,7 +1,7 @@
-//! Text that the new programs sort otherwise than the old ones: packages of another release of Debian bring another ICU. `pg_upgrade` takes indexes as
-//! they are, and has the new versions written down for the collations that every cluster has, so that nothing shows it afterwards.
+//! Rebuilds indexes on text that the new binaries sort differently, as when packages of another Debian release bring another ICU. `pg_upgrade` keeps
+//! indexes as they are but records the new versions for the built-in collations, so nothing shows the mismatch afterwards.
 //!
-//! So the versions of before are written into the new catalogue, and the indexes are built anew before anybody can connect.
+//! So the old versions are written into the new catalogue, and the indexes are rebuilt before any client can connect.
 
 use std::fs;
 use std::path::Path;
@@ -17,29 +17,29 @@ use crate::types::PgVersion;
 
 use super::{CONFIGURATION, UpgradeError, report_of};
 
-/// What the server does, in its own words.
+/// The file with the SQL statements for the single-user server.
 const STATEMENTS: &str = "sorting.sql";
-/// What has been built by the present rules counts as such.
+/// Records the current collation versions, after the indexes have been rebuilt with them.
 const REFRESH: &str =
     "UPDATE pg_catalog.pg_collation SET collversion = pg_catalog.pg_collation_actual_version(oid)
     WHERE collversion <> pg_catalog.pg_collation_actual_version(oid)";
-/// This statement needs PostgreSQL 15 or later.
+/// Records the current version of the database's default collation. It needs PostgreSQL 15 or later.
 const REFRESH_DATABASE: &str = "UPDATE pg_catalog.pg_database SET datcollversion = pg_catalog.pg_database_collation_actual_version(oid)
     WHERE datname = pg_catalog.current_database()";
 
-/// The work in one database.
+/// The statements that rebuild the affected indexes of one database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Resort {
     database: String,
-    /// Statements that recall the rules of before.
+    /// Statements that record the old collation versions.
     recall: Vec<String>,
-    /// Statements that build the indexes anew.
+    /// Statements that rebuild the indexes.
     rebuild: Vec<String>,
-    /// Statements that record the present collation rules.
+    /// Statements that record the current collation versions.
     refresh: Vec<String>,
 }
 
-/// What is to be done, and what that is about. `inside`: a server of the new programs that has the schema.
+/// Returns the work for each database and the affected objects. `inside` is a server of the new version that has the schema.
 pub(super) async fn foresee(
     inside: &Settings,
     rules: &[Rules],
@@ -52,7 +52,7 @@ pub(super) async fn foresee(
         };
         match target.clone().database(rule.database()).connect().await {
             Ok(session) => session.execute(&recall).await?,
-            // The new programs refuse it, which is told.
+            // The database is missing because the new version rejected it, which the rehearsal reports.
             Err(error) if error.code() == Some("3D000") => {}
             Err(error) => return Err(error),
         }
@@ -79,7 +79,8 @@ fn resort(stale: &Stale, rules: &[Rules], version: PgVersion) -> Resort {
 }
 
 impl Resort {
-    /// Does it on the new data, on which no server runs. `archives`: the cluster has an archive, which is to get what is written here.
+    /// Runs the statements on the new data directory, where no server may be running. `archives` means that the cluster has an archive, which must
+    /// get the WAL written here.
     pub(super) async fn run(
         &self,
         new: &Settings,
@@ -99,7 +100,7 @@ impl Resort {
         Ok(())
     }
 
-    /// In single-user mode nobody else can be there, and what owners have set for their databases does not count.
+    /// Runs statements in single-user mode, where no client can connect and the settings that owners made for their databases do not apply.
     async fn execute(
         &self,
         new: &Settings,
@@ -108,7 +109,7 @@ impl Resort {
         statements: &[&String],
     ) -> Result<(), UpgradeError> {
         let path = work.join(STATEMENTS);
-        // An empty line ends each of them.
+        // With `-j`, a semicolon followed by an empty line ends a statement.
         let text: String = statements.iter().map(|it| format!("{it};\n\n")).collect();
         fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
         let statements = fs::File::open(&path).map_err(FileError::wrap("read", &path))?;

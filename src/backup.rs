@@ -1,7 +1,14 @@
-//! Backups and the WAL archive. pgBackRest does the work; here is what it is told, and what it tells, without any I/O.
+//! Backups and the WAL archive. pgBackRest does the work; these modules build its input and parse its output, without any I/O.
 //!
-//! The words of its configuration are in `options`, what a repository has in `inventory`, when a backup is due and what is kept in `planning`,
-//! with which one a restore begins in `restoring`, what a replica does for the leader in `replica`, which history leads to its target in `timelines`, and what people read in `report`. Who runs it is the agent's (`agent/tasks/backups.rs`).
+//! - `options` builds its configuration and commands.
+//! - `inventory` lists the contents of a repository.
+//! - `planning` decides when a backup is due and how many are kept.
+//! - `restoring` chooses the backup that a restore starts from.
+//! - `replica` describes the backups that a replica makes for the leader.
+//! - `timelines` finds the history that leads to a restore's target.
+//! - `report` has the state that users see.
+//!
+//! The agent runs pgBackRest (`agent/tasks/backups.rs`).
 
 pub mod inventory;
 pub mod options;

@@ -1,4 +1,5 @@
-//! What people read of a major upgrade, and how they ask for one. Types only; `agent/tasks/upgrade.rs` makes them, `api` gives them their words.
+//! The state of a major upgrade that users see, and their requests. This module has only the types. `agent/tasks/upgrade.rs` fills them in, and `api`
+//! defines their wire format.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,55 +8,56 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::types::{PgVersion, WallTime};
 
-/// What one member knows of it.
+/// One member's view of major upgrades.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
-    /// The major versions whose programs this member has, each as its first release.
+    /// The major versions whose binaries this member has, each as its first release.
     pub majors: Vec<PgVersion>,
-    /// The last upgrade that this member was to make.
+    /// The last upgrade that this member was asked to make.
     pub last: Option<Upgrade>,
-    /// What sorts text by other rules than this member has, and what to do about it: a sentence for each database.
+    /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
     pub collations: Vec<String>,
-    /// The last time that this member was to rebuild such indexes; `None`: never, `Some(None)`: it is under way.
+    /// The result of the last index rebuild for changed collations. It is `None` if there has been none, and `Some(None)` while one is running.
     pub rebuilt: Option<Option<Result<(), String>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upgrade {
-    /// To which major version.
+    /// The target major version.
     pub to: PgVersion,
     pub since: WallTime,
-    /// `None`: it is under way. Else for how long nobody could write, or why the cluster has stayed as it was.
+    /// How long writes were unavailable, or why the upgrade failed and left the cluster unchanged. `None` while the upgrade is running.
     pub end: Option<Result<Duration, String>>,
 }
 
-/// Something that was found before an upgrade.
+/// A result of the checks before an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// What, and what to do about it.
+    /// What was found, and what to do about it.
     pub text: String,
-    /// There can be no upgrade before that is done.
+    /// Whether the finding prevents the upgrade until it is resolved.
     pub blocks: bool,
 }
 
 #[derive(Debug)]
 pub enum UpgradeRequest {
-    /// Rebuild what sorts text by other rules than the server has. A sentence for each part of it, or why that cannot be.
+    /// Rebuild the indexes that sort text by other collation rules than the server's. The answer has a sentence for each part of the work, or the
+    /// reason why it cannot be done.
     Rebuild(oneshot::Sender<Result<Vec<String>, String>>),
-    /// Look again which programs there are.
+    /// Check again which major versions are installed.
     Look(oneshot::Sender<()>),
-    /// Find out whether there can be an upgrade, and begin it unless `check`.
+    /// Check whether an upgrade is possible, and start it unless `check` is set.
     Upgrade {
-        /// To which major version.
+        /// The target major version.
         to: PgVersion,
         /// Runs the checks without upgrading.
         check: bool,
-        /// What was found. Unless something blocks, the upgrade has begun.
+        /// Receives the findings. The upgrade has started unless one of them blocks it or `check` is set.
         reply: oneshot::Sender<Vec<Finding>>,
     },
 }
 
-/// The way to whoever makes upgrades.
+/// A handle to the upgrade worker.
 #[derive(Debug, Clone)]
 pub struct Upgrades {
     pub report: watch::Receiver<Arc<Report>>,

@@ -1,4 +1,4 @@
-//! What a repository has of one cluster, as `pgbackrest info` tells it.
+//! The contents of a repository for one cluster, as reported by `pgbackrest info`.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +15,16 @@ pub enum Kind {
     /// A backup of every file.
     #[serde(rename = "full")]
     Full,
-    /// What has changed since the last full one.
+    /// The changes since the last full backup.
     #[serde(rename = "diff")]
     Differential,
-    /// What has changed since the last one.
+    /// The changes since the last backup of any kind.
     #[serde(rename = "incr")]
     Incremental,
 }
 
 impl Kind {
-    /// pgBackRest's word for it.
+    /// pgBackRest's name for this backup type.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -38,39 +38,38 @@ impl Kind {
 /// One backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Made {
-    /// The number of the repository where it is.
+    /// The number of the repository that holds the backup.
     pub repository: u32,
     /// The backup's name in the repository.
     pub label: String,
-    /// How it was made.
     pub kind: Kind,
-    /// When it was begun.
+    /// When the backup started.
     pub began: WallTime,
-    /// When it was complete, to the second.
+    /// When the backup finished, to the second.
     pub ended: WallTime,
-    /// The end of the WAL that it needs.
+    /// The end of the WAL that the backup needs.
     pub end: Lsn,
     pub timeline: Timeline,
-    /// Bytes of the database.
+    /// The size of the database, in bytes.
     pub size: u64,
-    /// Bytes that it added to the repository.
+    /// The bytes that the backup added to the repository.
     pub stored: u64,
-    /// Some pages were damaged.
+    /// Whether the backup found damaged pages.
     pub damaged: bool,
-    /// When it was last restored on trial, and could be read as a whole.
+    /// When a trial restore of this backup last succeeded, with all data readable.
     pub proven: Option<WallTime>,
-    /// When that failed, and why.
+    /// When a trial restore of this backup last failed, and why.
     pub disproven: Option<(WallTime, String)>,
 }
 
 impl Made {
-    /// From when on every moment can be restored from it. It was complete at any moment of its last second.
+    /// The earliest time that can safely be restored from this backup. The backup may have finished at any point in its last second.
     #[must_use]
     pub fn since(&self) -> WallTime {
         after(self.ended)
     }
 
-    /// A recovery from it can go on to the end of this epoch.
+    /// Whether a recovery from this backup can continue to the end of `epoch`.
     #[must_use]
     pub fn is_in(&self, epoch: &Epoch) -> bool {
         epoch.has(self.timeline, self.end)
@@ -98,28 +97,28 @@ impl Made {
     }
 }
 
-/// The remark in the repository for [`Made::proven`]: a time.
+/// The backup annotation that stores [`Made::proven`]. Its value is a time.
 pub const PROVEN: &str = "howdah-restored";
-/// The remark in the repository for [`Made::disproven`]: a time, a blank and a text.
+/// The backup annotation that stores [`Made::disproven`]. Its value is a time, a space and the reason.
 pub const DISPROVEN: &str = "howdah-restore-failed";
 
-/// What there is of one cluster as long as it had the same major version.
+/// A cluster's backups and archive for one major version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Part {
-    /// Whose it is; `None`: nothing of such a cluster has been there.
+    /// The cluster's system identifier, or `None` if it is not known.
     pub owner: Option<SystemId>,
-    /// The version of PostgreSQL that it has, without its minor.
+    /// The major version of PostgreSQL.
     pub major: Option<PgVersion>,
-    /// Its backups, oldest first.
+    /// The backups, oldest first.
     pub backups: Vec<Made>,
-    /// The part of the archive with its WAL.
+    /// pgBackRest's ID of the archive that holds this part's WAL, such as `15-1`.
     pub archive: Option<String>,
-    /// Its life between restores, the oldest stretch first; none where nobody has looked.
+    /// The periods between restores, oldest first. Empty if the timelines have not been read.
     pub epochs: Vec<Epoch>,
 }
 
 impl Part {
-    /// The stretches of time of which every moment can be restored. `newest`: when the last WAL came.
+    /// The time ranges in which every moment can be restored. `newest` is when the last WAL was archived.
     #[must_use]
     pub fn ranges(&self, newest: Option<WallTime>) -> Vec<(WallTime, WallTime)> {
         let Some(last) = self.backups.last() else {
@@ -143,7 +142,7 @@ impl Part {
     }
 }
 
-/// Makes one of the stretches that touch or overlap.
+/// Sorts the ranges and merges those that touch or overlap.
 fn join(ranges: &mut Vec<(WallTime, WallTime)>) {
     ranges.sort_unstable();
     ranges.dedup_by(|next, before| {
@@ -155,40 +154,40 @@ fn join(ranges: &mut Vec<(WallTime, WallTime)>) {
     });
 }
 
-/// What one repository has of a cluster.
+/// The contents of one repository for a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Repository {
-    /// Its number in pgBackRest's options: 1, and more where the user has set up others.
+    /// The repository's number in pgBackRest's options. It is 1, or higher for additional repositories that the user has configured.
     pub number: u32,
-    /// Why it does not tell what it has.
+    /// Why the repository could not be read, or `None` if it could.
     pub trouble: Option<String>,
-    /// A part for each major version that the cluster has had, the present one last.
+    /// One part for each major version that the cluster has had, with the current version last.
     pub parts: Vec<Part>,
 }
 
 impl Repository {
-    /// What it has of the cluster as it is now; `None`: nothing.
+    /// The part for the cluster's current major version, or `None` if the repository has nothing of this cluster.
     #[must_use]
     pub fn present(&self) -> Option<&Part> {
         self.parts.last()
     }
 
-    /// The backups of the cluster as it is now, oldest first.
+    /// The backups of the current major version, oldest first.
     #[must_use]
     pub fn backups(&self) -> &[Made] {
         self.present().map_or(&[], |part| &part.backups)
     }
 }
 
-/// What there is of one cluster. Each repository has its own archive and its own backups.
+/// The contents of all repositories for one cluster. Each repository has its own archive and its own backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inventory {
-    /// By their numbers; at least one.
+    /// The repositories, sorted by number. There is at least one.
     pub repositories: Vec<Repository>,
 }
 
 impl Inventory {
-    /// The backups of the cluster as it is now in all repositories, oldest first.
+    /// The backups of the current major version in all repositories, oldest first.
     #[must_use]
     pub fn backups(&self) -> Vec<&Made> {
         let mut backups: Vec<&Made> = (self.repositories.iter())
@@ -208,13 +207,13 @@ impl Inventory {
     }
 }
 
-/// The answer is none, or tells of trouble with the repository.
+/// The output of `pgbackrest info` cannot be parsed, or reports a problem with the repository.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InfoError {
     /// pgBackRest's own error message.
     #[error("{0}")]
     Repository(String),
-    /// It is no answer of this program.
+    /// The output is not in pgBackRest's format.
     #[error("pgbackrest's answer is not understood: {0}")]
     Unreadable(String),
 }
@@ -252,7 +251,7 @@ struct RepoEntry {
     status: Status,
 }
 
-/// Releases that know but one repository give it no number.
+/// The default repository number. pgBackRest releases that support only one repository do not number it.
 fn first() -> u32 {
     1
 }
@@ -305,13 +304,13 @@ struct Range<T> {
     stop: T,
 }
 
-/// The states in which a repository answers: with backups, without such a cluster, without backups, and half made.
+/// The status codes of a readable repository: has backups, lacks the stanza, has no backups, and has an incomplete stanza.
 const ANSWERS: [u32; 4] = [0, 1, 2, 3];
 
-/// Reads the answer to `info --output=json` about one stanza.
+/// Parses the output of `info --output=json` for one stanza.
 ///
 /// # Errors
-/// [`InfoError`]: no repository tells what it has.
+/// [`InfoError`] if the output cannot be parsed, or if none of the repositories could be read.
 pub fn read(text: &str) -> Result<Inventory, InfoError> {
     let stanzas = stanzas(text)?;
     let repositories = match stanzas.first() {
@@ -338,10 +337,11 @@ pub fn read(text: &str) -> Result<Inventory, InfoError> {
     }
 }
 
-/// Whether some of a backup comes back outside of the data directory, by the answer to `info --output=json` about this one alone.
+/// Whether a backup has tablespaces, which are restored outside the data directory. `text` is the output of `info --output=json` for that backup
+/// alone.
 ///
 /// # Errors
-/// [`InfoError`].
+/// [`InfoError::Unreadable`] if the output cannot be parsed.
 pub fn has_tablespaces(text: &str) -> Result<bool, InfoError> {
     let stanzas = stanzas(text)?;
     let mut backups = stanzas.iter().flat_map(|stanza| &stanza.backup);
@@ -349,20 +349,20 @@ pub fn has_tablespaces(text: &str) -> Result<bool, InfoError> {
 }
 
 fn stanzas(text: &str) -> Result<Vec<Stanza>, InfoError> {
-    // What it quotes of a file may be anything, and is not escaped.
+    // pgBackRest may quote arbitrary bytes from a file, and does not escape them.
     let text = text.replace(char::is_control, " ");
     serde_json::from_str(&text).map_err(|error| InfoError::Unreadable(error.to_string()))
 }
 
-/// What pgBackRest says where it has decrypted a file with another passphrase, reads one that is encrypted as if it were not, or the other way
-/// round. A certificate that it does not accept is a `CryptoError` as well.
+/// Parts of pgBackRest's messages when it decrypts a file with the wrong passphrase, reads an encrypted file as plain text, or the reverse.
+/// `CryptoError` alone is not enough, because a rejected certificate causes that too.
 const GARBLED: [&str; 3] = [
     "CryptoError: unable to flush",
     "cipher header",
     "key/value found outside of section",
 ];
 
-/// Why a repository does not tell what it has.
+/// Turns pgBackRest's message into an explanation of why a repository cannot be read.
 fn trouble(message: &str) -> String {
     let message = message.trim();
     if !GARBLED.iter().any(|word| message.contains(word)) {
@@ -440,7 +440,7 @@ fn made(entry: &Entry) -> Option<Made> {
     })
 }
 
-/// Older releases name only the segment in which a backup ends: the end of that, where segments have their usual size.
+/// The end of a WAL segment, assuming the default segment size. Older pgBackRest releases report only the segment in which a backup ends.
 fn end_of(segment: &str) -> Option<Lsn> {
     let part = |at| u64::from_str_radix(segment.get(at)?, 16).ok();
     Some(Lsn((part(8..16)? << 32) + ((part(16..24)? + 1) << 24)))
@@ -461,7 +461,7 @@ mod tests {
         "repo":[{"cipher":"none","key":1,"status":{"code":0,"message":"ok"}}],
         "status":{"code":0,"lock":{"backup":{"held":false}},"message":"ok"}}]"#;
 
-    /// What it has decrypted with another passphrase is in its answer as it is.
+    /// pgBackRest's output contains the raw bytes that it decrypted with the wrong passphrase.
     #[test]
     fn another_passphrase_is_told_without_what_it_makes_of_the_files() {
         let file = "/backups/backup/demo/backup.info";
@@ -549,7 +549,7 @@ mod tests {
         assert_eq!((first.trouble.as_ref(), second_one.number), (None, 2));
         assert_eq!(second_one.present().unwrap().owner, first.parts[0].owner);
         assert_eq!(inventory.backups().len(), 1);
-        // The other one goes on.
+        // The first repository remains usable when the second fails.
         let inventory = second(r#"{"code":99,"message":"[PathOpenError] no"}"#);
         assert_eq!(
             inventory.repositories[1].trouble.as_deref(),

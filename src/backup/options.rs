@@ -1,7 +1,6 @@
-//! How pgBackRest is told where everything is: its configuration file, which the archiver, standbys and backups share, and the commands
-//! that PostgreSQL runs.
+//! pgBackRest's configuration file, which the archiver, standbys and backups share, and the pgBackRest commands that PostgreSQL runs.
 //!
-//! What the user says in a `PGBACKREST_…` variable is passed on as it is, and counts more than the file.
+//! The user's `PGBACKREST_…` variables are passed on unchanged, and take precedence over the file.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +8,12 @@ use super::inventory::Made;
 use crate::config::backup::{Backup, Location, Repository, Stanza};
 use crate::config::restore::Restore;
 
-/// What this member keeps for pgBackRest, in a directory beside its data: the one of this cluster's own repository.
+/// The directory beside the data directory in which this member keeps its files for pgBackRest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Home(PathBuf);
 
 impl Home {
-    /// That of this data directory.
+    /// Returns `<data_dir>.pgbackrest`.
     #[must_use]
     pub fn of(data_dir: &Path) -> Home {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
@@ -32,25 +31,25 @@ impl Home {
         self.0.join("pgbackrest.conf")
     }
 
-    /// Certificates and a key, while a replica makes a backup.
+    /// The directory that holds the certificates and the key while a replica makes a backup.
     #[must_use]
     pub fn tls_identity(&self) -> PathBuf {
         self.0.join("tls")
     }
 
-    /// That of the cluster of which this one is made.
+    /// The configuration file for the source cluster, from whose backups this cluster is created.
     #[must_use]
     pub fn source(&self) -> PathBuf {
         self.0.join("source.conf")
     }
 }
 
-/// What becomes of WAL.
+/// What happens to WAL that is ready to be archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Archive {
-    /// PostgreSQL keeps it until the repository has it.
+    /// PostgreSQL keeps the WAL until it is in the repository.
     Kept,
-    /// It is dropped: this repository will never take it, and the disk would fill up with it.
+    /// The WAL is dropped, because this repository will never accept it and the disk would fill up.
     Dropped,
 }
 
@@ -76,9 +75,9 @@ fn file(from: &Repository, stanza: &Stanza, data_dir: &Path, more: &[&str]) -> S
     repository(from, &mut set);
     set("lock-path", &text(&home.dir().join("lock")));
     set("spool-path", &text(&home.dir().join("spool")));
-    // What it has to say is in the log of whoever runs it.
+    // pgBackRest's messages go to the log of the process that runs it.
     set("log-level-file", "off");
-    // From 2.51 on it says nothing on its standard error by default, and that is what there is of a failure.
+    // From 2.51 on, pgBackRest writes nothing to standard error by default, but that is the only record of a failure.
     set("log-level-console", "off");
     set("log-level-stderr", "warn");
     lines.extend(more.iter().map(|line| (*line).to_owned()));
@@ -105,7 +104,7 @@ fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
             set("repo1-path", path);
             set("repo1-s3-region", region);
             match endpoint {
-                // A name for each bucket is what only large providers have.
+                // Only large providers have a host name for each bucket.
                 Some(endpoint) => {
                     set("repo1-s3-endpoint", endpoint);
                     set("repo1-s3-uri-style", "path");
@@ -156,7 +155,7 @@ fn repository(repository: &Repository, set: &mut impl FnMut(&str, &str)) {
     if let Some(cafile) = &repository.cafile {
         set("repo1-storage-ca-file", &text(cafile));
     }
-    // A thousand small files cost more than their bytes.
+    // Bundle small files, because each file has a cost beyond its size.
     set("repo1-bundle", "y");
 }
 
@@ -167,10 +166,10 @@ fn text(path: &Path) -> String {
 /// The name of the program, which `PATH` resolves.
 pub const PROGRAM: &str = "pgbackrest";
 
-/// Before the command of a standby: after so many seconds it does without a file of the archive and asks its leader instead.
+/// The prefix of a standby's `restore_command`. After this timeout, the standby gives up on the archived file and asks its leader instead.
 const FETCH: &str = "timeout --kill-after=2 30";
 
-/// Which configuration, which cluster: the beginning of every command.
+/// The configuration file and the stanza, which begin every pgBackRest command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     configuration: PathBuf,
@@ -178,7 +177,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// This cluster's own place.
+    /// The address of this cluster's own backups.
     #[must_use]
     pub fn of(backup: &Backup, data_dir: &Path) -> Address {
         Address {
@@ -187,7 +186,7 @@ impl Address {
         }
     }
 
-    /// The place of the cluster of which this one is made.
+    /// The address of the source cluster's backups, from which this cluster is created.
     #[must_use]
     pub fn of_source(restore: &Restore, data_dir: &Path) -> Address {
         Address {
@@ -196,7 +195,7 @@ impl Address {
         }
     }
 
-    /// The cluster's name there.
+    /// The cluster's name in the repository.
     #[must_use]
     pub fn stanza(&self) -> &str {
         self.stanza.as_str()
@@ -216,27 +215,27 @@ impl Address {
         archiving(&format!("{} archive-push", self.in_postgresql()))
     }
 
-    /// The `restore_command` of a recovery, which has nobody else to ask.
+    /// The `restore_command` of a recovery, for which the archive is the only source of WAL.
     #[must_use]
     pub fn restore_command(&self) -> String {
         recovering(&format!("{} archive-get", self.in_postgresql()))
     }
 
-    /// The `restore_command` for a server on other files than the member's: the program wants to know where it runs.
+    /// The `restore_command` for a server that runs on another directory than the member's data directory. pgBackRest must be given that path.
     #[must_use]
     pub fn restore_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
         recovering(&format!("{} {place} archive-get", self.in_postgresql()))
     }
 
-    /// The `archive_command` for a server on other files than the member's.
+    /// The `archive_command` for a server that runs on another directory than the member's data directory.
     #[must_use]
     pub fn archive_command_at(&self, data_dir: &Path) -> String {
         let place = quoted(&format!("--pg1-path={}", text(data_dir))).replace('%', "%%");
         archiving(&format!("{} {place} archive-push", self.in_postgresql()))
     }
 
-    /// The `restore_command` of a standby cluster that has nothing but the archive: it asks again and again.
+    /// The `restore_command` of a standby cluster that follows only the archive. PostgreSQL retries it after every failure.
     #[must_use]
     pub fn restore_command_of_follower(&self) -> String {
         format!("{} archive-get %f \"%p\" || exit 1", self.in_postgresql())
@@ -245,7 +244,7 @@ impl Address {
     /// The `restore_command` of standbys.
     #[must_use]
     pub fn restore_command_of_standby(&self) -> String {
-        // The shell must say that it failed, however it ended: a signal, or a status that looks like one, would end the server.
+        // Every failure must become exit status 1. A signal, or a status that looks like one, would make the server exit.
         format!("{FETCH} {}", self.restore_command_of_follower())
     }
 
@@ -255,14 +254,14 @@ impl Address {
         format!("{PROGRAM} {configuration} {stanza}")
     }
 
-    /// The command that restores this backup into the data directory; the recovery is for others to set up.
+    /// The command that restores this backup into the data directory. The recovery must be configured separately.
     #[must_use]
     pub fn restore(&self, backup: &Made, data_dir: &Path) -> String {
         let [configuration, stanza] = self.words();
         let configuration = quoted(&configuration);
         let set = quoted(&format!("--set={}", backup.label));
         let set = format!("--repo={} {set}", backup.repository);
-        // It insists on a directory that is there.
+        // pgBackRest requires the directory to exist.
         let place = quoted(&text(data_dir));
         let script = format!(
             "mkdir -p -m 700 {place} && exec {PROGRAM} {configuration} {stanza} {set} {OWN_TIMELINE} restore"
@@ -282,23 +281,25 @@ fn archiving(push: &str) -> String {
     format!(r#"{push} "%p"; s=$?; case $s-%f in 45-*.partial) exit 0;; esac; exit $s"#)
 }
 
-/// PostgreSQL takes a command that fails for the end of the archive, unless its status is above 125: then the recovery ends, too. pgBackRest's status
-/// is 1 where there is no such file, and any other one where the file cannot be had. The last segment of a timeline that was left may be there as
-/// a partial one.
+/// Builds a recovery's `restore_command` from the command `get`.
+///
+/// PostgreSQL treats a failed command as the end of the archive, unless the status is above 125, which aborts the recovery. pgBackRest exits with 1
+/// if the file does not exist. Any other failure means that the file cannot be fetched, and becomes status 200. The last segment of an old timeline
+/// may exist only as `.partial`, so that name is tried too.
 fn recovering(get: &str) -> String {
     format!(
         r#"{get} %f "%p"; s=$?; case $s-%f in 1-*.*) ;; 1-*) {get} %f.partial "%p"; s=$?;; esac; [ $s -le 1 ] || exit 200; exit $s"#
     )
 }
 
-/// Whether this is the command line of a standby that waits for a file of the archive.
+/// Whether this is the command line of a standby's `restore_command`, which is waiting for a file from the archive.
 #[must_use]
 pub fn is_fetch(command_line: &str) -> bool {
     let mut words = command_line.split('\0');
     FETCH.split(' ').all(|word| words.next() == Some(word)) && words.next() == Some(PROGRAM)
 }
 
-/// One word for the shell.
+/// Quotes `word` as a single shell word, if necessary.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._+/=".contains(c);
     if word.chars().all(is_plain) {

@@ -1,5 +1,5 @@
-//! When a backup is due, of which kind, and how many are kept. All of it follows from what the repository has, so that it does not matter
-//! who led meanwhile, and what was missed is made up for.
+//! Decides when a backup is due, of which kind, and how many are kept. All of this is derived from the repository's contents, so a change of leader
+//! does not matter, and a missed backup is made later.
 
 use chrono::{DateTime, Duration, TimeZone};
 
@@ -9,17 +9,18 @@ use crate::config::Backup;
 use crate::config::backup::Schedule;
 use crate::types::WallTime;
 
-/// What is to be done, and when; a time that has passed means now.
+/// The next backup and its time. A time in the past means at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Due<Z: TimeZone> {
-    /// The time from which it is due.
+    /// When the backup becomes due.
     pub at: DateTime<Z>,
-    /// A backup of this kind.
     pub kind: Kind,
 }
 
-/// The next backup in a repository by the schedule. The first one does not wait for it, and neither does the first one after a restore: until then
-/// everything since would have to be replayed from before it. `None`: none is made by itself.
+/// The next scheduled backup for a repository, or `None` if no backup is scheduled.
+///
+/// The first backup is due at once. So is the first one after a restore, because until then a recovery would have to replay all WAL from a backup
+/// that predates the restore.
 #[must_use]
 pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>) -> Option<Due<Z>> {
     let schedule = backup.schedule.as_ref()?;
@@ -30,21 +31,21 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
         Some(last) if epoch.is_some_and(|epoch| is_before(last, epoch)) => now.clone(),
         Some(last) => schedule.next_after(&in_zone(last.began, now)?)?,
     };
-    // What was missed is made now.
+    // A missed backup is made at once.
     let made_at = at.clone().max(now.clone());
     let kind = kind(backup.full_schedule.as_ref(), made, &made_at);
     Some(Due { at, kind })
 }
 
-/// The cluster was restored since this backup.
+/// Whether the cluster was restored after the backup `last`.
 fn is_before(last: &Made, epoch: &Epoch) -> bool {
     let begun = epoch.restore().map(|(_, begun)| begun);
     let is_older = !last.is_in(epoch) || begun.is_some_and(|begun| last.timeline < begun);
-    // One is enough, also where a timeline in the archive is not the cluster's.
+    // One backup after the restore is enough, even if the archive has a timeline that is not the cluster's.
     is_older && epoch.opened.is_some_and(|opened| last.began < opened)
 }
 
-/// When a restore is tried next; `None`: never, or there is nothing to restore.
+/// When the next trial restore is due. Returns `None` if trials are not scheduled or there is no backup.
 #[must_use]
 pub fn next_trial<Z: TimeZone>(
     backup: &Backup,
@@ -62,7 +63,7 @@ fn last_trial<'a>(made: impl Iterator<Item = &'a Made>) -> Option<WallTime> {
     tried.flatten().max()
 }
 
-/// The backup to try: the last one of the repository that was not tried for the longest time.
+/// The backup for the next trial restore: the newest one in the repository that has gone longest without a trial.
 #[must_use]
 pub fn on_trial(inventory: &Inventory) -> Option<&Made> {
     let repositories = inventory.repositories.iter();
@@ -72,7 +73,7 @@ pub fn on_trial(inventory: &Inventory) -> Option<&Made> {
         .and_then(|it| it.backups().last())
 }
 
-/// What a backup at this time would be.
+/// The kind of backup to make at the time `at`.
 #[must_use]
 pub fn kind<Z: TimeZone>(full: Option<&Schedule>, made: &[Made], at: &DateTime<Z>) -> Kind {
     let Some(last) = made.iter().rev().find(|made| made.kind == Kind::Full) else {
@@ -89,12 +90,12 @@ fn in_zone<Z: TimeZone>(at: WallTime, like: &DateTime<Z>) -> Option<DateTime<Z>>
     like.timezone().timestamp_millis_opt(at.0).single()
 }
 
-/// How many full backups stay in a repository once one of this kind is made: with the last one before the time that must be restorable,
-/// because what came next is built on it.
+/// How many full backups a repository keeps once a backup of this kind has been made. The count includes the last one before the period that must be
+/// restorable, because the start of that period depends on it.
 #[must_use]
 pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u32 {
     let since = now.0 - Duration::days(i64::from(backup.keep_days)).num_milliseconds();
-    // pgBackRest counts those of all major versions.
+    // pgBackRest counts the backups of all major versions.
     let all = there.parts.iter().flat_map(|part| &part.backups);
     let young = all.filter(|made| made.kind == Kind::Full && made.ended.0 > since);
     let young = young.count() + usize::from(kind == Kind::Full && backup.keep_days > 0);
@@ -143,7 +144,7 @@ mod tests {
         }
     }
 
-    /// The eighth is a Sunday.
+    /// 8 March 2026 is a Sunday.
     #[test]
     fn the_next_backup_follows_from_the_last_ones() {
         use Kind::{Full, Incremental};
@@ -156,10 +157,10 @@ mod tests {
         for (history, now, due, kind) in [
             (0, "02 15:00", "02 15:00", Full),
             (1, "02 15:10", "03 01:00", Incremental),
-            // Nobody led for days; once is enough.
+            // There was no leader for days. One backup makes up for all that were missed.
             (1, "05 12:00", "03 01:00", Incremental),
             (2, "07 02:00", "08 01:00", Full),
-            // The one of Sunday was missed.
+            // Sunday's backup was missed.
             (2, "09 09:00", "08 01:00", Full),
             (3, "08 01:30", "09 01:00", Incremental),
         ] {
@@ -185,7 +186,7 @@ mod tests {
         });
         let next = |there: &Repository| next(&nightly, there, &at("02 15:01")).unwrap().at;
         assert_eq!(next(&there), at("02 15:01"));
-        // Whatever its timeline is: there is no second one.
+        // One backup is enough, whatever its timeline.
         there.parts[0]
             .backups
             .push(made(Kind::Incremental, "02 15:01"));
@@ -224,14 +225,14 @@ mod tests {
             ]);
             super::kept(&backup, &there, kind, now)
         };
-        // The one of the 22nd ended a minute after the seventh day began; before that the one of the 15th is needed.
+        // The backup of the 22nd ended one minute into the seven-day period. That first minute needs the backup of the 15th.
         assert_eq!(kept("1", "7", Full), 3);
         assert_eq!(kept("1", "7", Incremental), 2);
         assert_eq!(kept("1", "6", Full), 2);
         assert_eq!(kept("5", "7", Full), 5);
         assert_eq!(kept("1", "0", Full), 1);
 
-        // After an upgrade to another major version there is none of it yet.
+        // Right after a major upgrade, the new version has no backup yet.
         let mut upgraded = there.clone();
         upgraded.parts.push(Part::default());
         let week = backup(&[("PATRONI_BACKUP_KEEP", "1")]);

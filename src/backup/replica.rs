@@ -1,7 +1,7 @@
-//! Backups that a replica makes for the leader: which one can, what it is told, and what it answers.
+//! Backups that a replica makes for the leader: which replicas qualify, the leader's request, and the replica's answer.
 //!
-//! The leader decides what is due and when, as for its own. The replica reads its own files and sends them to the repository; pgBackRest there
-//! begins and ends the backup on the leader's server, which it reaches over TLS.
+//! The leader decides what is due and when, as it does for its own backups. The replica reads its own files and sends them to the repository. The
+//! replica's pgBackRest starts and stops the backup on the leader's server, which it reaches over TLS.
 
 use std::path::{Path, PathBuf};
 
@@ -12,19 +12,19 @@ use crate::cluster::{Cluster, Member};
 use crate::config::Secret;
 use crate::types::{MemberName, PgState, ReplicationState, Role};
 
-/// What a member proves itself with when two of them make a backup. Only the certificate is published, in its document in the store: whoever may
-/// write there is of the cluster.
+/// The certificate and key with which a member authenticates when a replica makes a backup for the leader. Only the certificate is published, in the
+/// member's document in the store. Write access to the store is taken as proof of belonging to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsIdentity {
-    /// The host by which others reach this member, and which the certificate is for.
+    /// The host name or address at which other members reach this one. The certificate is issued for it.
     pub host: String,
     /// The certificate in PEM format.
     pub certificate: String,
-    /// Its key, in PEM.
+    /// The private key in PEM format.
     pub key: Secret,
 }
 
-/// The common name in every certificate: who a member is follows from its certificate as a whole.
+/// The common name in every certificate. A member is identified by its whole certificate, not by this name.
 pub const NAME: &str = "howdah";
 
 /// Where pgBackRest finds the keys and certificates of one backup.
@@ -33,12 +33,12 @@ pub struct Files {
     /// This member's certificate.
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// The certificate of the other one, which alone is believed.
+    /// The other member's certificate, which is the only one trusted.
     pub trusted: PathBuf,
 }
 
 impl Files {
-    /// Names the files in a directory.
+    /// Returns the paths of the files in `dir`.
     #[must_use]
     pub fn within(dir: &Path) -> Files {
         Files {
@@ -52,53 +52,53 @@ impl Files {
 /// One backup for a replica to make.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Tells it from other ones.
+    /// Distinguishes this task from others.
     pub id: String,
-    /// Whether it is to begin; otherwise the leader asks how it goes, and by that keeps it going.
+    /// Whether the replica is to start the backup. If false, the leader is polling for progress, which also keeps the backup running.
     pub is_new: bool,
-    /// Whose backup it is.
+    /// The name of the leader that requests the backup.
     pub leader: String,
-    /// Its certificate, which counts once the store has it, too.
+    /// The leader's certificate. The replica accepts it only once the store has the same one.
     pub certificate: String,
     #[serde(rename = "type")]
     pub kind: Kind,
     pub repository: u32,
-    /// How many full ones stay there.
+    /// How many full backups the repository keeps.
     pub keep: u32,
-    /// The way to the leader's server.
+    /// How to reach the leader's server.
     pub server: Server,
 }
 
-/// What pgBackRest has to know of the leader.
+/// What the replica's pgBackRest needs to know about the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Where pgBackRest listens there.
+    /// The host on which the leader's pgBackRest listens.
     pub host: String,
     pub port: u16,
     pub configuration: PathBuf,
     pub data_dir: PathBuf,
     pub postgresql_port: u16,
-    /// The directory of its socket; `None`: the usual one.
+    /// PostgreSQL's socket directory, or `None` for the default.
     pub socket_dir: Option<PathBuf>,
-    /// The superuser; `None`: as the system's user is called.
+    /// The superuser's name, or `None` for the name of the operating system user.
     pub user: Option<String>,
     /// The database that pgBackRest connects to.
     pub database: String,
 }
 
-/// What becomes of a task.
+/// The state of a replica's backup task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Progress {
-    /// It is being made.
+    /// The backup is in progress.
     Running,
     Done,
-    /// There is none, and why.
+    /// The backup failed, for this reason.
     Failed(String),
 }
 
-/// The replicas that can make a backup, in the order in which they are asked. Commits may wait for a synchronous one, and one that may lead could
-/// have to give a backup up.
+/// The replicas that can make a backup, in the order in which they are asked. Synchronous standbys come last, because commits may wait for them.
+/// Replicas that never lead are preferred, because one that becomes the leader might have to abandon the backup.
 #[must_use]
 pub fn candidates<'a>(cluster: &'a Cluster, leader: &MemberName) -> Vec<&'a Member> {
     let is_able = |it: &&Member| {
@@ -118,7 +118,8 @@ pub fn candidates<'a>(cluster: &'a Cluster, leader: &MemberName) -> Vec<&'a Memb
     able
 }
 
-/// The address on which the leader waits for the replica: PostgreSQL's, as far as there is only one. pgBackRest can have no more.
+/// The address on which the leader's pgBackRest listens for the replica. pgBackRest accepts only one, so this is PostgreSQL's address if it has just
+/// one, otherwise `host` if PostgreSQL lists it, otherwise the wildcard.
 #[must_use]
 pub fn listens_on<'a>(postgresql: &'a [String], host: &'a str, has_ipv6: bool) -> &'a str {
     let is_any = |address: &str| ["*", "0.0.0.0", "::"].contains(&address);
@@ -182,7 +183,7 @@ mod tests {
                 replication_state: Some(ReplicationState::InArchiveRecovery),
                 ..replica("g")
             },
-            // Patroni, an older release, one with another setting, or without a server that it could use.
+            // No certificate: the member runs Patroni or an older release, has another setting, or has no server that it could use.
             Member {
                 certificate: None,
                 ..replica("h")

@@ -1,4 +1,4 @@
-//! What people read of backups, and how they ask for one. Types only; `api` gives them their words.
+//! The backup state that users see, and their requests. This module has only the types; `api` defines their wire format.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,70 +14,71 @@ use crate::types::WallTime;
 /// The state of the backups, as one member sees it.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Report {
-    /// Where they are, as it is configured.
+    /// The repository's location, as configured.
     pub repository: String,
-    /// The cluster's name there.
+    /// The cluster's name in the repository.
     pub stanza: String,
-    /// What there was when the repository was last asked; `None`: it has not answered yet.
+    /// The repository's contents when it was last read, or `None` if it has not answered yet.
     pub inventory: Option<Inventory>,
     pub read_at: Option<WallTime>,
-    /// The backup that this member makes, and since when.
+    /// The kind and start time of the backup that this member is making.
     pub running: Option<(Kind, WallTime)>,
-    /// When the next one is due.
+    /// When the next backup is due.
     pub next: Option<WallTime>,
-    /// Why the backups may be gone, or out of reach, when they are needed.
+    /// Reasons why the backups might be lost or unreachable when they are needed.
     pub doubts: Vec<String>,
-    /// Why there are none, or no new ones.
+    /// Why there are no backups, or no new ones.
     pub trouble: Option<String>,
-    /// Backups that this member has begun in vain since it was started.
+    /// The number of backups that have failed on this member since it started.
     pub failures: u64,
-    /// How the archive does; the leader knows.
+    /// The state of WAL archiving. Only the leader knows it.
     pub archive: Option<Archive>,
-    /// The last time that this member was asked to restore the cluster to an earlier moment.
+    /// The last restore to an earlier moment that this member was asked for.
     pub restore: Option<Restoration>,
 }
 
-/// A running cluster goes back to an earlier moment.
+/// A restore of the running cluster to an earlier moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restoration {
-    /// Which moment, for people.
+    /// The restore's target, as text for users.
     pub target: String,
     pub since: WallTime,
-    /// Subscriptions that take no changes any more, for people.
+    /// The subscriptions that the restore disabled, as text for users.
     pub disabled: Vec<String>,
-    /// `None`: it is under way. Else where the data are that it had before, or why it has stayed where it was.
+    /// The path at which the previous data directory is kept, or why the restore failed. `None` while the restore is running.
     pub end: Option<Result<PathBuf, String>>,
 }
 
-/// How WAL comes to the repository.
+/// The state of WAL archiving.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Archive {
     /// The number of WAL segments that are not archived yet.
     pub waiting: u64,
-    /// Since when the first of them does.
+    /// Since when the oldest unarchived segment has been waiting.
     pub since: Option<WallTime>,
-    /// Until when everything that was committed is there.
+    /// The time up to which all commits are archived.
     pub until: Option<WallTime>,
     pub bytes: u64,
-    /// Bytes that are free where they lie.
+    /// The free bytes on the file system that holds the WAL.
     pub free: u64,
 }
 
-/// An archive that takes longer than this is behind.
+/// The archive counts as behind once a segment has waited this many milliseconds.
 const BEHIND: i64 = 5 * 60 * 1000;
-/// What is foreseen for later than this is no trouble yet.
+/// A full disk is reported only if it is predicted within this many milliseconds.
 const FORESEEN: i64 = 48 * 3600 * 1000;
-/// How much later than planned a backup may be made.
+/// How many milliseconds a backup may be overdue before a warning is shown.
 const LATE: i64 = 3600 * 1000;
 
 impl Archive {
-    /// Since when WAL waits that should be in the archive.
+    /// Since when WAL has been waiting, or `None` if the archive is not behind.
     #[must_use]
     pub fn behind(&self, now: WallTime) -> Option<WallTime> {
         self.since.filter(|since| now.0 - since.0 > BEHIND)
     }
 
-    /// When the disk will be full if WAL goes on coming in as it has since the archive is behind; `None`: not in the next days.
+    /// When the disk will be full if WAL keeps accumulating at its rate since the archive fell behind. Returns `None` if the archive is not behind,
+    /// or if that time is at least two days away.
     #[must_use]
     pub fn full_at(&self, now: WallTime) -> Option<WallTime> {
         let since = self.behind(now)?;
@@ -87,27 +88,27 @@ impl Archive {
     }
 }
 
-/// One thing that people should know.
+/// One message about the backups for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remark {
     /// The text for users, as one sentence.
     pub text: String,
-    /// Somebody has to do something.
+    /// Whether an operator needs to act.
     pub is_warning: bool,
 }
 
-/// What was read so recently is as good as a new look.
+/// For how many milliseconds an inventory counts as current, so that the repository need not be read again.
 const FRESH: i64 = 5000;
 
 impl Report {
-    /// The repository was asked a moment ago.
+    /// Whether the repository was read within the last few seconds.
     #[must_use]
     pub fn is_fresh(&self, now: WallTime) -> bool {
         self.read_at
             .is_some_and(|at| (0..=FRESH).contains(&now.0.saturating_sub(at.0)))
     }
 
-    /// The stretches of time of which every moment can be restored.
+    /// The time ranges in which every moment can be restored.
     #[must_use]
     pub fn ranges(&self) -> Vec<(WallTime, WallTime)> {
         let archived = self.archive.as_ref().and_then(|archive| archive.until);
@@ -115,7 +116,7 @@ impl Report {
         inventory.map_or_else(Vec::new, |inventory| inventory.ranges(archived))
     }
 
-    /// When a restore was last tried, and why in vain if it was; `None`: never.
+    /// The time of the last trial restore, with the reason if it failed. Returns `None` if there has been no trial.
     #[must_use]
     pub fn trial(&self) -> Option<(WallTime, Option<&str>)> {
         let backups = self.inventory.iter().flat_map(Inventory::backups);
@@ -127,7 +128,7 @@ impl Report {
         tried.flatten().max_by_key(|(at, _)| *at)
     }
 
-    /// What there is and what is wrong, for people.
+    /// Messages for users about what can be restored and what is wrong.
     #[must_use]
     pub fn remarks(&self, now: WallTime) -> Vec<Remark> {
         let mut remarks = Vec::new();
@@ -212,7 +213,7 @@ mod tests {
             free: 5 << 30,
         };
         assert_eq!(archive.full_at(hours(1)), Some(hours(6)));
-        // It comes in slowly.
+        // WAL accumulates slowly.
         assert_eq!(archive.full_at(hours(24)), None);
         let report = Report {
             archive: Some(archive),
@@ -233,38 +234,38 @@ mod tests {
 /// A request to the backup worker.
 #[derive(Debug)]
 pub enum BackupRequest {
-    /// To know what there is now; answered when the report says it.
+    /// Read the repository again. The answer is sent once the report is up to date.
     Look(oneshot::Sender<()>),
-    /// A backup now; `None`: of the kind that is due.
+    /// Make a backup at once. `None` means the kind that is due.
     Make(Option<Kind>, oneshot::Sender<Taken>),
-    /// The whole cluster back to an earlier moment.
+    /// Restore the whole cluster to an earlier moment.
     Restore(RestoreSpec, oneshot::Sender<Taken>),
 }
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// A backup is being made.
+    /// The requested backup has started.
     Begun(Kind),
     /// The cluster is being restored.
     Restoring,
-    /// Another one is being made.
+    /// Another backup is in progress.
     Busy(Kind),
     /// This member does not lead, or has no running server.
     NotLeader,
-    /// It cannot be done, in words.
+    /// The request cannot be carried out, for this reason.
     Trouble(String),
 }
 
-/// The way to whoever makes the backups.
+/// A handle to the backup worker.
 #[derive(Debug, Clone)]
 pub struct Backups {
-    /// What they are like.
+    /// The current state of the backups.
     pub report: watch::Receiver<Arc<Report>>,
     pub requests: mpsc::Sender<BackupRequest>,
-    /// Where a leader asks a replica to make one.
+    /// The queue for backups that the leader asks this replica to make.
     pub tasks: mpsc::Sender<(Task, oneshot::Sender<Progress>)>,
-    /// What this member proves itself with then; `None`: it has no part in that.
+    /// This member's certificate and key for backups made by a replica, or `None` if it takes no part in them.
     pub tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 

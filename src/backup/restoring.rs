@@ -1,4 +1,4 @@
-//! Which backup a restore begins with, and whether its target can be reached at all: that is better known before than after hours of copying.
+//! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
 use super::inventory::{Inventory, Made, Part};
 use super::timelines::{Epoch, after};
@@ -7,20 +7,20 @@ use crate::config::restore::{CURRENT, Restore, Target};
 use crate::timestamps::{self, iso_utc};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 
-/// The target cannot be had.
+/// Why the target of a restore cannot be reached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unreachable {
-    /// There is nothing at all.
+    /// The repository has no backup of this cluster.
     #[error("{place} has no backup of {stanza:?}{others}")]
     Nothing {
         /// The repository, as messages name it.
         place: String,
-        /// The cluster's name in it.
+        /// The cluster's name in the repository.
         stanza: String,
-        /// What else there is, for people.
+        /// What else the repository contains, as text for users.
         others: String,
     },
-    /// It has no backup of this name.
+    /// The repository has no backup with this label.
     #[error("there is no backup {label:?}; there are {there}")]
     NoSuchBackup {
         label: String,
@@ -34,29 +34,29 @@ pub enum Unreachable {
     )]
     Elsewhere {
         label: String,
-        /// Where the target is.
+        /// The target's timeline.
         timeline: Timeline,
-        /// Where the backup is.
+        /// The backup's timeline.
         own: Timeline,
     },
-    /// PostgreSQL follows a timeline by its history.
+    /// The timeline's history file is missing, and PostgreSQL needs it to follow the timeline.
     #[error(
         "the archive has no history of timeline {timeline}, without which no backup leads there: there is no such timeline, or {:08X}.history is missing",
         timeline.0
     )]
     NoHistory {
-        /// Where the target is.
+        /// The target's timeline.
         timeline: Timeline,
     },
     /// There is nothing to undo.
     #[error("the archive knows of no restore that could be undone")]
     NotRestored,
-    /// It lies before the first backup, or after the last WAL.
+    /// The target is before the first backup, or after the last WAL.
     #[error("{target} cannot be restored: what can be had is {range}")]
     Outside {
-        /// The target, for people.
+        /// The target, as text for users.
         target: String,
-        /// The range, for people.
+        /// The restorable range, as text for users.
         range: String,
     },
 }
@@ -65,19 +65,19 @@ pub enum Unreachable {
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestoreSpec {
     pub target: Target,
-    /// The target itself stays.
+    /// Whether the recovery stops after the target rather than before it.
     pub inclusive: bool,
-    /// The backup to begin with; `None`: the one that suits the target.
+    /// The backup to start from, or `None` to choose one that suits the target.
     pub backup: Option<String>,
-    /// Along which timeline, as in [`Restore`].
+    /// The timeline to follow, as in [`Restore`].
     pub timeline: String,
 }
 
-/// The timeline that the last restore has left.
+/// The value of `timeline` that selects the timeline which the last restore abandoned.
 pub const LEFT: &str = "left";
 
 impl RestoreSpec {
-    /// Back to how the cluster was before the last restore.
+    /// A request to return the cluster to its state before the last restore.
     #[must_use]
     pub fn undo() -> RestoreSpec {
         RestoreSpec {
@@ -88,7 +88,7 @@ impl RestoreSpec {
         }
     }
 
-    /// What that is for this cluster.
+    /// Converts the request into a [`Restore`] from this cluster's own backups.
     #[must_use]
     pub fn of(&self, own: &Backup) -> Restore {
         Restore {
@@ -104,7 +104,7 @@ impl RestoreSpec {
     }
 }
 
-/// What can be restored, for people. `newest`: when the last WAL came into the archive.
+/// Describes for users what can be restored. `newest` is when the last WAL was archived.
 #[must_use]
 pub fn range(part: &Part, newest: Option<WallTime>) -> String {
     let ranges = part.ranges(newest);
@@ -119,7 +119,7 @@ pub fn range(part: &Part, newest: Option<WallTime>) -> String {
     format!("every moment {}", words.join(", and "))
 }
 
-/// There is no backup at all.
+/// The error for a repository that has no backup of the cluster.
 #[must_use]
 pub fn nothing(restore: &Restore) -> Unreachable {
     Unreachable::Nothing {
@@ -129,8 +129,8 @@ pub fn nothing(restore: &Restore) -> Unreachable {
     }
 }
 
-/// The epoch in which the target lies, unless a timeline is named: a time is one of the cluster as it was then, also if a later restore has
-/// left that behind. `None`: nobody knows the timelines.
+/// The epoch that contains the target, for a restore that names no timeline. A target time refers to the cluster as it was at that time, even if a
+/// later restore abandoned that history. Returns `None` if the timelines are not known.
 #[must_use]
 pub fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
     let named = restore.backup.as_ref();
@@ -149,11 +149,11 @@ pub fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
     epochs.rev().find(suits).or(part.epochs.last())
 }
 
-/// The backup to begin with. `epoch`: where the target lies; `None`: wherever the backup is. `newest`: when the last WAL of that came into the
-/// archive.
+/// Chooses the backup to start from. `epoch` is the epoch that contains the target; with `None`, a backup on any timeline qualifies. `newest` is when
+/// the epoch's last WAL was archived.
 ///
 /// # Errors
-/// [`Unreachable`].
+/// [`Unreachable`] if the named backup does not exist, or if no backup leads to the target.
 pub fn choose<'a>(
     restore: &Restore,
     part: &'a Part,
@@ -211,23 +211,23 @@ pub fn choose<'a>(
         Target::Time(time) => {
             let at = time.timestamp_millis();
             let latest = newest.max(last.map(|last| last.ended));
-            // A repository knows its times to the second: what came in is from any moment of the last one.
+            // A repository records times to the second, so the last WAL may have arrived at any point in that second.
             let is_too_late = newest.is_some() && latest.is_some_and(|latest| at > latest.0 + 999);
-            // Where only the first one may have been complete by then, the recovery shows it.
+            // The first backup may or may not have been complete at the target time. If there is no other, the recovery will show it.
             let first = ours.first().copied();
             let first = first.filter(|made| made.ended.0 <= at);
             let made = before(&|made| made.since().0 <= at).or(first);
             made.filter(|_| !is_too_late && !is_too_early)
         }
         Target::Position(lsn) => before(&|made| made.end <= *lsn),
-        // Nobody knows where it is: the first one is before everything that can be reached.
+        // The target's position is unknown, so take the first backup, which precedes every reachable target.
         Target::Name(_) | Target::Transaction(_) => ours.first().copied(),
     };
     chosen.ok_or_else(outside)
 }
 
-/// The restore as PostgreSQL has to be told of it, when it begins with this backup: along a timeline with a number, as others may be there by
-/// the time it looks for the latest.
+/// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
+/// time PostgreSQL looks for the latest.
 #[must_use]
 pub fn settled(restore: &Restore, made: &Made, epoch: Option<&Epoch>) -> Restore {
     let mut settled = restore.clone();
@@ -235,20 +235,20 @@ pub fn settled(restore: &Restore, made: &Made, epoch: Option<&Epoch>) -> Restore
         return settled;
     };
     settled.timeline = match epoch.timeline == made.timeline {
-        // The archive of a copy does not have the history of its first timeline.
+        // The archive of a copied cluster lacks the history file of its first timeline.
         true => CURRENT.to_owned(),
         false => epoch.timeline.0.to_string(),
     };
     if let (Target::End, None, Some((left, _))) = (&restore.target, &epoch.newest, epoch.restore())
     {
-        // The archive has nothing of what was written since the restore. PostgreSQL would go on with what that has left behind.
+        // The archive has no WAL from after the restore. Without a target, PostgreSQL would replay the WAL that the restore abandoned.
         settled.target = Target::Position(left.switch_point);
         settled.inclusive = false;
     }
     settled
 }
 
-/// The settings of a recovery that ends at the target, as a primary. `major`: of the data.
+/// The settings for a recovery that stops at the target and promotes. `major` is the version of the data.
 #[must_use]
 pub fn recovery(
     restore: &Restore,
@@ -259,7 +259,7 @@ pub fn recovery(
         ("restore_command", restore_command),
         ("recovery_target_action", "promote".to_owned()),
     ];
-    // Before 12 there is no word for it, and it is what happens without one.
+    // Before PostgreSQL 12, `current` is not a valid value, but it is the default behaviour.
     if restore.timeline != CURRENT || major.is_none_or(|major| major.at_least(12)) {
         settings.push(("recovery_target_timeline", restore.timeline.clone()));
     }
@@ -278,7 +278,7 @@ pub fn recovery(
     settings
 }
 
-/// Whom a replica is to follow, and how far that is.
+/// The leader that a new replica is to follow, and its WAL position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leader {
     pub system_id: SystemId,
@@ -286,8 +286,8 @@ pub struct Leader {
     pub position: Lsn,
 }
 
-/// The backup with which a replica of this leader begins, if that is cheaper than to copy the leader: the WAL since then, at most `limit`
-/// bytes, is less than the database. One from before the last failover may have left the cluster's history.
+/// The backup to create a replica from, if that is cheaper than copying the leader. The WAL since the backup must exceed neither `limit` bytes nor
+/// the size of the database. A backup from before the last failover is not used, because it may be outside the cluster's history.
 #[must_use]
 pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option<&'a Made> {
     let presents = inventory.repositories.iter().filter_map(|it| it.present());
@@ -355,7 +355,7 @@ mod tests {
         }
     }
 
-    /// A full backup, a second one, and a restore to a moment between them, by which timeline 2 begins.
+    /// Two full backups, and a restore to a moment between them, which starts timeline 2.
     fn restored() -> Part {
         let left = HistoryEntry {
             timeline: Timeline(1),
@@ -404,7 +404,7 @@ mod tests {
             let refused = choose(&restore, &part, Some(&epoch), None);
             assert_eq!(refused, Err(no_history.clone()));
         }
-        // It begins where the history would lead.
+        // A backup on the target's timeline needs no history file.
         part.backups[1].timeline = Timeline(2);
         let restore = restore_spec(Target::End, None);
         let made = choose(&restore, &part, Some(&epoch), None).unwrap();
@@ -442,7 +442,7 @@ mod tests {
                 "{settled:?}"
             );
         }
-        // A backup that is named brings its own history, if the target can be there.
+        // A named backup selects its own epoch, if that can contain the target.
         let restore = restore_spec(Target::End, Some("b"));
         let its = epoch(&restore, &part);
         assert_eq!(its.unwrap().timeline, Timeline(1));

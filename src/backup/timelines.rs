@@ -1,8 +1,8 @@
-//! The tree of timelines in an archive, and on which of them a cluster was at which time.
+//! The tree of timelines in an archive, and which timeline the cluster was on at each time.
 //!
-//! Each failover and each restore begins a new timeline. After a failover the cluster goes on with everything it had. After a restore it does
-//! not: what came after the target lies on a timeline that was left, and is still restored from there. So the life of a cluster is cut into
-//! epochs, which are the stretches between two restores.
+//! Every failover and every restore starts a new timeline. After a failover, the cluster keeps all its data. After a restore it does not: the changes
+//! after the target stay on the abandoned timeline, from which they can still be restored. The cluster's history is therefore divided into epochs,
+//! which are the periods between restores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,25 +12,26 @@ use crate::timestamps;
 use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, Timeline, WallTime};
 
-/// What PostgreSQL writes into a history where a standby was promoted. After a restore to a target it names that.
+/// The reason that PostgreSQL writes into a history file when a standby is promoted. After a restore to a target, it writes the target instead.
 const PROMOTED: &str = "no recovery target specified";
 
-/// What Howdah writes into a history where a restore went on to the end of a timeline that had been left.
+/// The reason that Howdah writes into a history file when a restore ran to the end of an abandoned timeline.
 const RESTORED: &str = "at the end, by a restore";
 
-/// The history of a timeline that such a restore has begun: PostgreSQL writes the same of it as after a promotion. `None`: it says another reason.
+/// Marks the last entry of a history file as a restore. For a restore without a target, PostgreSQL writes the same reason as for a promotion. Returns
+/// `None` if the entry has a different reason.
 #[must_use]
 pub fn by_restore(history: &str) -> Option<String> {
     let history = history.trim_end().strip_suffix(PROMOTED)?;
     Some(format!("{history}{RESTORED}\n"))
 }
 
-/// Follows the reason of a restore in place, and is followed by a time.
+/// In a history file, separates the reason of a restore in place from the time that follows it.
 const LEFT_AT: &str = "; the previous data were current at ";
 
-/// Adds to the history of a restored cluster when the last commit before the restore began.
+/// Appends to a restored cluster's history file the time at which the last commit before the restore began.
 ///
-/// PostgreSQL reaches a target time only at a later commit, so no time after this one can be promised for the timeline that is left.
+/// PostgreSQL reaches a target time only at a later commit, so no later time is sure to be restorable on the abandoned timeline.
 #[must_use]
 pub fn with_last_commit(history: &str, at: WallTime) -> String {
     format!(
@@ -40,32 +41,32 @@ pub fn with_last_commit(history: &str, at: WallTime) -> String {
     )
 }
 
-/// The life of a cluster between two restores.
+/// The period of a cluster's history between two restores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Epoch {
-    /// Its last timeline.
+    /// The epoch's last timeline.
     pub timeline: Timeline,
-    /// The timelines from which that comes, and where each was left.
+    /// The ancestors of `timeline`, with their switch points.
     pub ancestors: Vec<HistoryEntry>,
-    /// When the restore with which it begins came into the archive; `None`: it begins with the cluster.
+    /// When the history file of the restore that began this epoch was archived, or `None` for the cluster's first epoch.
     pub since: Option<WallTime>,
-    /// The last time that can be restored from before the next restore.
+    /// The last restorable time before the next restore.
     pub until: Option<WallTime>,
-    /// When the history of its last timeline did.
+    /// When the history file of the epoch's last timeline was archived.
     pub opened: Option<WallTime>,
-    /// Where its newest WAL lies; `None`: there is none yet.
+    /// The archive folder with the epoch's newest WAL, or `None` if it has no WAL yet.
     pub newest: Option<String>,
 }
 
 impl Epoch {
-    /// This place in the WAL is in its history, so that a recovery can go on from there to the end of the epoch.
+    /// Whether this WAL position is in the epoch's history, so that a recovery can continue from it to the end of the epoch.
     #[must_use]
     pub fn has(&self, timeline: Timeline, position: Lsn) -> bool {
         let is_before = |it: &HistoryEntry| it.timeline == timeline && position <= it.switch_point;
         timeline == self.timeline || self.ancestors.iter().any(is_before)
     }
 
-    /// The cluster was in it at this time.
+    /// Whether the cluster was in this epoch at the given time.
     #[must_use]
     pub fn contains(&self, at: WallTime) -> bool {
         self.since.is_none_or(|since| after(since) <= at)
@@ -85,21 +86,23 @@ impl Epoch {
             .min()
     }
 
-    /// Where the last restore left an older timeline, and the timeline that it began.
+    /// The history entry at which the last restore left an older timeline, and the timeline that the restore started.
     #[must_use]
     pub fn restore(&self) -> Option<(&HistoryEntry, Timeline)> {
         restore(&self.ancestors, self.timeline)
     }
 }
 
-/// Repositories know their times to the second: what happened in that one is over by then.
+/// Returns the end of the given second. Repositories record times only to the second, so a recorded event is surely over by then.
 #[must_use]
 pub fn after(second: WallTime) -> WallTime {
     WallTime(second.0 + 1000)
 }
 
-/// Where a recovery stops before it comes to the timeline that it was to follow, PostgreSQL writes that this one was left there, and keeps the later
-/// places at which those before it were. None of them was left after the next one.
+/// Lowers switch points so that none is later than the next one.
+///
+/// If a recovery stops before it reaches its target timeline, PostgreSQL records the stop as that timeline's switch point. It keeps the switch points
+/// of the earlier timelines, although they are later in the WAL.
 fn left_in_order(mut ancestors: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
     let mut next = Lsn(u64::MAX);
     for entry in ancestors.iter_mut().rev() {
@@ -123,20 +126,20 @@ struct Listed {
 
 type Folder = BTreeMap<String, Listed>;
 
-/// The newest WAL.
+/// The newest WAL segment in an archive folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Newest {
-    /// The name of its segment.
+    /// The segment's name.
     pub segment: String,
     /// When the segment arrived in the archive.
     pub at: WallTime,
 }
 
 impl Newest {
-    /// Reads the answer to `repo-ls --output=json` about a folder with WAL; `None`: there is none.
+    /// Parses the output of `repo-ls --output=json` for a WAL folder. Returns `None` if the folder has no segment.
     ///
     /// # Errors
-    /// It is no such answer.
+    /// Fails if the text is not such a listing.
     pub fn read(text: &str) -> Result<Option<Newest>, serde_json::Error> {
         let files: Folder = serde_json::from_str(text)?;
         let segments = files.iter().filter_map(|(name, file)| {
@@ -151,20 +154,20 @@ impl Newest {
     }
 }
 
-/// What lies at the top of an archive.
+/// The top-level entries of an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tree {
-    /// When the history of each timeline came.
+    /// When each timeline's history file was archived.
     histories: BTreeMap<Timeline, WallTime>,
-    /// Folders with WAL, which are named by the beginning that their segments share.
+    /// The WAL folders. Each is named after the prefix that its segments share.
     folders: BTreeSet<String>,
 }
 
 impl Tree {
-    /// Reads the answer to `repo-ls --output=json`.
+    /// Parses the output of `repo-ls --output=json`.
     ///
     /// # Errors
-    /// It is no such answer.
+    /// Fails if the text is not such a listing.
     pub fn read(text: &str) -> Result<Tree, serde_json::Error> {
         let mut tree = Tree::default();
         for (name, file) in serde_json::from_str::<Folder>(text)? {
@@ -197,20 +200,20 @@ impl Tree {
         all.filter(|it| *it < timeline).max()
     }
 
-    /// The file with the history of a timeline, if it is there.
+    /// The name of the timeline's history file, if the archive has it.
     #[must_use]
     pub fn history(&self, timeline: Timeline) -> Option<String> {
         let is_there = self.histories.contains_key(&timeline);
         is_there.then(|| format!("{:08X}.history", timeline.0))
     }
 
-    /// When that file came.
+    /// When the timeline's history file was archived.
     #[must_use]
     pub fn came(&self, timeline: Timeline) -> Option<WallTime> {
         self.histories.get(&timeline).copied()
     }
 
-    /// The epoch that ends with this timeline. `until`: when the next one began.
+    /// The epoch that ends with this timeline. `until` is the last restorable time before the next epoch.
     #[must_use]
     pub fn epoch(
         &self,
@@ -241,7 +244,7 @@ impl Tree {
         }
     }
 
-    /// The last timeline of the epoch before this one; `None`: the archive begins with it.
+    /// The last timeline of the previous epoch, or `None` if `epoch` is the first in the archive.
     #[must_use]
     pub fn previous(&self, epoch: &Epoch) -> Option<Timeline> {
         self.before(epoch.restore()?.1)
@@ -305,7 +308,7 @@ mod tests {
                 (5, at(50), None, None),
             ]
         );
-        // A failover changes nothing; what lies behind the place where a restore left is not in its history.
+        // A failover stays within its epoch. WAL after a restore's switch point is not in the new epoch's history.
         let has = |timeline, position| {
             let has = |it: &Epoch| it.has(Timeline(timeline), Lsn(position));
             epochs.iter().map(has).collect::<Vec<_>>()

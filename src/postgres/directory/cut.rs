@@ -1,7 +1,7 @@
-//! The mark of a standby that receives nothing from its leader until the synchronous state has another revision (`ha::takeover`).
+//! The marker file of a standby that is cut off from its leader until the synchronous state has a new revision (`ha::takeover`).
 //!
-//! Others count on it, so it outlives the agent, the server and the container: it lies in the data directory, which may be a volume, and
-//! beside it, because the directory may be replaced.
+//! Other members rely on the cut, so the marker must outlive the agent, the server and the container. It is written both in the data directory, which
+//! may be a volume, and beside it, because the directory may be replaced.
 
 use std::fs;
 use std::io::Write as _;
@@ -19,10 +19,10 @@ fn places(data_dir: &Path) -> [PathBuf; 2] {
     [data_dir.join(INSIDE), with_suffix(data_dir, BESIDE)]
 }
 
-/// Writes down, durably, under which revision of `sync` the standby was cut off.
+/// Durably records the revision of `sync` at which the standby was cut off.
 ///
 /// # Errors
-/// The data directory cannot be written to. Beside it nobody may have the right to.
+/// Fails if the data directory cannot be written to. A failure beside it is ignored, because the agent may lack permission there.
 pub fn write(data_dir: &Path, from: Revision) -> Result<(), FileError> {
     let [inside, beside] = places(data_dir);
     if let Err(error) = leave(&beside, from) {
@@ -41,17 +41,17 @@ fn leave(mark: &Path, from: Revision) -> Result<(), FileError> {
         .map_err(FileError::wrap("write", mark))
 }
 
-/// The revision in the mark. One that cannot be read was not finished, and nobody was told of it.
+/// The revision in the marker, if any. An unreadable marker is ignored: it was never completed, so the cut was never announced.
 #[must_use]
 pub fn read(data_dir: &Path) -> Option<Revision> {
     let revision = |mark: &PathBuf| fs::read_to_string(mark).ok()?.parse().ok();
     places(data_dir).iter().find_map(revision).map(Revision)
 }
 
-/// Takes the mark away.
+/// Removes the marker from both places.
 ///
 /// # Errors
-/// It is still there.
+/// Fails if a marker cannot be removed durably.
 pub fn remove(data_dir: &Path) -> Result<(), FileError> {
     for mark in places(data_dir).iter().filter(|mark| mark.exists()) {
         fs::remove_file(mark)

@@ -1,7 +1,7 @@
-//! Other files take the place of a data directory, which stays beside it under another name.
+//! Replaces a data directory with another one, and keeps the old one beside it under another name.
 //!
-//! Both happen in one step of the file system (`renameat2` with `RENAME_EXCHANGE`): whatever ends in that moment, there is a whole data
-//! directory in the place where the next server looks. Where that is a mount point it takes more than one ([`contents`]).
+//! The swap is atomic (`renameat2` with `RENAME_EXCHANGE`), so after any crash the next server finds a complete data directory. If the data directory
+//! is a mount point, the swap takes several steps ([`contents`]).
 
 pub mod contents;
 
@@ -15,18 +15,18 @@ use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renamea
 use crate::postgres::directory::{Removal, outside, remove, with_suffix};
 use crate::postgres::files::write::{FileError, sync_directory};
 
-/// What the other files are.
+/// Why the data directory is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occasion {
-    /// The files of an earlier moment.
+    /// A restore to an earlier moment.
     Restore,
-    /// The files of another major version.
+    /// An upgrade to another major version.
     Upgrade,
 }
 
 impl Occasion {
-    /// Behind the name of the data directory, where the other one grows. Whatever has this name is unfinished and may be removed, so it must be
-    /// one that people do not choose for what they restore by hand.
+    /// The suffix of the directory in which the replacement is prepared. A directory with this name is unfinished and may be removed, so the name
+    /// must be one that users would not choose for a manual restore.
     fn growing(self) -> &'static str {
         match self {
             Occasion::Restore => ".howdah-restoring",
@@ -34,17 +34,17 @@ impl Occasion {
         }
     }
 
-    /// Behind the name of the data directory that was replaced.
+    /// The suffix under which the replaced data directory is kept.
     fn kept(self) -> &'static str {
         match self {
-            // Only people remove it (S4).
+            // Only an operator removes this directory (S4).
             Occasion::Restore => ".before-restore",
-            // Nothing but links to what the new one has: it goes as soon as a server has been started on that.
+            // This holds only links to the new directory's files. It is removed as soon as a server has been started on the new directory.
             Occasion::Upgrade => ".before-upgrade",
         }
     }
 
-    /// What there is to do where this cannot be done.
+    /// The alternative to suggest when the exchange is impossible.
     fn instead(self) -> &'static str {
         match self {
             Occasion::Restore => "restore into a new cluster",
@@ -56,34 +56,34 @@ impl Occasion {
 /// Why a data directory cannot be exchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
-    /// From the last time.
+    /// The directory that an earlier exchange kept still exists.
     #[error("{} is still there from an earlier {word}: remove it, or move it away", path.display())]
     StillKept {
         path: PathBuf,
-        /// What was done then.
+        /// The earlier operation: "restore" or "upgrade".
         word: &'static str,
     },
-    /// A mount point, or a link.
+    /// The data directory is a mount point or a symbolic link.
     #[error(
         "{} is a mount point or a link, and can only be replaced where it is a directory in a volume: {instead}",
         path.display()
     )]
     NoDirectory {
         path: PathBuf,
-        /// What there is to do.
+        /// What the user can do instead.
         instead: &'static str,
     },
     /// WAL or a tablespace is outside the data directory.
     #[error("{} belongs to the data and lies elsewhere: {instead}", path.display())]
     Outside {
         path: PathBuf,
-        /// What there is to do.
+        /// What the user can do instead.
         instead: &'static str,
     },
-    /// Not every file system can do it.
+    /// The file system cannot exchange two directories atomically.
     #[error("the file system of {} cannot exchange two directories: {instead} ({source})", path.display())]
     Unable {
-        /// What there is to do.
+        /// What the user can do instead.
         instead: &'static str,
         path: PathBuf,
         source: io::Error,
@@ -94,19 +94,19 @@ pub enum ExchangeError {
 }
 
 impl Occasion {
-    /// Where the data directory goes that is replaced.
+    /// The path at which the replaced data directory is kept.
     #[must_use]
     pub fn keeps(self, data_dir: &Path) -> PathBuf {
         self.place(data_dir, self.kept())
     }
 
-    /// Where the one grows that is to replace it.
+    /// The path at which the replacement is prepared.
     #[must_use]
     pub fn grows(self, data_dir: &Path) -> PathBuf {
         self.place(data_dir, self.growing())
     }
 
-    /// Beside the data directory, or in it, if that is a mount point: what lies beside that is another volume.
+    /// A path beside the data directory. For an upgrade on a mount point the path is inside it, because the parent is on another volume.
     fn place(self, data_dir: &Path, name: &str) -> PathBuf {
         match self.is_inside(data_dir) {
             true => data_dir.join(name),
@@ -114,31 +114,32 @@ impl Occasion {
         }
     }
 
-    /// A restore leaves its directory there for long, where every copy and every backup of the data would have it, too.
+    /// Whether the working directories go inside the data directory. A restore's never do, because its kept directory stays for a long time and would
+    /// end up in every copy and backup.
     fn is_inside(self, data_dir: &Path) -> bool {
         self == Occasion::Upgrade && !data_dir.is_symlink() && is_mount_point(data_dir)
     }
 
-    /// Removes what is unfinished.
+    /// Removes an unfinished replacement.
     ///
     /// # Errors
-    /// It cannot be removed.
+    /// Fails if the directory cannot be removed.
     pub fn clear(self, data_dir: &Path) -> Result<(), FileError> {
         remove(&self.grows(data_dir), Removal::UnusedReplacement)
     }
 
-    /// Removes from a copy of a data directory what that has kept in it.
+    /// Removes the kept directory from a copy of a data directory that had one inside it.
     ///
     /// # Errors
-    /// It cannot be removed.
+    /// Fails if the directory cannot be removed.
     pub fn clear_copy(self, copy: &Path) -> Result<(), FileError> {
         remove(&copy.join(self.kept()), Removal::ReplacedByUpgrade)
     }
 
-    /// Makes an empty directory for the files that are to take this one's place, if they will be able to.
+    /// Checks that the data directory can be exchanged, and creates an empty directory for its replacement.
     ///
     /// # Errors
-    /// [`ExchangeError`]; nothing is left then.
+    /// [`ExchangeError`] if the exchange is not possible or a file operation fails.
     pub fn begin(self, data_dir: &Path) -> Result<PathBuf, ExchangeError> {
         let instead = self.instead();
         let before = self.keeps(data_dir);
@@ -183,10 +184,10 @@ impl Occasion {
         Ok(place)
     }
 
-    /// Everything of a data directory must be in it: what lies elsewhere would be shared with the one that is kept.
+    /// Checks that the WAL and all tablespaces are inside the data directory. Anything outside would be shared with the kept directory.
     ///
     /// # Errors
-    /// [`ExchangeError::Outside`], or it cannot be read.
+    /// [`ExchangeError::Outside`] if a part is outside, or [`ExchangeError::File`] if the directory cannot be read.
     pub fn check_inside(self, data_dir: &Path) -> Result<(), ExchangeError> {
         match outside::parts(data_dir)?.into_iter().next() {
             Some(part) => Err(ExchangeError::Outside {
@@ -197,17 +198,17 @@ impl Occasion {
         }
     }
 
-    /// Puts the files that are ready in the place of this data directory; where that is then. No server may run on either.
+    /// Puts the prepared replacement in place of the data directory, and returns the path of the old one. No server may run on either.
     ///
     /// # Errors
-    /// Nothing has changed then, or [`contents::resume`] completes it.
+    /// Fails if a rename or a sync fails. On a mount point, [`contents::resume`] completes the exchange. Elsewhere a failed rename changes nothing.
     pub fn exchange(self, data_dir: &Path) -> Result<PathBuf, FileError> {
         let (ready, kept) = (self.grows(data_dir), self.keeps(data_dir));
         if self.is_inside(data_dir) {
             contents::exchange(data_dir, self.kept(), self.growing())?;
             return Ok(kept);
         }
-        // First of all the name: what is called unfinished may be removed at any time.
+        // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
         renameat_with(CWD, &ready, CWD, &kept, RenameFlags::NOREPLACE)
             .map_err(|error| FileError::wrap("rename", &ready)(error.into()))?;
         if let Err(error) = swap(data_dir, &kept) {
@@ -217,10 +218,11 @@ impl Occasion {
         Ok(kept)
     }
 
-    /// The way back: the directory that is kept takes its place again, and the other one is unfinished.
+    /// Undoes the exchange. The kept directory becomes the data directory again, and the replacement gets the name of an unfinished one.
     ///
     /// # Errors
-    /// Nothing has changed then, or all but the name of the other one, or [`contents::resume`] completes it.
+    /// Fails if a file operation fails. Then either nothing has changed, or only the replacement's rename is missing, or [`contents::resume`]
+    /// completes the operation.
     pub fn take_back(self, data_dir: &Path) -> Result<(), FileError> {
         let (unfinished, kept) = (self.grows(data_dir), self.keeps(data_dir));
         remove(&unfinished, Removal::UnusedReplacement)?;
@@ -232,7 +234,7 @@ impl Occasion {
     }
 }
 
-/// Each of the two gets the other's name, for good.
+/// Swaps the names of the two directories, durably.
 fn swap(data_dir: &Path, other: &Path) -> Result<(), FileError> {
     renameat_with(CWD, data_dir, CWD, other, RenameFlags::EXCHANGE)
         .map_err(|error| FileError::wrap("exchange", data_dir)(error.into()))?;
@@ -241,7 +243,7 @@ fn swap(data_dir: &Path, other: &Path) -> Result<(), FileError> {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    // Since Linux 5.8 the kernel says it; before, another device does, unless it is a bind mount.
+    // Since Linux 5.8, `statx` reports mount points. On older kernels a different device number reveals one, except for a bind mount.
     let told = statx(
         CWD,
         path,
@@ -277,7 +279,7 @@ mod tests {
     fn the_restored_files_take_the_place_and_the_others_are_kept() {
         let root = tempfile::tempdir().unwrap();
         let data = directory(root.path(), "present");
-        // What an earlier restore has not finished makes room.
+        // The leftovers of an unfinished restore are removed.
         fs::create_dir(RESTORE.grows(&data)).unwrap();
         fs::write(RESTORE.grows(&data).join("half"), "").unwrap();
         let place = RESTORE.begin(&data).unwrap();

@@ -1,10 +1,11 @@
-//! The mark of a former primary that was started for reads: as the standby of nobody it looks like any other standby, to PostgreSQL and to
-//! an agent that has just been started, and its history must be compared all the same before it follows anybody.
+//! The marker file of a former primary that was started to serve reads. It runs as a standby without an upstream server, so PostgreSQL and a newly
+//! started agent cannot distinguish it from other standbys. Its history must still be compared before it follows another server.
 //!
-//! It names the member, because a copy of the directory has never been a primary.
+//! The marker names the member, because a copy of the directory has never been a primary.
 //!
-//! Beside it: who opened the timeline here. Two members may each have opened one of the same number, and the cluster's history names one of them;
-//! that a member has another name than before makes no other timeline of its own.
+//! A second file records which member opened the timeline of this data. Two members may each have opened a timeline with the same number, and the
+//! cluster's history names only one of them. The file keeps the name used at that time, so renaming a member does not make its timeline look like a
+//! different one.
 
 use std::fs;
 use std::io::Write as _;
@@ -18,7 +19,7 @@ use crate::types::{MemberName, Timeline};
 const MARK: &str = ".howdah-former-primary";
 const OPENER: &str = ".howdah-opener";
 
-/// Writes down, durably, on which timeline this member was a primary.
+/// Durably records the timeline on which this member was a primary.
 ///
 /// # Errors
 /// The data directory cannot be written to.
@@ -27,7 +28,7 @@ pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(),
     sync_directory(data_dir).map_err(FileError::wrap("write", data_dir))
 }
 
-/// Writes down that this member opened this timeline.
+/// Records that this member opened this timeline.
 ///
 /// # Errors
 /// The data directory cannot be written to.
@@ -53,7 +54,7 @@ fn get(mark: &Path) -> Option<(Timeline, MemberName)> {
     ))
 }
 
-/// Which timeline was opened last in the history of these data, and by whom.
+/// The last timeline that was opened in this data directory's history, and the member that opened it.
 #[must_use]
 pub fn read_opener(data_dir: &Path) -> Option<(Timeline, MemberName)> {
     get(&data_dir.join(OPENER))
@@ -66,10 +67,10 @@ pub fn read(data_dir: &Path, me: &MemberName) -> Option<Timeline> {
     (name == *me).then_some(timeline)
 }
 
-/// Takes the mark away: its history is known to be that of the server it follows.
+/// Removes the marker, once the server's history is known to match that of the server it follows.
 ///
 /// # Errors
-/// It is still there.
+/// Fails if the marker cannot be removed durably.
 pub fn remove(data_dir: &Path) -> Result<(), FileError> {
     let mark = data_dir.join(MARK);
     if !mark.exists() {
@@ -80,7 +81,7 @@ pub fn remove(data_dir: &Path) -> Result<(), FileError> {
         .map_err(FileError::wrap("remove", &mark))
 }
 
-/// Whether these are our files for a standby that receives from no server.
+/// Whether the configuration files were written by the agent, for a standby without `primary_conninfo`.
 #[must_use]
 pub fn follows_nobody(settings: &Settings) -> bool {
     let conf = fs::read_to_string(settings.config_file()).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! Where a copy puts the parts that do not lie in its data directory.
+//! Where a clone puts the parts that are outside its data directory: the WAL directory and the tablespaces.
 //!
-//! pg_basebackup wants an empty place for each, which few are: a mount point has `lost+found`, a tablespace's place another cluster's
-//! files, and where only the data directory was lost, its WAL and tablespaces are still there. So each part is copied into a directory of
-//! its own inside its place, and moved up once the copy is whole. What a broken copy leaves is known by that directory's name.
+//! pg_basebackup requires an empty directory for each, and few locations are empty. A mount point has `lost+found`, and a tablespace location may
+//! hold another cluster's files. If only the data directory was lost, its WAL and tablespaces are still there. So each part is copied into a staging
+//! directory inside its location, and moved up once the copy is complete. The staging directory's name identifies the leftovers of a failed copy.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,31 +15,31 @@ use crate::postgres::files::write::{FileError, sync_directory};
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 
-/// In a place: what a data directory that was lost has left there.
+/// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
 const REMAINS: &str = "howdah-remains";
 
-/// The places of one copy.
+/// The WAL and tablespace locations of one clone.
 #[derive(Debug, Default)]
 pub(in crate::postgres) struct Landing {
     places: Vec<PathBuf>,
-    /// pg_basebackup's options, with these places in them.
+    /// pg_basebackup's options, rewritten to use the staging directories.
     pub(in crate::postgres) options: Vec<String>,
 }
 
-/// Why nothing may be copied there.
+/// Why a clone cannot use a WAL or tablespace location.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::postgres) enum LandingError {
-    /// Its files are somebody's.
+    /// Another server uses the files in the location.
     #[error("{} is in use by another server; give this member a place of its own (options waldir and tablespace-mapping in postgresql.basebackup)", .0.display())]
     InUse(PathBuf),
-    /// Nobody can tell whose its files are.
+    /// The owner of the files in the location cannot be determined.
     #[error("{} is not empty, and the source does not say whether these are its own files: {why}; move them away", place.display())]
     Unknown {
         place: PathBuf,
-        /// What the source said.
+        /// The error from asking the source server.
         why: String,
     },
-    /// What was left there can neither stay nor be kept.
+    /// A lost data directory's files are in the way, and there is not enough space to keep them beside the copy.
     #[error("{} has files of a data directory that is gone, and no room for a copy beside them; reinitialize this member to give them up", .0.display())]
     NoRoom(PathBuf),
     /// An operation of the file system failed.
@@ -48,8 +48,8 @@ pub(in crate::postgres) enum LandingError {
 }
 
 impl Landing {
-    /// Makes way in each place. `source` is asked for its tablespaces; where it does not answer, theirs must be empty. What a lost data
-    /// directory has left is moved aside, or removed if it was `given_up`.
+    /// Prepares each location for the clone. `source` is asked for its tablespaces; if it does not answer, their locations must be empty. Files left
+    /// by a lost data directory are moved aside, or removed if `given_up` is set.
     pub(in crate::postgres) async fn prepare(
         options: &[String],
         source: Option<&Target>,
@@ -96,7 +96,7 @@ impl Landing {
             ));
             landing.places.push(place.path);
         }
-        // Of tablespaces that the source has not, or has not told of.
+        // The remaining mappings are for tablespaces that the source does not have or did not report.
         let others = mappings.into_iter();
         landing
             .options
@@ -104,12 +104,12 @@ impl Landing {
         Ok(landing)
     }
 
-    /// Moves everything to where it belongs; the copy in `data_dir` is whole.
+    /// Moves the parts from their staging directories to their locations. The copy in `data_dir` must be complete.
     pub(in crate::postgres) fn settle(&self, data_dir: &Path) -> Result<(), FileError> {
         if self.places.is_empty() {
             return Ok(());
         }
-        // Half of it moved is not whole.
+        // A copy whose parts are only half moved must not count as complete.
         directory::mark_incomplete(data_dir, Filling::Clone)?;
         for part in outside::parts(data_dir)? {
             let place = |place: &&PathBuf| part.place == place.join(STAGE);
@@ -132,7 +132,7 @@ impl Landing {
         Ok(())
     }
 
-    /// Removes what a broken copy has left.
+    /// Removes the staging directories of a failed copy.
     pub(in crate::postgres) fn clear(&self) -> Result<(), FileError> {
         let mut stages = self.places.iter().map(|place| place.join(STAGE));
         stages.try_for_each(|stage| remove(&stage, Removal::CloneStaging))
@@ -144,12 +144,12 @@ struct Destination {
     path: PathBuf,
     /// The path of this part in the source's data directory.
     on_source: String,
-    /// Which names there a copy of this version does not go together with.
+    /// Whether an entry with this name conflicts with a copy of this PostgreSQL version.
     in_the_way: fn(&str, PgVersion) -> bool,
 }
 
 impl Destination {
-    /// The directory for the copy, not there yet.
+    /// Clears conflicting files out of the way, and returns the path of the staging directory, which does not exist yet.
     async fn make_way(
         &self,
         source: &Result<Session, String>,
@@ -175,7 +175,7 @@ impl Destination {
         Ok(stage)
     }
 
-    /// Whether the source has its own files in this very place: then it sees what is made there.
+    /// Whether the source server keeps its own files in this location. The test creates a directory there and asks whether the source sees it.
     async fn is_the_sources(&self, source: &Result<Session, String>) -> Result<bool, LandingError> {
         let unknown = |why: String| LandingError::Unknown {
             place: self.path.clone(),
@@ -207,7 +207,7 @@ impl Destination {
         let remains = self.path.join(REMAINS);
         let used: u64 = left.iter().map(|path| size(path)).sum();
         let free = free_space(&self.path).map_err(FileError::wrap("read", &self.path))?;
-        // A copy will take about as much.
+        // The copy will need about as much space as the old files.
         if free.saturating_add(size(&remains)) < used.saturating_add(used / 10) {
             return Err(LandingError::NoRoom(self.path.clone()));
         }
@@ -251,7 +251,7 @@ async fn tablespaces(source: &Result<Session, String>) -> Vec<(String, String)> 
         .collect()
 }
 
-/// Both sides of `old=new`, in which `\=` is an equals sign in a name.
+/// Splits `old=new` into its two sides. `\=` is an equals sign within a path.
 fn split(mapping: &str) -> (&str, &str) {
     let bytes = mapping.as_bytes();
     let at = (1..bytes.len()).find(|at| bytes[*at] == b'=' && bytes[at - 1] != b'\\');

@@ -1,8 +1,8 @@
-//! One container at a time: whoever holds this lock may write in the data directory.
+//! The lock that lets only one container at a time write to the data directory.
 //!
-//! PostgreSQL's own lock file names a process, and process numbers mean nothing in another container or on another host: a second server
-//! on the same volume takes it for a remnant. This lock is the kernel's. Everything that this process starts inherits it, the postmaster
-//! with its children above all, so it lasts for as long as any of them runs, whatever becomes of the agent.
+//! PostgreSQL's own lock file names a PID, which means nothing in another container or on another host. A second server on the same volume would
+//! treat that file as stale. This lock is a kernel lock (`flock`) instead. Every child of this process inherits it, above all the postmaster and its
+//! children. It therefore lasts as long as any of them runs, even if the agent dies.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -21,23 +21,23 @@ use crate::postgres::directory::with_suffix;
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::process::{self, Identity, Process};
 
-/// Behind the name of the data directory.
+/// The suffix of the lock file beside the data directory.
 const SUFFIX: &str = ".lock";
 
 /// The lock on this node's data directory; the loop and its jobs share it.
 ///
-/// It lies in several places, because none will do alone. A file beside the directory stays when the directory is replaced, and network
-/// file systems lock files for all hosts. But beside a mount point lies another volume, so the directory itself is locked as well, and so is
-/// what it has elsewhere: WAL and tablespaces.
+/// It covers several paths, because no single one is enough. A file beside the directory survives when the directory is replaced, and network file
+/// systems lock files across hosts. But if the directory is a mount point, that file is on another volume. So the directory itself is locked too, and
+/// so are the WAL and tablespaces outside it.
 #[derive(Debug, Clone, Default)]
 pub struct DirectoryLock(Arc<Mutex<Vec<LockTarget>>>);
 
 #[derive(Debug)]
 struct LockTarget {
-    /// What is locked with it.
+    /// The directory that this lock protects, for messages.
     name: PathBuf,
     identity: Identity,
-    /// Closed in every program that this process starts. By that an agent is told from what it has started.
+    /// A close-on-exec descriptor of the lock. Only an agent has one, which distinguishes it from the programs that it started.
     own: File,
     /// A descriptor of the lock that every program started by this process inherits.
     _inherited: OwnedFd,
@@ -45,11 +45,11 @@ struct LockTarget {
 }
 
 impl DirectoryLock {
-    /// Takes the lock, or makes sure that it is still held where the directory has been replaced. What an earlier agent has left running
-    /// here keeps it beside this one; only tools that still fill the directory are ended.
+    /// Takes the lock, or makes sure that it is still held after the directory was replaced. Processes left running by an earlier agent may keep
+    /// holding it. Only tools that are still filling the directory are killed.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`]: another container or agent has it; the text says what to do.
+    /// [`ErrorKind::WouldBlock`] if another container or agent holds the lock. The message says what to do.
     pub async fn take(&self, settings: &Settings) -> io::Result<()> {
         while !self.lock(&settings.data_dir) {
             let places: Vec<Identity> = self.places().iter().map(|place| place.identity).collect();
@@ -75,15 +75,15 @@ impl DirectoryLock {
                     "{dir} is locked by another container or host that uses the same volume; each member needs a volume of its own"
                 ),
             };
-            // Two that wait must not keep each other out.
+            // Release the partial locks, so that two waiting agents do not block each other.
             self.places().clear();
             return Err(io::Error::new(ErrorKind::WouldBlock, text));
         }
         Ok(())
     }
 
-    /// Takes over what remains of an earlier agent have held, once they are gone. Waits for nobody, least of all for whoever has the places
-    /// because a disk does not answer.
+    /// Takes over the locks that an earlier agent's leftover processes held, once they have exited. It never waits, in particular not for a thread
+    /// that holds the mutex while the disk hangs.
     pub fn complete(&self) {
         let Ok(mut places) = self.0.try_lock() else {
             return;
@@ -97,7 +97,7 @@ impl DirectoryLock {
         lock(&self.0)
     }
 
-    /// Locks all places, as far as they are there; `false`: somebody else has one.
+    /// Locks all the paths that exist. Returns `false` if another process holds one of them.
     fn lock(&self, data_dir: &Path) -> bool {
         let mut places = self.places();
         let mut before = std::mem::take(&mut *places);
@@ -106,7 +106,7 @@ impl DirectoryLock {
             let is_same = |place: &LockTarget| Some(place.identity) == identity;
             match before.iter().position(is_same) {
                 Some(known) => places.push(before.swap_remove(known)),
-                // Where nothing can be written beside the directory, it cannot be replaced either.
+                // A failure is ignored: if nothing can be written beside the directory, the directory cannot be replaced either.
                 None => places.extend(open(path).and_then(|own| LockTarget::new(name, own))),
             }
         };
@@ -145,12 +145,12 @@ fn open_directory(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(flags).open(path)
 }
 
-/// Whether a running member has this part of its data directory.
+/// Whether a running member has locked this WAL or tablespace directory.
 pub(in crate::postgres) fn is_locked(directory: &Path) -> bool {
     open_directory(directory).is_ok_and(|directory| !try_lock(&directory))
 }
 
-/// Whether it is ours; also where the file system knows no locks, which cannot keep anybody out.
+/// Tries to take the lock. Also returns `true` if the file system does not support locks, since nothing can be kept out then.
 fn try_lock(file: &File) -> bool {
     match flock(file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => true,
@@ -164,15 +164,15 @@ fn try_lock(file: &File) -> bool {
     }
 }
 
-/// Who has the lock.
+/// The process that holds the lock.
 enum Holder {
-    /// Nobody who can be seen from here.
+    /// No process that is visible from here.
     Unseen,
-    /// Another agent, here.
+    /// Another agent that is visible from here.
     Agent(Process),
-    /// A program that an agent which is gone had started to fill or change the directory.
+    /// A program that a dead agent started to fill or change the directory.
     Tool(Process),
-    /// A server that an earlier agent had started, or what that has left. Here process numbers tell whose the directory is.
+    /// A server started by an earlier agent, or its leftover processes. They are visible here, so PIDs show who owns the directory.
     Remains,
 }
 
@@ -200,17 +200,17 @@ impl Holder {
     }
 }
 
-/// How a process has the lock.
+/// How a process got the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hold {
-    /// It took it itself.
+    /// The process took the lock itself.
     Own,
-    /// From whoever started it.
+    /// The process inherited the lock from its parent.
     Inherited,
 }
 
 impl Hold {
-    /// `None`: it has none of these, or belongs to somebody else.
+    /// Returns `None` if the process holds none of these locks, or belongs to another user.
     fn of(pid: i32, places: &[Identity]) -> Option<Hold> {
         let mut found = None;
         for entry in fs::read_dir(format!("/proc/{pid}/fdinfo")).ok()?.flatten() {
@@ -240,7 +240,7 @@ impl Hold {
     }
 }
 
-/// Whether a program was started to work in the data directory: its arguments name it.
+/// Whether a program was started to work in the data directory, judging by whether its command line names the directory.
 fn works_in(settings: &Settings, process: &Process) -> bool {
     let data_dir = settings.data_dir.display().to_string();
     process
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
     use crate::postgres::files::write::tests::settings_in;
 
-    /// What other tests start in this process would inherit the lock: runs the test in a process of its own; `true` in that one.
+    /// Runs the test again in a process of its own, and returns `true` in that process. Otherwise other tests' children would inherit the lock.
     fn is_alone(test: &str) -> bool {
         const ALONE: &str = "--exact";
         if std::env::args().any(|argument| argument == ALONE) {
@@ -272,7 +272,7 @@ mod tests {
         false
     }
 
-    /// A program that an agent has started, with these words behind its name.
+    /// Starts a program as an agent would, with these arguments.
     fn start(words: &[&str]) -> Child {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "sleep 600; true", "sh"]).args(words);
@@ -295,13 +295,13 @@ mod tests {
         let (one, other) = (DirectoryLock::default(), DirectoryLock::default());
         one.take(&settings).await.unwrap();
         let refused = async || other.take(&settings).await.unwrap_err();
-        // Both are this process, which does not look for itself: as if the other one were in another container.
+        // Both locks are in this process, which the search for the holder skips. So the holder appears to be in another container.
         assert_eq!(refused().await.kind(), ErrorKind::WouldBlock);
         fs::remove_dir_all(&settings.data_dir).unwrap();
         assert!(refused().await.to_string().contains("a volume of its own"));
         fs::create_dir(&settings.data_dir).unwrap();
         one.take(&settings).await.unwrap();
-        // As for one that has the directory as its volume.
+        // This simulates a container that mounts only the directory itself, and so does not see the lock file.
         fs::remove_file(with_suffix(&settings.data_dir, SUFFIX)).unwrap();
         refused().await;
         drop(one);

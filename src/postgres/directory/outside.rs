@@ -1,7 +1,7 @@
-//! The parts of a data directory that lie elsewhere, behind links: its WAL directory and its tablespaces, often on volumes of their own.
+//! The parts of a data directory that are outside it, behind symbolic links: its WAL directory and its tablespaces, often on their own volumes.
 //!
-//! The place of a tablespace may serve several clusters: each has a directory `PG_<major>_<catalog version>` there, and pg_upgrade leaves
-//! the old one beside the new one. Whoever removes or moves a data directory takes its own along, and no other.
+//! Several clusters may share a tablespace location. Each has a directory `PG_<major>_<catalog version>` there, and pg_upgrade leaves the old one
+//! beside the new one. Code that removes or moves a data directory must include that cluster's directories and no others.
 
 use std::fs;
 use std::io;
@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 use crate::postgres::control;
 use crate::postgres::files::write::FileError;
 
-/// In the place of a tablespace or of the WAL: what a copy that is being made puts there. Whoever finds it may remove it.
+/// The staging directory of a running clone, inside a tablespace or WAL location. It may be removed whenever it is found.
 pub(in crate::postgres) const STAGE: &str = ".howdah-copy";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// In the data directory.
+    /// The symbolic link in the data directory.
     pub link: PathBuf,
     /// The target of the link.
     pub place: PathBuf,
-    /// What there belongs to this data directory: the place itself, or some of what is in it.
+    /// The paths that belong to this data directory: `place` itself, or some of its entries.
     pub own: Vec<PathBuf>,
 }
 
 impl Part {
-    /// Whether nothing else is in its place.
+    /// Whether `place` contains only this data directory's files.
     #[must_use]
     pub fn has_place_alone(&self) -> bool {
         let all_own = |entries: fs::ReadDir| {
@@ -36,7 +36,7 @@ impl Part {
     }
 }
 
-/// The parts of this data directory.
+/// The WAL directory and tablespaces that this data directory links to.
 ///
 /// # Errors
 /// A directory or link could not be read.
@@ -74,7 +74,8 @@ fn target(link: &Path) -> Result<Option<PathBuf>, FileError> {
     Ok(Some(link.parent().unwrap_or(link).join(target)))
 }
 
-/// What this data directory has in the place of a tablespace. Without a control file, which a copy gets last, all that its major has there.
+/// This data directory's own directories in a tablespace location. Without a control file, which a copy receives last, these are all directories of
+/// its major version.
 fn own_versions(data_dir: &Path, place: &Path) -> Result<Vec<PathBuf>, FileError> {
     let Ok(major) = fs::read_to_string(data_dir.join("PG_VERSION")) else {
         return Ok(Vec::new());
@@ -93,7 +94,7 @@ fn own_versions(data_dir: &Path, place: &Path) -> Result<Vec<PathBuf>, FileError
     Ok(found)
 }
 
-/// What is in a directory; nothing if there is none.
+/// The entries of a directory, or an empty list if it does not exist.
 pub(in crate::postgres) fn entries(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,

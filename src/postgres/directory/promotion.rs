@@ -1,8 +1,8 @@
-//! The mark of a promotion that PostgreSQL was told of. Until it has left recovery nothing else shows it, and an agent that has just been
-//! started would take the server for any other standby.
+//! The marker file of a promotion that PostgreSQL has been asked for. Nothing else shows the promotion until the server has left recovery, so a newly
+//! started agent would mistake the server for an ordinary standby.
 //!
-//! It names the postmaster, as a promotion ends with that: the next one starts without (`RemovePromoteSignalFiles` in PostgreSQL's
-//! `PostmasterMain`). So it need not outlive the machine, and says nothing in a copy of the directory.
+//! The marker names the postmaster, because a pending promotion ends with it: the next postmaster discards the request (`RemovePromoteSignalFiles` in
+//! PostgreSQL's `PostmasterMain`). So the marker need not survive a reboot, and has no effect in a copy of the directory.
 
 use std::fs;
 use std::path::Path;
@@ -13,13 +13,13 @@ use crate::postgres::process::pidfile::PidFile;
 
 const MARK: &str = ".howdah-promotion";
 
-/// Its pid and when it started, as its lock file has them.
+/// The postmaster's PID and start time, from its lock file.
 fn postmaster(data_dir: &Path) -> Option<String> {
     let file = PidFile::read(data_dir)?;
     Some(format!("{} {}", file.pid, file.start_time?))
 }
 
-/// Writes down that the postmaster here is about to be told to leave recovery. One without a lock file is about to end.
+/// Records that the local postmaster is about to be promoted. Without a lock file the postmaster is about to exit, and the marker is empty.
 ///
 /// # Errors
 /// The data directory cannot be written to.
@@ -29,14 +29,14 @@ pub fn write(data_dir: &Path) -> Result<(), FileError> {
     fs::write(&mark, name).map_err(FileError::wrap("write", &mark))
 }
 
-/// Whether the postmaster here was told to leave recovery and has not done so yet.
+/// Whether the local postmaster was asked to leave recovery and has not done so yet.
 #[must_use]
 pub fn is_pending(data_dir: &Path) -> bool {
     let told = fs::read_to_string(data_dir.join(MARK)).ok();
     told.is_some() && told == postmaster(data_dir) && is_standby(data_dir)
 }
 
-/// Takes the mark away: it says nothing any more.
+/// Removes the marker once it is obsolete.
 pub fn remove(data_dir: &Path) {
     if let Err(error) = fs::remove_file(data_dir.join(MARK)) {
         tracing::debug!("the mark of a promotion: {error}");

@@ -60,9 +60,9 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
     }
 }
 
-/// Removes the data directory with what it has in the WAL directory and the tablespaces that its links lead to, and nothing of another
-/// cluster there. A mount point stays, empty. A link or a file in its place is just removed, as Patroni does it. Our own unfinished work is
-/// the exception: its link stays, because the next attempt belongs on the same volume.
+/// Removes the data directory and its files in the linked WAL directory and tablespaces, but no other cluster's files there. A mount point is only
+/// emptied. If `data_dir` is a link or a file, just that is removed, as in Patroni. Our own unfinished work is the exception: its link stays, because
+/// the next attempt belongs on the same volume.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
     tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
     let mut keeps_link =
@@ -127,7 +127,7 @@ fn empty_directory(directory: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Removes a directory; one that cannot go because it is a mount point or its parent is not ours stays empty.
+/// Removes a directory. It is only emptied if it is a mount point or its parent is not writable.
 fn remove_tree(directory: &Path) -> Result<(), FileError> {
     empty_directory(directory)?;
     if directory.is_symlink() {

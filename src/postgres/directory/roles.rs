@@ -1,8 +1,8 @@
-//! Who the superusers of existing data are, read from the file of `pg_authid`.
+//! Reads the superusers of an existing data directory from the file of `pg_authid`.
 //!
-//! The agent must know as whom to log in before it can ask the server, which may be down, a standby, or in need of a rewind: a start in
-//! single-user mode would write to it. The layout of the few fields that count is that of PostgreSQL 9.5 to 18.
-//! Nothing here writes to the data directory.
+//! The agent must know which role to log in as before it can query the server. The server may be down, a standby, or in need of a rewind, and a start
+//! in single-user mode would write to its data. The few fields that are read have the layout of PostgreSQL 9.5 to 18. Nothing here writes to the data
+//! directory.
 
 use std::fs;
 use std::path::Path;
@@ -10,16 +10,16 @@ use std::path::Path;
 use crate::config::Secret;
 use crate::config::superusers::Superusers;
 
-/// `pg_authid` has this number in every database cluster; its file may have another after `VACUUM FULL`.
+/// The OID of `pg_authid` in every database cluster. Its file number may differ after `VACUUM FULL`.
 const PG_AUTHID: u32 = 1260;
 
-/// The role that initdb makes.
+/// The OID of the role that initdb creates.
 const BOOTSTRAP_SUPERUSER: u32 = 10;
 
 /// Length of a `name`.
 const NAME_LENGTH: usize = 64;
 
-/// The superusers who may log in; `None` where the data do not tell.
+/// The superusers that may log in, or `None` if the files do not reveal them.
 #[must_use]
 pub fn superusers(data_dir: &Path) -> Option<Superusers> {
     let map = fs::read(data_dir.join("global/pg_filenode.map")).ok()?;
@@ -32,7 +32,7 @@ pub fn superusers(data_dir: &Path) -> Option<Superusers> {
     Superusers::new(found.collect())
 }
 
-/// The number of a mapped table's file.
+/// Looks up a table's file number in the contents of `pg_filenode.map`.
 fn file_of(map: &[u8], table: u32) -> Option<u32> {
     const MAGIC: u32 = 0x0059_2717;
     let map = Fields(map);
@@ -51,10 +51,9 @@ struct Role {
     password: Option<Secret>,
 }
 
-/// The rows of `pg_authid` that count, as far as the pages tell without the transactions' log: every login reads this table, and notes on it
-/// which changes were committed.
+/// The live rows of `pg_authid`, judged by their hint bits without the commit log. Every login reads this table, which sets the hint bits.
 fn rows(table: &[u8]) -> Vec<Role> {
-    // A page says its own length, in steps of 256.
+    // The page header contains the page size, as a multiple of 256.
     let Some(length) = Fields(table).u16(18).map(|text| usize::from(text & 0xff00)) else {
         return Vec::new();
     };
@@ -93,17 +92,17 @@ fn role(row: &Fields<'_>) -> Option<Role> {
     const XMIN_COMMITTED: u16 = 0x0100;
     const XMIN_INVALID: u16 = 0x0200;
     const XMAX_INVALID: u16 = 0x0800;
-    /// The column `rolpassword`, counted from the end: it is followed by `rolvaliduntil` alone.
+    /// The position of `rolpassword`, counted from the last column. Only `rolvaliduntil` follows it.
     const PASSWORD_FROM_END: usize = 2;
     let (columns, flags) = (row.u16(18)?, row.u16(20)?);
-    // Both marks together mean a row that is older than every transaction.
+    // Both bits together mean that the row is frozen.
     let was_undone = flags & (XMIN_COMMITTED | XMIN_INVALID) == XMIN_INVALID;
     let is_replaced = row.u32(4)? != 0 && flags & (XMAX_INVALID | XMAX_LOCKS_ONLY) == 0;
     if was_undone || is_replaced {
         return None;
     }
     let data = usize::from(*row.0.get(22)?);
-    // Before 12 the number is no column.
+    // Before PostgreSQL 12, the OID is in the row header and not a column.
     let (oid, name) = match flags & HAS_OID {
         0 => (row.u32(data)?, data + 4),
         _ => (row.u32(data.checked_sub(4)?)?, data),
@@ -120,7 +119,7 @@ fn role(row: &Fields<'_>) -> Option<Role> {
         name: String::from_utf8(text.to_vec()).ok()?,
         is_superuser: is_set(0),
         may_log_in: is_set(4),
-        // After seven truth values and an aligned number.
+        // The password follows seven booleans and an aligned 32-bit integer.
         password: match has_password {
             true => short_text(
                 row.0
@@ -131,7 +130,7 @@ fn role(row: &Fields<'_>) -> Option<Role> {
     })
 }
 
-/// A text of fewer than 127 bytes has one byte before it. A verifier is longer: four bytes, aligned.
+/// Reads a `text` value. A value of fewer than 127 bytes has a one-byte header. A SCRAM verifier is longer, and has an aligned four-byte header.
 fn short_text(bytes: &[u8]) -> Option<Secret> {
     let first = *bytes.first()?;
     let little = cfg!(target_endian = "little");
@@ -153,7 +152,7 @@ fn short_text(bytes: &[u8]) -> Option<Secret> {
     text.ok().map(Secret::new)
 }
 
-/// Numbers as the machine that wrote them has them, which is this one.
+/// Reads integers in native byte order, since this machine wrote them.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

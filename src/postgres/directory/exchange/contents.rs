@@ -1,6 +1,6 @@
-//! A data directory that is a mount point cannot be exchanged for another one, but what is in it can: one folder in it takes what is there, and
-//! what is in another one takes its place. That takes a step for each file, so it is written down before the first one, and goes on from there
-//! whatever ends on the way.
+//! Exchanges the contents of a data directory that is a mount point, and so cannot be renamed. The old contents move into one subdirectory, and the
+//! new contents move out of another. This takes one rename per entry, so a journal is written first, and the exchange resumes from it after an
+//! interruption.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -8,23 +8,23 @@ use std::path::{Path, PathBuf};
 
 use crate::postgres::files::write::{FileError, sync_directory};
 
-/// What is written down. Not hidden: a directory with nothing but hidden files in it counts as empty.
+/// The journal's file name. It is not hidden, because a directory with only hidden files counts as empty.
 const JOURNAL: &str = "howdah-exchange";
-/// What a file system has of its own.
+/// The file system's own directory, which is never moved.
 const KEPT: &str = "lost+found";
 
-/// Which of the two comes next.
+/// The next phase: moving the old contents out, or the new contents in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Out,
     In,
 }
 
-/// Moves what is in `data_dir` into its folder `aside`, and what is in its folder `ready` to where that was. Both folders' names begin other
-/// folders' names that stay where they are.
+/// Moves the contents of `data_dir` into its subdirectory `aside`, then moves the contents of its subdirectory `ready` up. Entries whose names start
+/// with `aside` or `ready` stay where they are.
 ///
 /// # Errors
-/// [`resume`] goes on when it is called again.
+/// Fails if a file operation fails. Once the journal is written, [`resume`] can complete the exchange.
 pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), FileError> {
     write(data_dir, Step::Out, aside, ready)?;
     resume(data_dir)
@@ -33,7 +33,7 @@ pub(super) fn exchange(data_dir: &Path, aside: &str, ready: &str) -> Result<(), 
 /// Completes an exchange that has begun, if there is one.
 ///
 /// # Errors
-/// It goes on when this is called again.
+/// Fails if the journal is malformed or a file operation fails. Another call continues the exchange.
 pub fn resume(data_dir: &Path) -> Result<(), FileError> {
     let journal = data_dir.join(JOURNAL);
     let text = match fs::read_to_string(&journal) {
@@ -73,7 +73,7 @@ fn name(step: Step) -> &'static str {
     }
 }
 
-/// Writes down, durably, what is to be done from here on.
+/// Durably records the next step in the journal.
 fn write(data_dir: &Path, step: Step, aside: &str, ready: &str) -> Result<(), FileError> {
     let (journal, draft) = (
         data_dir.join(JOURNAL),
@@ -91,7 +91,7 @@ fn write(data_dir: &Path, step: Step, aside: &str, ready: &str) -> Result<(), Fi
 
 fn move_all(from: &Path, to: &Path, stays: impl Fn(&str) -> bool) -> Result<(), FileError> {
     let entries = fs::read_dir(from).map_err(FileError::wrap("read", from))?;
-    // Listed first: a directory that changes while it is read may show a name twice, or not at all.
+    // List all entries first, because a directory that changes while it is read may return a name twice or not at all.
     let entries: Vec<PathBuf> = entries
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<_>>()
@@ -162,7 +162,7 @@ mod tests {
         check(data.path());
     }
 
-    /// Killed after any number of renames.
+    /// Simulates a kill after each possible number of renames.
     #[test]
     fn it_goes_on_wherever_it_has_ended() {
         let moved = |data: &Path, names: &[&str], from: &str, to: &str| {

@@ -1,5 +1,5 @@
-//! What people write into the generated postgresql.conf: lines at its end, and settings that they change in it. They go to the file that it
-//! includes, where the lines of initdb are, and count like those: unless the configuration of the cluster or the member sets the same.
+//! Handles users' edits to the generated postgresql.conf: appended lines and changed settings. They are moved to the included file, which has
+//! initdb's lines. Like those, they apply unless the cluster's or the member's configuration has the same setting.
 
 use std::fs;
 use std::path::Path;
@@ -12,20 +12,20 @@ use crate::postgres::files::place::{FileError, ManagedFiles, place_bytes};
 use crate::postgres::files::render;
 use crate::postgres::files::version_rules;
 
-/// A generated text with its last line, which has a digest of all before it. `include`: the file that it includes.
+/// Appends the end marker, a line with a digest of all the text before it. `include` is the name of the included file.
 #[must_use]
 pub fn sealed(text: &str, include: &str) -> String {
     let digest = digest(text);
     format!("{text}{END} ({digest}); your own settings belong into {include}\n")
 }
 
-/// The generated part, without its last line; all of a text that has none.
+/// The generated part of `text`, without the end marker. Returns the whole text if it has no marker.
 #[must_use]
 pub fn generated(text: &str) -> &str {
     parts(text).map_or(text, |(generated, _, _)| generated)
 }
 
-/// The generated part, its last line, and what follows.
+/// Splits `text` into the generated part, the end marker, and what follows it.
 fn parts(text: &str) -> Option<(&str, &str, &str)> {
     let at = text.find(&format!("\n{END}"))? + 1;
     let (generated, rest) = text.split_at(at);
@@ -34,8 +34,8 @@ fn parts(text: &str) -> Option<(&str, &str, &str)> {
         .then_some((generated, end, added))
 }
 
-/// The lines that people have written into `text`. `before`: the same file as it was last known; it tells which of the generated settings
-/// are not as they were.
+/// The lines that users have added or changed in `text`. `before` is the last known version of the file, which shows which generated settings were
+/// changed.
 #[must_use]
 pub fn by_people<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
     let Some((generated, end, added)) = parts(text) else {
@@ -52,7 +52,8 @@ pub fn by_people<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
     changed.chain(added).collect()
 }
 
-/// The included file with these lines at its end. The same line further up would only make it longer with every start of a container that adds it.
+/// Appends these lines to the included file and removes earlier copies of them. Otherwise a container that adds a line at every start would make the
+/// file grow.
 #[must_use]
 pub fn appended(included: &str, lines: &[&str]) -> String {
     let kept = included
@@ -69,8 +70,8 @@ pub fn appended(included: &str, lines: &[&str]) -> String {
     text
 }
 
-/// The generated file, `found` as it is now, without what people have written there: that goes to the file which it includes. `None`: they have
-/// written nothing.
+/// Moves users' edits from the generated file to the included file, and returns the generated text to write back. `found` is the file's current
+/// content. Returns `None` if there are no edits.
 ///
 /// # Errors
 /// The included file could not be written.
@@ -138,10 +139,10 @@ mod tests {
         assert_eq!(generated(&added), written);
         let edited = file.replace("'replica'", "logical");
         assert_eq!(by_people(&edited, &file), ["wal_level = logical"]);
-        // An agent that has other settings since has written the file, too.
+        // The agent itself rewrote the file with other settings.
         let newer = sealed(&written.replace("4MB", "5MB"), "postgresql.base.conf");
         assert!(by_people(&newer, &file).is_empty());
-        // From before there was a last line, or not generated at all.
+        // A file without an end marker, and a file that was not generated at all.
         assert!(by_people(&written, "").is_empty());
         assert!(by_people("work_mem = 1MB\n", "").is_empty());
     }

@@ -1,7 +1,7 @@
 //! What a new configuration means for a running server: nothing, a reload, or a restart that is pending
 //! (spec/configuration.md §7, spec/postgres-management.md §6.4).
 //!
-//! Pure: compares wanted settings with rows of `pg_settings`. It neither reads them nor carries anything out.
+//! This module is pure. It compares the wanted settings with rows of `pg_settings`, and neither reads nor applies them.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use crate::types::PgVersion;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SettingRow {
     pub name: String,
-    /// In `unit`.
+    /// The value, expressed in `unit`.
     pub setting: String,
     pub unit: Option<String>,
     pub vartype: String,
     pub context: String,
-    /// Where the value comes from; `None` if not from a file.
+    /// The file that sets the value, or `None` if it does not come from a file.
     pub sourcefile: Option<String>,
-    /// The value is the one of the session that has asked, by its own wish or because of its role or database. The server's is not known.
+    /// Whether the value is specific to the querying session, set by the client or for its role or database. The server's value is then unknown.
     pub of_session: bool,
 }
 
@@ -30,11 +30,11 @@ pub struct SettingRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub name: String,
-    /// Running value; empty: unset.
+    /// The running value, or empty if unset.
     pub old_value: String,
-    /// Wanted value; empty: taken out of the configuration.
+    /// The wanted value, or empty if the setting was removed from the configuration.
     pub new_value: String,
-    /// Only a restart applies it.
+    /// Whether the change needs a restart.
     pub restart: bool,
 }
 
@@ -43,15 +43,15 @@ pub struct Change {
 pub struct Comparison {
     /// Settings that differ, for the log.
     pub changes: Vec<Change>,
-    /// Of these, the ones that wait for a restart.
+    /// The changes that need a restart.
     pub pending: PendingRestart,
-    /// postgresql.conf is to be rewritten and the server reloaded.
+    /// Whether postgresql.conf must be rewritten and the server reloaded.
     pub rewrite: bool,
     /// Wanted names that the server does not know; they must not be written.
     pub invalid: Vec<String>,
 }
 
-/// Compares what is wanted with what runs. `previous`: what the last written configuration wanted.
+/// Compares the wanted settings with the running ones. `previous` has the settings of the last configuration that was written.
 ///
 /// `rows` must contain the rows of all wanted and previous names, and `shared_buffers` (for automatic `wal_buffers`).
 #[must_use]
@@ -125,7 +125,7 @@ fn compare_known(
     comparison.changes.push(change);
 }
 
-/// 1/32 of shared_buffers, at least 64 kB, at most one segment of 16 MB; in blocks of 8 kB.
+/// The automatic `wal_buffers` in blocks of 8 kB: 1/32 of `shared_buffers`, at least 64 kB and at most one WAL segment.
 fn automatic_wal_buffers(rows: &[SettingRow]) -> Option<String> {
     let number = |name: &str| {
         rows.iter()
@@ -144,7 +144,7 @@ fn automatic_wal_buffers(rows: &[SettingRow]) -> Option<String> {
     )
 }
 
-/// Whether a text of the configuration means the running value.
+/// Whether a configured value equals the running value.
 fn same_value(row: &SettingRow, value: &str) -> bool {
     let unit = row.unit.as_deref();
     let same_truth = || {
@@ -162,7 +162,7 @@ fn same_value(row: &SettingRow, value: &str) -> bool {
     }
 }
 
-/// A value as it is published: numbers in their largest exact unit.
+/// Formats a value for publishing, with an integer in its largest exact unit.
 fn shown(row: &SettingRow, value: &str) -> String {
     let unit = row.unit.as_deref();
     match (row.vartype.as_str(), unit) {
@@ -174,10 +174,10 @@ fn shown(row: &SettingRow, value: &str) -> String {
     }
 }
 
-/// The pending restart as the server sees it after a reload (9.5+): `rows` are those with `pending_restart`; `new_values` what
-/// `postgres -C` prints for each (`?` if it could not be asked).
+/// The settings that await a restart according to the server, after a reload (9.5+). `rows` are those with `pending_restart`. `new_values` has the
+/// output of `postgres -C` for each; a missing one is shown as `?`.
 ///
-/// A server goes on marking a setting that was changed and then taken out of its files; one that would keep its value waits for nothing.
+/// The server keeps flagging a setting that was changed and then removed from its files. A setting whose value would stay the same is left out.
 #[must_use]
 pub fn pending_from_server(
     rows: &[SettingRow],
@@ -201,7 +201,7 @@ pub fn pending_from_server(
 /// What a standby needs so that its recovery settings take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
-    /// All is as wanted.
+    /// The running settings are the wanted ones.
     Nothing,
     /// A reload is enough.
     Reload,
@@ -209,18 +209,18 @@ pub enum Need {
     Restart,
 }
 
-/// What runs on a standby.
+/// The recovery state of a running standby.
 #[derive(Debug, Clone, Copy)]
 pub struct RunningRecovery<'a> {
-    /// standby.signal (12+) or recovery.conf exists.
+    /// Whether standby.signal (12+) or recovery.conf exists.
     pub has_signal: bool,
     /// Recovery settings: rows of `pg_settings` (12+), or the parsed recovery.conf with any context.
     pub rows: &'a [SettingRow],
-    /// `conninfo` and `slot_name` of the running WAL receiver; `None`: no receiver or not allowed to see.
+    /// The WAL receiver's `conninfo` and `slot_name`, or `None` if there is no receiver or we may not see it.
     pub receiver: Option<(&'a str, &'a str)>,
-    /// The password file has exactly the lines that the wanted connection needs.
+    /// Whether the password file has exactly the lines that the wanted connection needs.
     pub passwords_match: bool,
-    /// The file that we write; settings of other files may be left alone.
+    /// The file that the agent writes. Some settings are left alone if they come from another file.
     pub managed_file: &'a str,
 }
 

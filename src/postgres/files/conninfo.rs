@@ -1,6 +1,7 @@
 //! Connection strings: building, parsing and comparing them (spec/postgres-management.md §6.2, §6.4).
 //!
-//! Pure. Passwords appear in a string only where no password file can have them: for `primary_conninfo` below 10, and with a line break in them.
+//! This module is pure. A string contains the password only if a password file cannot: in `primary_conninfo` before PostgreSQL 10, and if the
+//! password has a line break.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +41,7 @@ const KEYS: [&str; 25] = [
     "tcp_user_timeout",
 ];
 
-/// Keys that libpq learned after 9.3, with the first version that knows them. A server or a tool refuses what it does not know.
+/// The keys added to libpq after 9.3, each with the first version that supports it. Servers and tools reject unknown keys.
 const SINCE: [(&str, u32); 8] = [
     ("passfile", 10),
     ("target_session_attrs", 10),
@@ -52,16 +53,16 @@ const SINCE: [(&str, u32); 8] = [
     ("sslnegotiation", 17),
 ];
 
-/// The service whose file has what may not stand on a command line.
+/// The name of the libpq service whose file holds the secrets that must not appear on a command line.
 pub(in crate::postgres) const SERVICE: &str = "howdah";
 
-/// For a tool that may run for hours: a server that has vanished is noticed within a minute instead of two hours. Not sooner: the server
-/// itself waits as long for a silent receiver (`wal_sender_timeout`), and a shorter interruption need not cost a copy.
+/// TCP settings for a tool that may run for hours, so that it detects a vanished server within a minute instead of two hours. They are no shorter
+/// because the server waits as long for a silent receiver (`wal_sender_timeout`), and a brief interruption should not abort a copy.
 pub(crate) const NOTICING_SILENCE: [(&str, &str); 4] = [
     ("keepalives_idle", "30"),
     ("keepalives_interval", "10"),
     ("keepalives_count", "3"),
-    // Without it what was sent and never acknowledged keeps the connection for a quarter of an hour.
+    // Without this, unacknowledged data keeps the connection open for a quarter of an hour.
     ("tcp_user_timeout", "60000"),
 ];
 
@@ -73,12 +74,12 @@ const DEFAULTS: [(&str, &str); 4] = [
     ("sslnegotiation", "postgres"),
 ];
 
-/// The server on the other side: what a member's `conn_url` or the `standby_cluster` section says.
+/// The remote server, from a member's `conn_url` or the `standby_cluster` section.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Upstream {
-    /// Host, or several separated by commas. Without brackets around IPv6. Empty: the default socket.
+    /// One or more comma-separated hosts, without brackets around IPv6 addresses. Empty means the default socket.
     pub host: String,
-    /// Port, or several; empty: the default.
+    /// One or more comma-separated ports. Empty means the default.
     pub port: String,
     /// Database, if the address names one.
     pub dbname: Option<String>,
@@ -103,7 +104,7 @@ impl Upstream {
     /// Reads a member's `conn_url`: `postgres://[user[:password]@]host[:port][,host[:port]…][/database][?…]`. User and query are ignored.
     ///
     /// # Errors
-    /// Another scheme, no host, a port that is no number, an unclosed bracket.
+    /// Fails on another scheme, a missing host, an invalid port or an unclosed bracket.
     pub fn from_url(url: &str) -> Result<Self, Malformed> {
         let err = || Malformed {
             kind: "connection URL",
@@ -190,14 +191,14 @@ impl Conninfo {
         }
     }
 
-    /// `set`, for building in one expression.
+    /// Like [`set`](Self::set), for chaining.
     #[must_use]
     pub fn with(mut self, key: &str, value: &str) -> Self {
         self.set(key, value);
         self
     }
 
-    /// These connection settings for a tool of this version that may run for hours: it ends soon after its server has vanished.
+    /// Adds the TCP timeouts that this version supports, so that a long-running tool fails soon after its server has vanished.
     #[must_use]
     pub fn noticing_silence(&self, version: PgVersion) -> Self {
         let mut conninfo = self.clone();
@@ -209,7 +210,7 @@ impl Conninfo {
         conninfo
     }
 
-    /// These settings for a command line, which everybody on this machine can read: the password of the client's key comes from a service file.
+    /// These settings for a command line, which every local user can read. The client key's password is replaced by a reference to a service file.
     #[must_use]
     pub fn for_command_line(&self) -> Self {
         let mut conninfo = self.clone();
@@ -228,7 +229,7 @@ impl Conninfo {
     /// Reads libpq's `key=value` form, with quotes and escapes.
     ///
     /// # Errors
-    /// A key without `=`, or an unterminated quote.
+    /// Fails on a key without `=`, or an unterminated quote.
     pub fn parse(text: &str) -> Result<Self, Malformed> {
         let err = || Malformed {
             kind: "connection string",
@@ -267,9 +268,9 @@ impl Conninfo {
         Ok(conninfo)
     }
 
-    /// Whether `running` does what `self` wants: every wanted key is equal, with libpq's defaults assumed on both sides (§6.4).
+    /// Whether `running` has the same value for every key of `self`, with libpq's defaults assumed on both sides (§6.4).
     ///
-    /// `dbname` counts from 17 on (slot synchronisation uses it). The caller compares the content of the password file.
+    /// `dbname` is compared only from PostgreSQL 17 on, where slot synchronisation uses it. The caller compares the content of the password file.
     #[must_use]
     pub fn is_satisfied_by(&self, running: &Conninfo, version: PgVersion) -> bool {
         let value = |conninfo: &Conninfo, key: &str| {
@@ -316,7 +317,7 @@ impl fmt::Debug for Conninfo {
     }
 }
 
-/// What ends a value for libpq: the white space of C, and none that Unicode adds.
+/// Whether libpq treats `c` as white space. Only C's white space characters count, not Unicode's.
 fn is_space(c: char) -> bool {
     matches!(c, ' ' | '\t'..='\r')
 }
@@ -327,7 +328,7 @@ fn is_supported(key: &str, version: PgVersion) -> bool {
         .all(|(k, since)| *k != key || version.at_least(*since))
 }
 
-/// What `primary_conninfo` is made of, besides the server to follow.
+/// The inputs for `primary_conninfo`, apart from the server to follow.
 #[derive(Debug, Clone, Copy)]
 pub struct PrimaryConninfo<'a> {
     pub credentials: &'a Credentials,
@@ -341,7 +342,7 @@ pub struct PrimaryConninfo<'a> {
     pub passfile: &'a str,
     /// The data directory's major version.
     pub version: PgVersion,
-    /// The remote host is a list and a slot is used on it: connect to the one that takes writes (10+).
+    /// Whether to connect only to a host that takes writes (10+). Set when the remote host is a list and a slot is used on it.
     pub read_write: bool,
 }
 
@@ -361,7 +362,7 @@ pub fn primary_conninfo(
     }
     conninfo.set("krbsrvname", parts.krbsrvname.unwrap_or_default());
     if parts.read_write && is_supported("target_session_attrs", version) {
-        // A server whose users read by default is no less a primary.
+        // `read-write` would reject a primary whose transactions are read-only by default.
         let wanted = match version.at_least(14) {
             true => "primary",
             false => "read-write",

@@ -1,6 +1,6 @@
-//! What the server's programs and its `pg_settings` say about settings (spec/configuration.md §5.5, §7).
+//! Queries the server's programs and `pg_settings` about settings (spec/configuration.md §5.5, §7).
 //!
-//! Reads only. What follows from the answers is decided in `params` and `changes`.
+//! This module only reads. `params` and `changes` decide what follows from the answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +12,20 @@ use crate::postgres::files::params::PendingRestart;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::types::PgVersion;
 
-/// The version of the `postgres` program, with its minor.
+/// The full version of the `postgres` program, or `None` if it prints no version.
 ///
 /// # Errors
-/// It could not be run; `None`: it printed no version.
+/// Fails if the program cannot be run.
 pub async fn programs_version(settings: &Settings) -> Result<Option<PgVersion>, ToolError> {
     let mut command = settings.tool("postgres");
     command.arg("--version");
     Ok(PgVersion::in_output(&binaries::run_checked(command).await?))
 }
 
-/// The version of the programs that a member cannot do without.
+/// Checks that the `postgres` program, which every member needs, is usable, and returns its version.
 ///
 /// # Errors
-/// `postgresql.bin_dir` does not lead to them; then it is told where this host has some.
+/// Fails if `postgresql.bin_dir` has no usable `postgres`. The message lists the installations on this host.
 pub async fn usable_programs(settings: &Settings) -> anyhow::Result<PgVersion> {
     let reason = match programs_version(settings).await {
         Ok(Some(version)) => return Ok(version),
@@ -45,7 +45,7 @@ pub async fn usable_programs(settings: &Settings) -> anyhow::Result<PgVersion> {
 /// The names of all settings the `postgres` program knows, lower case.
 ///
 /// # Errors
-/// It could not be run.
+/// Fails if the program cannot be run.
 pub async fn known_names(settings: &Settings) -> Result<BTreeSet<String>, ToolError> {
     let mut command = settings.tool("postgres");
     command.arg("--describe-config");
@@ -57,7 +57,7 @@ pub async fn known_names(settings: &Settings) -> Result<BTreeSet<String>, ToolEr
         .collect())
 }
 
-/// The value a setting has (or would have after a restart) by the configuration files; in the setting's unit.
+/// The value that the configuration files give a setting, in the setting's unit. It may take effect only after a restart.
 ///
 /// # Errors
 /// The program does not know the setting, or the files are broken.
@@ -77,11 +77,11 @@ pub async fn value_by_files(settings: &Settings, name: &str) -> Result<String, T
         .to_owned())
 }
 
-/// The rows of the server's settings, in the order of [`SettingRow`].
+/// The query for `pg_settings`, with its columns in the order of the fields of [`SettingRow`].
 pub const COLUMNS: &str = "SELECT name, setting, unit, vartype, context, sourcefile, \
      source IN ('global', 'database', 'user', 'database user', 'client', 'session') FROM pg_catalog.pg_settings";
 
-/// The rows of `pg_settings` for these names (any case), for `changes::compare`; those it needs besides are added.
+/// The rows of `pg_settings` for these names (in any case), plus the other rows that `changes::compare` needs.
 ///
 /// # Errors
 /// The statement failed.
@@ -100,7 +100,7 @@ pub async fn rows(
         .collect()
 }
 
-/// What waits for a restart by the server's own account (9.5+). Ask about a second after a reload.
+/// The settings that the server reports as awaiting a restart (9.5+). Call this about a second after a reload.
 ///
 /// # Errors
 /// The statement failed.

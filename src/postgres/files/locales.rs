@@ -1,4 +1,5 @@
-//! Locales that the server's files name and this system does not have: a server ends at once over them, and says so only in its own words.
+//! Finds locales that the server's configuration files name but this system lacks. The server exits at once on such a locale, and only its own output
+//! says why.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use crate::postgres::Settings;
 use crate::postgres::files::write::ManagedFiles;
 use crate::postgres::process::binaries::{self, ChildKind};
 
-/// A setting and its locale, if the system has none of that name. What cannot be looked up counts as there.
+/// The first setting whose locale this system lacks, with that locale. Returns `None` if there is none, or if the locales cannot be listed.
 pub async fn missing(settings: &Settings) -> Option<(String, String)> {
     let files = ManagedFiles::of(settings);
     let auto = settings.data_dir.join("postgresql.auto.conf");
@@ -24,7 +25,7 @@ pub async fn missing(settings: &Settings) -> Option<(String, String)> {
 pub struct Locales(Vec<String>);
 
 impl Locales {
-    /// `None`: it does not tell.
+    /// Lists the locales with `locale -a`. Returns `None` if that fails.
     pub async fn of_this_system() -> Option<Locales> {
         let mut list = binaries::command("locale", ChildKind::Tool);
         list.arg("-a").kill_on_drop(true);
@@ -32,7 +33,7 @@ impl Locales {
         Some(Locales(list.lines().map(plain).collect()))
     }
 
-    /// Whether this one is among them, however it is written.
+    /// Whether the system has this locale, in any spelling.
     #[must_use]
     pub fn have(&self, locale: &str) -> bool {
         let locale = plain(locale);
@@ -40,12 +41,12 @@ impl Locales {
     }
 }
 
-/// `en_US.UTF-8` and `en_US.utf8` are one.
+/// Normalises a locale name, so that `en_US.UTF-8` equals `en_US.utf8`.
 fn plain(locale: &str) -> String {
     locale.trim().to_lowercase().replace('-', "")
 }
 
-/// The settings `lc_*` of a configuration file.
+/// The `lc_*` settings in a configuration file.
 fn in_file(file: &Path) -> Vec<(String, String)> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let settings = text.lines().filter_map(|line| {

@@ -1,20 +1,21 @@
-//! History files in the WAL archive of timelines that are not the cluster's own.
+//! Keeps a standby from following timelines in the WAL archive that are not the cluster's own.
 //!
-//! A standby follows the newest timeline of which it finds a history file, beginning with its own (`recovery_target_timeline = latest`;
-//! `findNewestTimeLine` in PostgreSQL's `timeline.c`). An archive may have files of others: of a primary that was lost before anybody
-//! had received from it, or of a restored copy that archived into the same place. A server that has gone past the place where such a
-//! timeline begins does not start ("requested timeline … is not a child of this server's history"); any other one leaves its leader.
+//! A standby follows the newest timeline for which it finds a history file, searching upwards from its own (`recovery_target_timeline = latest`;
+//! `findNewestTimeLine` in PostgreSQL's `timeline.c`). The archive may have foreign history files. They come from a primary that was lost before any
+//! standby had received from it, or from a restored copy that archived to the same place. A server that is past the start of such a timeline does not
+//! start ("requested timeline … is not a child of this server's history"). Any other server stops following its leader.
 //!
-//! So the `restore_command` of a standby brings no history file that is newer than the one named in [`LIMIT`], which is written again as
-//! the cluster moves on. That needs neither a restart nor a reload, whatever the release.
+//! So a standby's `restore_command` fetches no history file newer than the one named in [`LIMIT`], which is updated as the cluster's timeline
+//! advances. That needs neither a restart nor a reload, in any PostgreSQL release.
 
 use crate::types::Timeline;
 
-/// In the data directory, which is where PostgreSQL runs the command. Without it everything is restored.
+/// The file that names the newest history file to restore. It is in the data directory, where PostgreSQL runs the command. If it is missing, there is
+/// no limit.
 pub(in crate::postgres) const LIMIT: &str = "howdah.newest_history";
 
-/// The command with the limit before it. A status above 125, as of a program that is missing or was killed, would end the server, which may well
-/// have its leader to stream from: it becomes an ordinary failure.
+/// Prefixes a `restore_command` with the check of the limit. An exit status above 125, as from a missing or killed program, becomes an ordinary
+/// failure. It would otherwise stop the server, which may well be able to stream from its leader.
 #[must_use]
 pub fn limited(restore_command: &str) -> String {
     format!(
@@ -22,7 +23,7 @@ pub fn limited(restore_command: &str) -> String {
     )
 }
 
-/// With the end of the line, without which `read` fails.
+/// The name of the timeline's history file, followed by a newline, without which the shell's `read` fails.
 pub(in crate::postgres) fn file_name(timeline: Timeline) -> String {
     format!("{:08X}.history\n", timeline.0)
 }
@@ -33,7 +34,7 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
 
-    /// What PostgreSQL does with the command: it replaces the name and hands it to the shell in the data directory.
+    /// Runs the command as PostgreSQL does: substitutes the file name and calls the shell in the data directory.
     fn restores(data_dir: &Path, file: &str) -> bool {
         let command =
             limited("test %f != 000000010000000000000009 # of the user").replace("%f", file);

@@ -1,7 +1,7 @@
 //! Long options for PostgreSQL's tools from a configuration section (`bootstrap.initdb`, `postgresql.basebackup`, `postgresql.rewind`):
 //! a list of `opt` and `{opt: value}`, or a map (spec/postgres-management.md §7.2, §9.2, §10.5).
 //!
-//! Pure. Options that would break the caller's own are refused, by name.
+//! This module is pure. Options that would conflict with the caller's own are rejected by name.
 
 use serde_json::Value;
 
@@ -38,14 +38,14 @@ pub const FORBIDDEN_REWIND: [&str; 10] = [
 /// An option that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionProblem {
-    /// It belongs to us.
+    /// The option is reserved for the agent.
     #[error("{option} option for {tool} is not allowed")]
     NotAllowed {
         tool: &'static str,
         /// Option without dashes.
         option: String,
     },
-    /// Neither a name nor a one-key map with a text or number.
+    /// The item is neither a name nor a one-key map with a text or number.
     #[error(
         "Error when parsing {tool} key {item}: value should be string value or a single key-value pair"
     )]
@@ -54,14 +54,14 @@ pub enum OptionProblem {
         /// What was found.
         item: String,
     },
-    /// The section is neither.
+    /// The section is neither a list nor a map.
     #[error("{tool} options must be list or dict")]
     NotOptions { tool: &'static str },
 }
 
-/// `--opt[=value]` arguments, and the items that were left out. `Null` is no options.
+/// Returns the `--opt[=value]` arguments, and a problem for each item that was left out. `Null` means no options.
 ///
-/// initdb's caller treats any problem as fatal, the others log it.
+/// For initdb, the caller treats any problem as fatal. The other callers log it.
 #[must_use]
 pub fn parse(
     tool: &'static str,
@@ -99,7 +99,8 @@ pub fn parse(
     (arguments, problems)
 }
 
-/// What is wrong with a word for initdb that somebody has written for a shell: it would have the cluster made elsewhere, or ask a person.
+/// Checks one word of initdb arguments that were written for a shell. Returns a problem if the option is reserved, for example because it would
+/// create the cluster elsewhere or prompt for input.
 #[must_use]
 pub fn refused_word(word: &str) -> Option<OptionProblem> {
     let short = [("-D", "pgdata"), ("-W", "pwprompt"), ("-V", "version")];
@@ -133,7 +134,7 @@ fn argument(
     let text = match value {
         None => None,
         Some(Value::String(text)) => Some(unquoted(text).to_owned()),
-        // Patroni fails on a number in the map form; its text is what was meant.
+        // Patroni fails on a number in the map form. Here the number is used as text, which is what the user meant.
         Some(Value::Number(number)) => Some(number.to_string()),
         // `verbose: true` in the map form.
         Some(Value::Bool(true)) => None,
@@ -148,7 +149,7 @@ fn argument(
     if name.is_empty() || name.contains(char::is_whitespace) {
         return Err(malformed(name.to_owned()));
     }
-    // A name may carry its value ("opt=value"); that must not smuggle a refused one in.
+    // A name may include its value ("opt=value"). That must not bypass the check for forbidden options.
     let bare = name
         .trim_start_matches('-')
         .split('=')
@@ -164,7 +165,7 @@ fn argument(
     Ok(text.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")))
 }
 
-/// Without a pair of shell quotes around the whole value.
+/// Strips one pair of shell quotes around the whole value.
 fn unquoted(text: &str) -> &str {
     let inner = |quote: char| {
         text.strip_prefix(quote)

@@ -1,6 +1,6 @@
 //! The settings PostgreSQL runs with: controlled settings, per-version filtering, values demanded by pg_controldata, recovery settings.
 //!
-//! Pure. What had to be changed or dropped comes back as data ([`Problem`]); nothing here logs, reads files or talks to a server.
+//! This module is pure: it does not log, read files or talk to a server. Settings that had to be changed or dropped are returned as [`Problem`]s. See
 //! spec/configuration.md §5.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use crate::postgres::files::version_rules::{self, Problem, Verdict};
 use crate::slots::AWAITED_SLOTS;
 use crate::types::PgVersion;
 
-/// What strict synchronous mode puts into `synchronous_standby_names` when no standby may confirm commits.
+/// What strict synchronous mode puts into `synchronous_standby_names` when no standby may acknowledge commits.
 pub const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// Settings by name. Names are compared without regard to case; the last written spelling is kept; iteration is in order of names.
@@ -39,14 +39,14 @@ impl Parameters {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Takes a setting out.
+    /// Removes a setting and returns its value.
     pub fn remove(&mut self, name: &str) -> Option<String> {
         self.0
             .remove(&name.to_ascii_lowercase())
             .map(|(_, value)| value)
     }
 
-    /// (name, value), sorted by name.
+    /// The names and values, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0
             .values()
@@ -70,10 +70,10 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Parameters {
     }
 }
 
-/// The check of a controlled setting.
+/// The values that a controlled setting accepts.
 #[derive(Debug, Clone, Copy)]
 enum Valid {
-    /// Comes from elsewhere than `parameters`.
+    /// The value does not come from `parameters`.
     NotSettable,
     WalLevel,
     True,
@@ -105,7 +105,7 @@ const fn controlled(
     }
 }
 
-/// spec/configuration.md §5.1; the order is that of the postmaster's arguments.
+/// The controlled settings (spec/configuration.md §5.1), in the order of the postmaster's arguments.
 const CONTROLLED: [Controlled; 15] = [
     controlled("listen_addresses", "", Valid::NotSettable, 0),
     controlled("port", "5432", Valid::NotSettable, 0),
@@ -130,9 +130,9 @@ const CONTROLLED: [Controlled; 15] = [
 ];
 
 impl Controlled {
-    /// The value where none is configured: PostgreSQL's own, with which all members start, from whatever file.
+    /// The value to use if none is configured. It follows PostgreSQL's default, and all members start with it, whatever their files contain.
     fn default(&self, version: PgVersion) -> &'static str {
-        // PostgreSQL 19 has doubled it.
+        // PostgreSQL 19 doubled the default of `max_locks_per_transaction`.
         match self.name {
             "max_locks_per_transaction" if version.at_least(19) => "128",
             _ => self.default,
@@ -155,12 +155,12 @@ pub enum SynchronousNames<'a> {
     Managed {
         /// The value set last by the agent.
         current: Option<&'a str>,
-        /// Strict mode, and this node is (being made) the primary.
+        /// Whether strict mode is on and this member is, or is becoming, the primary.
         strict_primary: bool,
     },
 }
 
-/// All that decides the settings of the server.
+/// Everything that determines the server's settings.
 #[derive(Debug, Clone)]
 pub struct ServerInputs<'a> {
     /// `postgresql.parameters` of the effective configuration.
@@ -171,11 +171,12 @@ pub struct ServerInputs<'a> {
     pub port: u16,
     /// `scope`.
     pub cluster_name: &'a str,
-    /// The server's version with its minor, or the binary's if its major is the data directory's, else that major (§5.5).
+    /// The server's full version. If that is unknown, it is the binary's version if its major matches the data directory, otherwise the data
+    /// directory's major (§5.5).
     pub version: PgVersion,
-    /// The names `postgres --describe-config` printed, lower case; `None`: unknown, then nothing without a rule is dropped.
+    /// The names that `postgres --describe-config` printed, in lower case. If `None`, no setting is dropped for lack of a rule.
     pub known_names: Option<&'a BTreeSet<String>>,
-    /// Who decides `synchronous_standby_names`.
+    /// Where `synchronous_standby_names` comes from.
     pub synchronous_names: SynchronousNames<'a>,
     /// pg_controldata's values; `None` when a primary is started.
     pub control: Option<Limits>,
@@ -183,22 +184,22 @@ pub struct ServerInputs<'a> {
     pub without_hot_standby: bool,
     /// `hot_standby_feedback` is forced on (this node protects logical slots).
     pub force_feedback: bool,
-    /// This member's slot on the others.
+    /// The name of this member's slot on the other members.
     pub own_slot: &'a str,
-    /// Citus is configured: the host of the local connection.
+    /// The host of the local connection if Citus is configured, otherwise `None`.
     pub citus_local_host: Option<&'a str>,
 }
 
 /// A setting whose running value differs from the one after a restart (`pending_restart_reason`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReason {
-    /// Running value (§5.2: pg_controldata's), in its largest exact unit; empty: unset.
+    /// The running value in its largest exact unit, or empty if unset. For a raised setting, it is pg_controldata's value (§5.2).
     pub old_value: String,
     /// Value after a restart.
     pub new_value: String,
 }
 
-/// Pending restart: why, by setting.
+/// The settings that await a restart, by name.
 pub type PendingRestart = BTreeMap<String, PendingReason>;
 
 /// The settings of the server and what had to be changed.
@@ -210,7 +211,7 @@ pub struct ServerSettings {
     pub command_line: Vec<(String, String)>,
     /// What was dropped, clamped or replaced by its default.
     pub problems: Vec<Problem>,
-    /// Settings raised to pg_controldata's value; replaces the pending-restart set at a start.
+    /// The settings that were raised to pg_controldata's value. At a start, they replace the pending-restart set.
     pub raised: PendingRestart,
 }
 
@@ -352,7 +353,7 @@ fn add_ordinary(
         if is_controlled(name) || version_rules::is_recovery(name) {
             continue;
         }
-        // It has another name since 18, by which the server would find it, too (`map_old_guc_names` in `guc.c`).
+        // PostgreSQL 18 renamed `ssl_ecdh_curve` to `ssl_groups`, and maps the old name to the new one too (`map_old_guc_names` in `guc.c`).
         let is_renamed = inputs.version.at_least(18) && name.eq_ignore_ascii_case("ssl_ecdh_curve");
         let name = match is_renamed {
             true if inputs.configured.get("ssl_groups").is_some() => continue,
@@ -478,11 +479,11 @@ pub struct StandbyCluster<'a> {
     pub restore_command: Option<&'a str>,
     pub archive_cleanup_command: Option<&'a str>,
     pub recovery_min_apply_delay: Option<&'a str>,
-    /// This node is the standby leader; only there the delay applies.
+    /// Whether this member is the standby leader. The delay applies only there.
     pub is_leader: bool,
 }
 
-/// All that decides the recovery settings of a standby.
+/// Everything that determines a standby's recovery settings.
 #[derive(Debug, Clone)]
 pub struct FollowInputs<'a> {
     /// The data directory's major.
@@ -493,15 +494,15 @@ pub struct FollowInputs<'a> {
     pub configured: &'a Parameters,
     /// The names `postgres --describe-config` printed, lower case.
     pub known_names: Option<&'a BTreeSet<String>>,
-    /// `None`: not a standby cluster.
+    /// The standby cluster's settings, or `None` if this is not a standby cluster.
     pub standby_cluster: Option<StandbyCluster<'a>>,
-    /// `None`: follow nobody.
+    /// The connection to the upstream server, or `None` to follow no server.
     pub primary_conninfo: Option<&'a str>,
     /// Only used together with `primary_conninfo`.
     pub primary_slot_name: Option<&'a str>,
 }
 
-/// Which file tells PostgreSQL to recover (12+); below 12 recovery.conf says it with `standby_mode`.
+/// The signal file that makes PostgreSQL 12+ recover. Before 12, `standby_mode` in recovery.conf has this role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     /// `standby.signal`: recover for ever.
@@ -513,9 +514,9 @@ pub enum Signal {
 /// The recovery settings to write.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecoverySettings {
-    /// All settings; below 12 with `standby_mode`.
+    /// All recovery settings. Before PostgreSQL 12, they include `standby_mode`.
     pub parameters: Parameters,
-    /// What kind of recovery.
+    /// The kind of recovery.
     pub signal: Signal,
     /// What was dropped or clamped.
     pub problems: Vec<Problem>,
@@ -620,7 +621,7 @@ pub fn bootstrap_recovery_settings(
     }
 }
 
-/// Renames what other versions called differently and keeps what this version takes.
+/// Translates settings that other versions name differently, and keeps those that this version accepts.
 fn valid_recovery(
     source: &Parameters,
     major: PgVersion,
@@ -752,7 +753,7 @@ mod tests {
         let none = Parameters::new();
         assert_eq!(locks(&none, 180_000, None), "64");
         assert_eq!(locks(&none, 190_000, None), "128");
-        // The primary is Patroni's, or was started by an earlier release.
+        // The primary was started by Patroni or by an earlier release.
         assert_eq!(locks(&none, 190_000, Some(64)), "128");
         assert_eq!(locks(&none, 190_000, Some(256)), "256");
         let configured: Parameters = [("max_locks_per_transaction", "64")].into_iter().collect();

@@ -78,7 +78,7 @@ impl ManagedFiles {
     }
 }
 
-/// Writes postgresql.conf if its content differs, as [`place`] does. `None`: somebody has written there since it was read as `before`.
+/// Writes postgresql.conf if its content differs, as [`place`] does. Returns `None` if another process has changed it since it was read as `before`.
 pub(super) fn place_over(
     settings: &Settings,
     before: &[u8],
@@ -104,7 +104,7 @@ pub fn file_mode(data_dir: &Path) -> u32 {
     }
 }
 
-/// When this process is root, files go to the owner of the data directory: the server, which is never root, must read them.
+/// The owner to give new files, if this process is root. It is the directory's owner, because the server never runs as root and must read them.
 pub(super) fn owner_to_give(directory: &Path) -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
@@ -118,7 +118,7 @@ pub(super) fn place(settings: &Settings, path: &Path, content: &str) -> Result<b
     place_bytes(settings, path, content.as_bytes())
 }
 
-/// Writes one managed file if its content differs. `true`: it did.
+/// Writes one managed file if its content differs. Returns whether it was written.
 pub(in crate::postgres) fn place_bytes(
     settings: &Settings,
     path: &Path,
@@ -130,7 +130,7 @@ pub(in crate::postgres) fn place_bytes(
         .map_err(FileError::wrap("write", path))
 }
 
-/// `mode` `None`: what the umask leaves of 0666.
+/// Replaces a file if its content differs, and returns whether it did. If `mode` is `None`, the mode is 0666 minus the umask.
 pub(super) fn replace(
     path: &Path,
     content: &[u8],
@@ -140,8 +140,8 @@ pub(super) fn replace(
     replace_read(path, content, mode, owner, None)
 }
 
-/// Replaces a file that others write, too. `before` is what was read from it. If it differs right before the exchange, that is an
-/// interruption.
+/// Replaces a file that other processes also write. `before` is the content that the caller read. Fails with `Interrupted` if the file differs from
+/// that just before the rename.
 fn replace_read(
     path: &Path,
     content: &[u8],

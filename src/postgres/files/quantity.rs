@@ -1,6 +1,6 @@
-//! Numbers with units, booleans: how PostgreSQL reads the text of a setting (spec/configuration.md §1.2, §1.3).
+//! Parses booleans and numbers with units as PostgreSQL does for a setting's value (spec/configuration.md §1.2, §1.3).
 //!
-//! Pure; knows nothing of single settings. Reading is `config::value`'s; here it is offered for texts, and the way back is added.
+//! This module is pure and knows no individual settings. It wraps the parsers of `config::value` for strings, and adds formatting.
 
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     value::parse_bool_text(text)
 }
 
-/// An integer in `base` units (`None`: no unit is allowed; a base may have a multiplier: `8kB`, `16MB`). Half rounds to even.
+/// Parses an integer in `base` units, rounding half to even. A base may have a multiplier (`8kB`, `16MB`). If it is `None`, no unit is allowed.
 #[must_use]
 pub fn parse_integer(text: &str, base: Option<&str>) -> Option<i64> {
     value::parse_int(&Value::String(text.to_owned()), base)

@@ -1,6 +1,6 @@
 //! The text of PostgreSQL's configuration files, as Patroni writes them (spec/configuration.md §6.1 – §6.3).
 //!
-//! Pure: texts in, texts out. Which settings go in is decided in `params`; files are written in `write`.
+//! This module is pure and only builds text. `params` chooses the settings, and `write` writes the files.
 
 use crate::postgres::files::params::Parameters;
 
@@ -57,8 +57,8 @@ pub fn access_file(lines: &[String]) -> String {
 
 /// The pg_hba.conf of a running custom bootstrap: only local connections, all trusted (postgres-management.md §7.3).
 ///
-/// `local_addresses`: what the local replication host resolves to; empty when that is a socket. Patroni writes IPv6 addresses with
-/// `/32`, which trusts a huge range; here each address is trusted alone.
+/// `local_addresses` are the addresses of the local replication host, and empty if that is a socket. Patroni writes IPv6 addresses with `/32`, which
+/// trusts a huge range. Here only the single address is trusted.
 #[must_use]
 pub fn bootstrap_hba(
     replication_user: &str,
@@ -106,7 +106,7 @@ pub fn auto_conf_without_recovery(text: &str) -> Option<String> {
 
 /// The password file for one connection: a line for each of its comma-separated hosts (§6.3).
 ///
-/// `hosts`: empty stands for the default socket. `ports`: one for all hosts, or one for each; empty is any.
+/// An empty `hosts` means the default socket. `ports` has one port for all hosts, or one for each. An empty port matches any.
 #[must_use]
 pub fn pgpass(hosts: &str, ports: &str, user: &str, password: &str) -> String {
     let ports: Vec<&str> = ports.split(',').collect();
@@ -147,7 +147,7 @@ pub fn pgpass(hosts: &str, ports: &str, user: &str, password: &str) -> String {
         .collect()
 }
 
-/// Whether libpq finds a password in such a file as it is: it reads line by line, and takes no line break for part of one.
+/// Whether libpq can read this password unchanged from a password file. It reads line by line, so a password cannot contain a line break.
 #[must_use]
 pub fn fits_password_file(password: &str) -> bool {
     !password.contains('\n') && !password.ends_with('\r')
@@ -163,7 +163,8 @@ fn push_setting(text: &mut String, name: &str, value: &str) {
     text.push_str(&format!("{name} = '{}'\n", escape(value)));
 }
 
-/// For PostgreSQL's configuration scanner: `'` and `\` doubled; a line break, which would end the value, as its escape.
+/// Escapes a value for PostgreSQL's configuration parser. `'` and `\` are doubled. A line break, which would end the value, becomes an escape
+/// sequence.
 fn escape(value: &str) -> String {
     value
         .replace('\\', "\\\\")

@@ -1,6 +1,6 @@
 //! Which settings a PostgreSQL version knows and which values it takes (spec/configuration.md §5.5, Appendices A and B).
 //!
-//! The rules are data (`parameter_rules.txt`). This module reads them and judges one value; it never writes or logs anything.
+//! The rules are data (`parameter_rules.txt`). This module reads them and checks single values. It never writes or logs anything.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,7 +31,7 @@ pub enum Kind {
 pub struct Range {
     pub min: f64,
     pub max: f64,
-    /// `kB`, `8kB`, `ms` …; `None`: no unit is accepted.
+    /// The unit, such as `kB`, `8kB` or `ms`, or `None` if no unit is accepted.
     pub unit: Option<&'static str>,
 }
 
@@ -44,7 +44,7 @@ struct Rule {
 
 type Rules = HashMap<String, Vec<Rule>>;
 
-/// What became of a value.
+/// The result of checking a value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Verdict {
     /// Write it as it is.
@@ -56,7 +56,7 @@ pub enum Verdict {
         /// Why, for the log.
         problem: Problem,
     },
-    /// The setting exists, the value is useless: leave the setting out.
+    /// The setting exists but the value is invalid, so leave the setting out.
     Drop(Problem),
     /// No rule covers this setting in this version.
     NoRule,
@@ -65,11 +65,11 @@ pub enum Verdict {
 /// What was wrong with a setting; `Display` gives Patroni's log line.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Problem {
-    /// Not a value of that kind (`bool`, `enum`, `integer`, `real`).
+    /// The value is not of the setting's type (`bool`, `enum`, `integer`, `real`).
     Invalid {
         name: String,
         value: String,
-        /// Kind, in Patroni's words.
+        /// The type's name, as Patroni logs it.
         kind: &'static str,
     },
     OutOfRange {
@@ -134,13 +134,13 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Judges one ordinary setting.
+/// Checks the value of one ordinary setting.
 #[must_use]
 pub fn check(name: &str, value: &str, version: PgVersion) -> Verdict {
     judge(&tables().0, name, value, version)
 }
 
-/// Judges one recovery setting; `version` is the data directory's major.
+/// Checks the value of one recovery setting. `version` is the data directory's major.
 #[must_use]
 pub fn check_recovery(name: &str, value: &str, version: PgVersion) -> Verdict {
     judge(&tables().1, name, value, version)
@@ -220,7 +220,7 @@ fn tables() -> &'static (Rules, Rules) {
     TABLES.get_or_init(|| parse_tables(include_str!("parameter_rules.txt")))
 }
 
-/// Lines that cannot be read are left out; a unit test proves that the embedded table has none.
+/// Parses the rules for ordinary and recovery settings. Malformed lines are skipped; a unit test checks that the embedded table has none.
 fn parse_tables(text: &'static str) -> (Rules, Rules) {
     let mut tables = (Rules::new(), Rules::new());
     let mut recovery = false;

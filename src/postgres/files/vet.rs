@@ -1,4 +1,4 @@
-//! Which settings the server's own program refuses. Asked before they are written: one such value in its files keeps a server from starting.
+//! Finds the settings that the `postgres` program rejects. This runs before they are written, because one such value keeps a server from starting.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -10,9 +10,9 @@ use crate::postgres::files::render;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::process::output::in_message;
 
-/// The settings that `postgres` refuses, each with its reason in the program's words. No server is needed, nor a data directory.
+/// The settings that `postgres` rejects, each with the program's message. This needs neither a server nor a data directory.
 ///
-/// The program reads them from a file that exists in memory only: values may be secret, and command lines are not.
+/// The program reads the settings from an in-memory file, because values may be secret and command lines are public.
 ///
 /// # Errors
 /// The program could not be run, or failed for another reason than a setting.
@@ -34,7 +34,7 @@ pub async fn refused(
             refused.insert(name.to_owned(), reason(&said));
             continue;
         }
-        // It names most of those that it refuses, but not always all of them at once.
+        // The program names most of the settings that it rejects, but not always all at once.
         let said = said.to_ascii_lowercase();
         let (mut suspects, mut others): (Vec<_>, Vec<_>) = group
             .into_iter()
@@ -50,7 +50,7 @@ pub async fn refused(
     Ok(refused)
 }
 
-/// What the program says against a file with these settings; `None`: nothing.
+/// The program's error output for a file with these settings, or `None` if it accepts them.
 async fn complaint(
     settings: &Settings,
     group: &[(&str, &str)],
@@ -63,9 +63,9 @@ async fn complaint(
     let file = in_memory(&text).map_err(unusable)?;
     let mut command = settings.tool("postgres");
     command
-        // It prints one setting and ends; the directory is only where it would look for other files.
+        // The program prints one setting and exits. The directory is only where it would look for other files.
         .args(["-C", "port", "-D", "/", "--config-file=/proc/self/fd/0"])
-        // From there on the file says in which language it speaks.
+        // Otherwise the file's `lc_messages` would set the language of the messages.
         .arg("--lc_messages=C")
         .stdin(Stdio::from(file));
     let program = settings.program("postgres").display().to_string();
@@ -90,7 +90,7 @@ fn in_memory(text: &str) -> io::Result<std::fs::File> {
     Ok(file)
 }
 
-/// The line that is about the setting, without its prefix and the name of the file.
+/// Extracts the log line about the setting, without its prefix and the file name.
 fn reason(said: &str) -> String {
     let mut messages = said
         .lines()

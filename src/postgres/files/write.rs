@@ -1,7 +1,7 @@
-//! Writes the configuration files of a server (spec/configuration.md §6); `place` puts each in its place.
+//! Writes a server's configuration files (spec/configuration.md §6). The module `place` puts each file on disk.
 //!
-//! What goes into the files is decided elsewhere (`params`, `render`). This module never reloads or starts the server; it says what
-//! the server needs to notice the change.
+//! `params` and `render` decide what goes into the files. This module never reloads or starts the server. It only reports what the server needs to
+//! pick up the change.
 
 use std::fs;
 use std::io;
@@ -24,9 +24,9 @@ pub(in crate::postgres) use crate::postgres::files::place::{place_bytes, sync_di
 /// What to do about recovery files.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Recovery {
-    /// Leave recovery settings, signal files and recovery.conf as they are (a running server; a bootstrap that brought its own).
+    /// Leave recovery settings, signal files and recovery.conf as they are. Used for a running server, or a bootstrap that brought its own.
     Untouched,
-    /// Remove them: the next start is as a primary.
+    /// Remove the recovery settings and files, so that the server next starts as a primary.
     Removed,
     /// Write these settings and the signal file.
     Set(RecoverySettings),
@@ -42,12 +42,12 @@ pub struct Wanted {
     pub parameters: Parameters,
     /// `postgresql.custom_conf`: included instead of the original file.
     pub custom_conf: Option<String>,
-    /// Lines of pg_hba.conf; `None`: not ours.
+    /// The lines of pg_hba.conf, or `None` if the agent does not manage it.
     pub hba: Option<Vec<String>>,
-    /// Lines of pg_ident.conf; `None`: not ours.
+    /// The lines of pg_ident.conf, or `None` if the agent does not manage it.
     pub ident: Option<Vec<String>>,
     pub recovery: Recovery,
-    /// Content of the password file that `primary_conninfo` names; `None`: leave it.
+    /// The content of the password file that `primary_conninfo` names, or `None` to leave the file unchanged.
     pub passwords: Option<Secret>,
     /// A custom bootstrap asked to keep its recovery settings in postgresql.auto.conf.
     pub keep_auto_conf: bool,
@@ -55,7 +55,7 @@ pub struct Wanted {
     pub bootstrap_hba: Option<String>,
 }
 
-/// Which files have a new content.
+/// Which files were changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Written {
     pub postgresql_conf: bool,
@@ -68,7 +68,7 @@ pub struct Written {
 }
 
 impl Written {
-    /// What the running server needs to take notice of the files. Whether a changed setting also needs a restart is `changes`' to say.
+    /// What the running server needs to pick up the files. The module `changes` decides whether a changed setting also needs a restart.
     #[must_use]
     pub fn need(self) -> Need {
         if self.recovery {
@@ -82,15 +82,15 @@ impl Written {
     }
 }
 
-/// Writes the managed files; unchanged ones keep their time of modification.
+/// Writes the managed files. Unchanged files keep their modification time.
 ///
 /// # Errors
-/// The first file that could not be written; those before it are in place.
+/// Fails at the first file that cannot be written. The files before it are in place.
 pub fn write(settings: &Settings, wanted: &Wanted) -> Result<Written, FileError> {
     let mut stands = take_over(settings, wanted.custom_conf.as_deref())?;
     let files = ManagedFiles::of(settings);
     let mut written = Written::default();
-    // A generated file is no original: it would include itself.
+    // A generated file must not become the base file, because it would include itself.
     let is_original = || {
         fs::read(&files.postgresql_conf)
             .is_ok_and(|text| !text.starts_with(render::HEADER.as_bytes()))
@@ -164,13 +164,13 @@ pub fn write(settings: &Settings, wanted: &Wanted) -> Result<Written, FileError>
     if let Some(passwords) = &wanted.passwords {
         written.passwords = write_passwords(&settings.pgpass, passwords.expose())?;
     }
-    // Last: a node must not start as a standby without the settings that say of whom.
+    // The signal file comes last, because a server must not start as a standby without the settings that name its upstream.
     written.recovery = place_recovery(settings, wanted)?;
     Ok(written)
 }
 
-/// Brings what people have written into the generated postgresql.conf into the file that it includes, before it is written anew. A file that
-/// somebody has put in its place becomes the included one. Returns what stands there then.
+/// Moves users' edits from the generated postgresql.conf into the file that it includes, before it is rewritten. If a user has replaced the whole
+/// file, the replacement becomes the included file. Returns the resulting content of postgresql.conf.
 ///
 /// # Errors
 /// A file could not be written.
@@ -186,7 +186,7 @@ pub fn take_over(settings: &Settings, custom_conf: Option<&str>) -> Result<Vec<u
     }
 }
 
-/// The recovery settings in a file we wrote, as they stand there: a standby whose following does not change keeps them.
+/// The recovery section of a generated postgresql.conf, verbatim. A standby keeps it as long as its upstream does not change.
 fn recovery_section(postgresql_conf: &Path) -> String {
     let text = fs::read_to_string(postgresql_conf).unwrap_or_default();
     let text = added::generated(&text);
@@ -196,7 +196,7 @@ fn recovery_section(postgresql_conf: &Path) -> String {
     start.map(|at| text[at..].to_owned()).unwrap_or_default()
 }
 
-/// The password file, readable by its owner only.
+/// Writes the password file, readable only by its owner. Returns whether the content changed.
 ///
 /// # Errors
 /// The file could not be written.
@@ -205,7 +205,8 @@ pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
     replace(path, content.as_bytes(), Some(0o600), owner).map_err(FileError::wrap("write", path))
 }
 
-/// A missing included file would keep the server from starting: base backups taken of a node with another layout lack it.
+/// Creates an empty included file if it is missing, because the server would not start otherwise. A base backup of a node with another layout lacks
+/// it.
 fn ensure_include(files: &ManagedFiles, wanted: &Wanted) -> Result<(), FileError> {
     if wanted
         .custom_conf
@@ -274,11 +275,11 @@ fn place_recovery(settings: &Settings, wanted: &Wanted) -> Result<bool, FileErro
     }
 }
 
-/// Copies the configuration files to `<data_dir>/<name>.backup`: before the recovery of a custom bootstrap and after every other start. A
-/// clone finds them.
+/// Copies the configuration files to `<data_dir>/<name>.backup`, where a clone finds them. This is done before the recovery of a custom bootstrap and
+/// after every other start.
 ///
 /// # Errors
-/// The first file that could not be copied.
+/// Fails at the first file that cannot be copied.
 pub fn back_up(
     settings: &Settings,
     parameters: &Parameters,
@@ -300,7 +301,7 @@ pub fn back_up(
 /// pg_ident.conf exists.
 ///
 /// # Errors
-/// The first file that could not be written.
+/// Fails at the first file that cannot be written.
 pub fn restore(
     settings: &Settings,
     parameters: &Parameters,
@@ -320,7 +321,7 @@ pub fn restore(
     Ok(())
 }
 
-/// The directory of the configuration files, open to its owner only.
+/// Creates the configuration directory, accessible only to its owner.
 fn make_config_dir(settings: &Settings) -> Result<(), FileError> {
     let path = &settings.config_dir;
     let made = fs::DirBuilder::new()
@@ -330,10 +331,10 @@ fn make_config_dir(settings: &Settings) -> Result<(), FileError> {
     made.map_err(FileError::wrap("create", path))
 }
 
-/// A new data directory has its configuration files in it. Where `config_dir` is another directory they are copied there, unless it has them.
+/// Copies a new data directory's configuration files to `config_dir`, if that is a different directory and lacks them.
 ///
 /// # Errors
-/// The directory could not be made, or a file not be copied.
+/// Fails if the directory cannot be created or a file cannot be copied.
 pub fn bring_to_config_dir(settings: &Settings) -> Result<(), FileError> {
     if settings.config_dir == settings.data_dir {
         return Ok(());
@@ -354,14 +355,15 @@ pub fn bring_to_config_dir(settings: &Settings) -> Result<(), FileError> {
     Ok(())
 }
 
-/// What pg_hba.conf says where nobody says anything: passwords of either form from everywhere, none on this machine's socket.
+/// The fallback pg_hba.conf. It accepts MD5 and SCRAM passwords from any host, and trusts the local socket.
 const OPEN_TO_PASSWORDS: &str =
     "local all all trust\nhost replication all all md5\nhost all all all md5\n";
 
-/// Writes a pg_hba.conf where nothing else does and the data directory has none: other images keep it elsewhere. Returns its path then.
+/// Writes the fallback pg_hba.conf if none is configured and the file is missing, and then returns its path. Other images keep the file outside the
+/// data directory.
 ///
 /// # Errors
-/// It could not be written.
+/// Fails if the file cannot be written.
 pub fn supply_hba(settings: &Settings, wanted: &Wanted) -> Result<Option<PathBuf>, FileError> {
     let hba = ManagedFiles::of(settings).hba;
     let is_elsewhere = wanted.hba.is_some() || wanted.parameters.get("hba_file").is_some();
@@ -372,16 +374,16 @@ pub fn supply_hba(settings: &Settings, wanted: &Wanted) -> Result<Option<PathBuf
     Ok(Some(hba))
 }
 
-/// Brings back the pg_hba.conf that a custom bootstrap replaced for its recovery ([`Wanted::bootstrap_hba`]); [`back_up`] has kept it.
+/// Restores the pg_hba.conf that a custom bootstrap replaced for its recovery ([`Wanted::bootstrap_hba`]), from the copy that [`back_up`] made.
 ///
 /// # Errors
-/// It could not be read or written.
+/// Fails if the copy cannot be read or the file cannot be written.
 pub fn restore_hba(settings: &Settings) -> Result<(), FileError> {
     let files = ManagedFiles::of(settings);
     bring_back(settings, &files.hba, &files.backup_of(&files.hba))
 }
 
-/// Without a backup the file stays as it is.
+/// Copies `backup` to `file`. Does nothing if `backup` does not exist.
 fn bring_back(settings: &Settings, file: &Path, backup: &Path) -> Result<(), FileError> {
     match fs::read(backup) {
         Ok(content) => place_bytes(settings, file, &content).map(|_| ()),
@@ -390,11 +392,11 @@ fn bring_back(settings: &Settings, file: &Path, backup: &Path) -> Result<(), Fil
     }
 }
 
-/// Removes the file that would promote a standby as soon as it runs: a copied data directory may contain one (§9.1 of
-/// postgres-management.md). `recovery_conf`: `postgresql.recovery_conf`, or the bootstrap section's.
+/// Removes the trigger file that would promote a standby as soon as it runs. A copied data directory may contain one (§9.1 of
+/// postgres-management.md). `recovery_conf` is `postgresql.recovery_conf`, or the bootstrap section's.
 ///
 /// # Errors
-/// It is there and could not be removed.
+/// Fails if the file exists and cannot be removed.
 pub fn remove_trigger_file(
     settings: &Settings,
     recovery_conf: &Parameters,
@@ -408,7 +410,7 @@ pub fn remove_trigger_file(
     remove_if_exists(&settings.data_dir.join(name))
 }
 
-/// Sets the newest timeline whose history file may be restored from an archive ([`newer_history`]); `None`: any.
+/// Sets the newest timeline whose history file may be restored from an archive ([`newer_history`]). `None` removes the limit.
 ///
 /// # Errors
 /// The file cannot be written or removed.
@@ -644,7 +646,7 @@ pub(in crate::postgres) mod tests {
         let base = "shared_buffers = 1GB\nwork_mem = 9MB\njit = off\n";
         assert_eq!(read("postgresql.base.conf"), base);
 
-        // Another file in its place, as `cp` in a script leaves it. A standby goes on following.
+        // The whole file is replaced, as by `cp` in a script. The standby keeps its upstream.
         fs::write(settings.config_file(), "jit = on\n").unwrap();
         let mut untouched = wanted.clone();
         untouched.recovery = Recovery::Untouched;

@@ -1,7 +1,7 @@
 //! Finding PostgreSQL's programs and running the short-lived ones.
 //!
-//! [`command`] alone decides what a program inherits, and never leaves it the agent's settings. Passwords never appear on a command line
-//! (spec §2.2). Nothing here interprets a program's output.
+//! Only [`command`] decides what a program inherits, and it never passes on the agent's settings. Passwords never appear on a command line (spec
+//! §2.2). Nothing here interprets a program's output.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +21,7 @@ use crate::postgres::process::{self, Process};
 /// How long a cancelled program may take to end by itself after SIGTERM (spec §15).
 pub const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
-/// A command with what is left to it of this process's environment, and no standard input.
+/// Builds a command with a filtered copy of this process's environment, and no standard input.
 #[must_use]
 pub fn command(program: impl AsRef<OsStr>, child_kind: ChildKind) -> Command {
     let mut command = Command::new(program);
@@ -32,7 +32,7 @@ pub fn command(program: impl AsRef<OsStr>, child_kind: ChildKind) -> Command {
     command
 }
 
-/// Takes away what would lead a command of the user's elsewhere than the connection string and the password file that it is given.
+/// Removes the variables that would override the connection string and the password file given to a user's command.
 pub(in crate::postgres) fn forget_server(command: &mut Command) {
     for name in ["PGHOST", "PGHOSTADDR", "PGSERVICE", "PGPASSWORD"] {
         command.env_remove(name);
@@ -64,53 +64,53 @@ impl Settings {
     }
 }
 
-/// Why a program has no output to show.
+/// Why a program produced no usable output.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
-    /// It could not be started.
+    /// The program could not be started.
     #[error("cannot run {program}: {source}")]
     Unstartable {
-        /// Its path or name.
+        /// The program's path or name.
         program: String,
         source: std::io::Error,
     },
     #[error("{program} ended with {status}: {stderr}")]
     Failed {
-        /// Its path or name.
+        /// The program's path or name.
         program: String,
         /// Exit code or signal.
         status: ExitStatus,
         stderr: String,
     },
-    /// What it was asked for does not fit into memory.
+    /// The program's output is too large to keep in memory.
     #[error("{program} wrote {} MB too much to be understood", left_out >> 20)]
     TooLong {
-        /// Its path or name.
+        /// The program's path or name.
         program: String,
         /// How many bytes were not kept.
         left_out: usize,
     },
     #[error("{program} was cancelled")]
     Cancelled {
-        /// Its path or name.
+        /// The program's path or name.
         program: String,
     },
 }
 
-/// What a program left behind.
+/// The exit status and output of a finished program.
 #[derive(Debug, Clone)]
 pub struct ToolOutput {
     pub status: ExitStatus,
-    /// Its standard output; of a very long one the first and the last part. Invalid UTF-8 is replaced.
+    /// The standard output, or only its first and last part if it is very long. Invalid UTF-8 is replaced.
     pub stdout: String,
-    /// How many bytes of that are missing.
+    /// How many bytes were dropped from `stdout`.
     pub left_out: usize,
-    /// Its standard error, likewise.
+    /// The standard error, shortened and decoded like `stdout`.
     pub stderr: String,
 }
 
 impl ToolOutput {
-    /// What it says of a failure: some programs have only their standard output for that.
+    /// The program's error message: its standard error, or its standard output if that is empty. Some programs report failures only there.
     #[must_use]
     pub fn complaint(&self) -> &str {
         match self.stderr.trim() {
@@ -131,7 +131,7 @@ fn name_of(command: &Command) -> String {
 /// Runs a program to its end and captures what it writes, whatever its exit status.
 ///
 /// # Errors
-/// [`ToolError::Unstartable`].
+/// [`ToolError::Unstartable`] if the program cannot be started or its output cannot be read.
 pub async fn run(command: Command) -> Result<ToolOutput, ToolError> {
     run_until(command, std::future::pending()).await
 }
@@ -139,7 +139,8 @@ pub async fn run(command: Command) -> Result<ToolOutput, ToolError> {
 /// Like [`run`]; a non-zero exit is an error too. Returns the standard output.
 ///
 /// # Errors
-/// [`ToolError::Unstartable`], [`ToolError::Failed`], [`ToolError::TooLong`].
+/// [`ToolError::Unstartable`] if the program cannot be run, [`ToolError::Failed`] if it fails, and [`ToolError::TooLong`] if its output was
+/// shortened.
 pub async fn run_checked(command: Command) -> Result<String, ToolError> {
     let program = name_of(&command);
     let output = run(command).await?;
@@ -158,7 +159,7 @@ pub async fn run_checked(command: Command) -> Result<String, ToolError> {
 /// its descendants (spec §15).
 ///
 /// # Errors
-/// [`ToolError::Unstartable`], [`ToolError::Cancelled`].
+/// [`ToolError::Unstartable`] if the program cannot be run, and [`ToolError::Cancelled`] if `cancelled` completes first.
 pub async fn run_until(
     mut command: Command,
     cancelled: impl Future<Output = ()>,
@@ -171,7 +172,7 @@ pub async fn run_until(
     })?;
     let held = KillOnDrop::of(&child);
     let mut output = std::pin::pin!(output_of(&mut child));
-    // Declared last, so dropped first: once a child has been killed by its own drop, nothing shows whose children the rest were.
+    // Declared last, so dropped first. Once the child has been killed by its own drop, its descendants cannot be found.
     let mut kill_guard = held;
     tokio::select! {
         result = &mut output => {
@@ -198,22 +199,22 @@ async fn output_of(child: &mut Child) -> io::Result<ToolOutput> {
     })
 }
 
-/// A child that does not outlive whoever waits for it. A job that is cancelled is dropped between two awaits: whatever it had started
-/// would go on beside its successor, in the same directory. Dropped before [`KillOnDrop::let_go`] or [`KillOnDrop::end`], this kills the child
-/// and everything below it at once.
+/// A guard that keeps a child from outliving the future that waits for it. A cancelled job is dropped at an await, and its programs would otherwise
+/// keep running beside the next job, in the same directory. If the guard is dropped before [`KillOnDrop::let_go`] or [`KillOnDrop::end`], it kills
+/// the child and all its descendants at once.
 pub(in crate::postgres) struct KillOnDrop(Option<Process>);
 
 impl KillOnDrop {
-    /// How long a dropped one waits for what it has killed.
+    /// How long the drop waits for the killed processes to exit.
     const GONE: Duration = Duration::from_millis(200);
 
-    /// Of a child that has just been started.
+    /// Guards a child that has just been started.
     pub(in crate::postgres) fn of(child: &Child) -> KillOnDrop {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         KillOnDrop(pid.and_then(|pid| Process::open(pid).ok().flatten()))
     }
 
-    /// The child has ended; what it left in the background is its own affair.
+    /// Disarms the guard after the child has exited. Processes that the child left in the background keep running.
     pub(in crate::postgres) fn let_go(&mut self) {
         self.0 = None;
     }
@@ -235,11 +236,11 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Ends a process: SIGTERM, `grace` to comply, then it is killed with all that it has started; also what it has left behind when it
-/// complied. Returns when all are gone.
+/// Sends SIGTERM to a process, and kills it with its descendants if it has not exited after `grace`. If it exits in time, the descendants that it
+/// left behind are killed. Returns when all are gone.
 pub async fn end(process: &Process, grace: Duration) {
     use rustix::process::Signal;
-    // Listed while it stands still: once it has ended, nothing shows any more whose children these were.
+    // List the descendants while the process is stopped. Once it has exited, they cannot be traced to it.
     let _ = process.signal(Signal::STOP);
     let below = process.descendants();
     let _ = process.signal(Signal::TERM);
@@ -278,7 +279,7 @@ mod tests {
         command
     }
 
-    /// Completes when the family runs.
+    /// Waits until the shell and its child are running, and returns both.
     async fn members(file: &Path) -> Vec<Process> {
         let until = clock::now() + Duration::from_secs(20);
         loop {
@@ -316,7 +317,7 @@ mod tests {
                 members = members(&file) => members,
             };
             assert_eq!(family_members.len(), 2);
-            // Killed is not dead yet.
+            // A killed process takes a moment to exit.
             let until = clock::now() + Duration::from_secs(20);
             while family_members.iter().any(Process::is_alive) {
                 assert!(clock::now() < until, "the {name} goes on");
@@ -325,7 +326,7 @@ mod tests {
         }
     }
 
-    /// Its output is read to the end, or it would wait for its reader for ever.
+    /// The output must be read to the end, or the program would block on the pipe for ever.
     #[tokio::test]
     async fn a_program_that_writes_without_end_is_heard_in_part() {
         let script = |stream: &str, status: u8| {

@@ -1,7 +1,7 @@
 //! Commands that the operator configured for events: callbacks, `pre_promote`, `before_stop` (spec/postgres-management.md §13, §5, §4.1).
 //!
-//! Callbacks run beside everything else, one at a time; nobody waits for them. The other two are waited for. A hook never sees the
-//! agent's own settings in its environment.
+//! Callbacks run in the background, one at a time, and the agent does not wait for them. It does wait for `pre_promote` and `before_stop`. A hook
+//! never sees the agent's own settings in its environment.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub enum Event {
 }
 
 impl Event {
-    /// As it is configured and handed to the command.
+    /// The event's name, as it is configured and passed to the command.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -45,10 +45,10 @@ struct Call {
     arguments: Vec<String>,
 }
 
-/// Runs callbacks: a new one ends the one that still runs; of several that come at once only the last runs. `on_reload` has a place of its
-/// own, so that a reload never ends another callback.
+/// Runs callbacks. A new callback kills the one that is still running, and of several that arrive at once only the last runs. `on_reload` runs in a
+/// separate task, so that a reload never kills another event's callback.
 ///
-/// Dropping it ends the tasks, not the commands.
+/// Dropping this value ends the tasks, but not the running commands.
 #[derive(Debug)]
 pub struct Callbacks {
     events: watch::Sender<Option<Call>>,
@@ -56,7 +56,7 @@ pub struct Callbacks {
 }
 
 impl Callbacks {
-    /// Starts the two tasks; needs a running tokio.
+    /// Starts the two tasks. Must be called within a Tokio runtime.
     #[must_use]
     pub fn new() -> Self {
         let (events, event_calls) = watch::channel(None);
@@ -66,7 +66,7 @@ impl Callbacks {
         Callbacks { events, reloads }
     }
 
-    /// Calls `<command> <event> <role> <scope>`. `role`: Patroni's word; a promoted node is told `primary`.
+    /// Calls `<command> <event> <role> <scope>`. `role` is Patroni's name for the role, which is `primary` for a promoted member.
     ///
     /// # Errors
     /// The command cannot be split into words.
@@ -95,7 +95,7 @@ impl Default for Callbacks {
     }
 }
 
-/// Runs the calls of one slot until the sender is gone. A call that does not end when told to makes the next one wait.
+/// Runs the calls from one channel until the sender is dropped. The next call waits until the killed one has exited.
 async fn run_calls(mut calls: watch::Receiver<Option<Call>>, is_reload: bool) {
     let mut running: Option<(Child, Process)> = None;
     loop {
@@ -159,17 +159,17 @@ fn command_of(arguments: &[String]) -> Option<Command> {
 /// Why a hook that is waited for did not succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum HookError {
-    /// The configured text is no command.
+    /// The configured text is not a valid command.
     #[error("{setting}: {source}")]
     NoCommand {
         setting: String,
         /// What is wrong with it.
         source: Malformed,
     },
-    /// It could not be started, or was cancelled.
+    /// The command could not be started, or was cancelled.
     #[error("{setting}: {source}")]
     NotRun { setting: String, source: ToolError },
-    /// It ended with an error.
+    /// The command exited with an error.
     #[error("{setting}: the command ended with {status}: {stderr}")]
     Failed {
         setting: String,
@@ -177,17 +177,17 @@ pub enum HookError {
         status: std::process::ExitStatus,
         stderr: String,
     },
-    /// It took too long and was ended.
+    /// The command timed out and was terminated.
     #[error("{setting}: the command took longer than {} s and was ended", limit.as_secs_f32())]
     TooSlow { setting: String, limit: Duration },
 }
 
-/// Runs a configured command and waits for its success. `extra`: arguments after the configured ones; `environment`: added variables.
+/// Runs a configured command and waits for it. `extra` is appended to its arguments, and `environment` is added to its variables.
 ///
-/// It ends when `cancelled` completes or after `limit`, with all that it started.
+/// The command and its descendants are terminated when `cancelled` completes or `limit` passes.
 ///
 /// # Errors
-/// Anything but exit status 0.
+/// [`HookError`] unless the command runs and exits with status 0.
 pub async fn run(
     setting: &str,
     command: &str,
@@ -209,7 +209,7 @@ pub async fn run(
         };
         return Err(HookError::NoCommand { setting, source });
     };
-    // Whoever is given a password file is told where the server is, too.
+    // A command that gets a password file also gets the server's address, which inherited variables must not override.
     if environment
         .iter()
         .any(|(name, _)| name.starts_with("PGPASS"))

@@ -1,10 +1,10 @@
-//! What is kept of a program's output: a faulty one can write more than the agent has memory for.
+//! Limits how much of a program's output is kept, because a faulty program can write more than fits in the agent's memory.
 
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// The first and the last part of an output, as much of each as `Kept::new` was told.
+/// The first and the last part of an output, each limited to the size given to `Kept::new`.
 #[derive(Debug, Default)]
 pub(in crate::postgres) struct Kept {
     share: usize,
@@ -14,9 +14,9 @@ pub(in crate::postgres) struct Kept {
 }
 
 impl Kept {
-    /// Enough of each part for everything that is read from a program's output: lists of backups, roles and files.
+    /// The size of each part for output that the agent parses, such as lists of backups, roles and files.
     pub(in crate::postgres) const ANSWER: usize = 8 << 20;
-    /// Enough of each part for people.
+    /// The size of each part for output that is shown to users.
     pub(in crate::postgres) const MESSAGE: usize = 4 << 10;
 
     pub(in crate::postgres) fn new(share: usize) -> Kept {
@@ -26,7 +26,7 @@ impl Kept {
         }
     }
 
-    /// Reads to the end, whatever is kept of it: the program waits for its reader. `None`: nothing is read.
+    /// Reads a stream to its end, however little is kept, because the program would otherwise block. If `from` is `None`, the result is empty.
     pub(super) async fn read(from: Option<impl AsyncRead + Unpin>) -> io::Result<Kept> {
         let mut kept = Kept::new(Kept::ANSWER);
         let Some(mut from) = from else {
@@ -46,7 +46,7 @@ impl Kept {
         let (first, rest) = bytes.split_at(free.min(bytes.len()));
         self.first.extend_from_slice(first);
         self.last.extend_from_slice(rest);
-        // Seldom, because everything behind the cut moves.
+        // Trim only occasionally, because trimming moves all the remaining bytes.
         if self.last.len() > 2 * self.share {
             self.cut();
         }
@@ -58,7 +58,7 @@ impl Kept {
         self.left_out += over;
     }
 
-    /// How many bytes are missing between the two parts, and the text with a word about them; invalid UTF-8 is replaced.
+    /// Returns the number of bytes dropped between the two parts, and the text with a note in their place. Invalid UTF-8 is replaced.
     pub(in crate::postgres) fn into_text(mut self) -> (usize, String) {
         self.cut();
         if self.left_out == 0 {
@@ -71,7 +71,7 @@ impl Kept {
     }
 }
 
-/// A program's output as part of a message: without white space around it, and shortened.
+/// Trims and shortens a program's output for use in a message.
 #[must_use]
 pub fn in_message(output: &str) -> String {
     let mut kept = Kept::new(Kept::MESSAGE);

@@ -1,8 +1,8 @@
-//! `postmaster.pid`: what it says, and whether the process it names is our postmaster (spec §3.1).
+//! Reads `postmaster.pid`, and checks whether the process that it names is our postmaster (spec §3.1).
 //!
-//! The file outlives a crash, and in a container the pids of the next run start from 1 again, so the pid alone proves
-//! nothing. The proof is the working directory: a server lives in its data directory from before it writes the file.
-//! It is left to the server, which replaces one that is stale, unless it is empty.
+//! The file survives a crash, and in a container PIDs start from 1 again on the next run, so the PID alone proves nothing. The proof is the working
+//! directory: a server changes to its data directory before it writes the file. The agent removes the file only if it is empty. The server replaces
+//! any other stale file itself.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,17 +13,17 @@ use rustix::process::{Pid, test_kill_process};
 use crate::postgres::Settings;
 use crate::postgres::process::{Identity, Postmaster, Process, Stat, executable, is_server};
 
-/// How far the recorded start time may be from the process's own (spec §3.1).
+/// How many seconds the recorded start time may differ from the process's own (spec §3.1).
 const START_TIME_TOLERANCE: i64 = 3;
 
 /// The lines of `postmaster.pid`; those the server has not written yet are `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PidFile {
-    /// The postmaster, or a single-user server (recorded as a negative number).
+    /// The PID of the postmaster or single-user server. The file records the latter as a negative number.
     pub pid: i32,
-    /// It is a single-user server.
+    /// Whether the process is a single-user server.
     pub single_user: bool,
-    /// Its data directory as it was given.
+    /// The data directory, as it was given to the server.
     pub data_dir: Option<PathBuf>,
     /// Start time in seconds since 1970.
     pub start_time: Option<i64>,
@@ -32,7 +32,7 @@ pub struct PidFile {
     pub socket_dir: Option<PathBuf>,
     /// The first listen address, if any.
     pub listen_address: Option<String>,
-    /// How far it is; from 10 on.
+    /// The server's status, recorded from PostgreSQL 10 on.
     pub status: Option<Status>,
 }
 
@@ -50,7 +50,7 @@ pub enum Status {
 }
 
 impl PidFile {
-    /// Reads it; `None` if there is none or it has no pid (yet).
+    /// Reads the file. Returns `None` if it is missing or has no PID yet.
     #[must_use]
     pub fn read(data_dir: &Path) -> Option<PidFile> {
         PidFile::parse(&fs::read_to_string(data_dir.join("postmaster.pid")).ok()?)
@@ -86,11 +86,11 @@ impl PidFile {
     }
 }
 
-/// Removes a file without content. A power cut leaves one, and the server takes it for that of another one that is starting, and gives up
-/// (`CreateLockFile` in its `miscinit.c`). Only for who knows that nobody works here.
+/// Removes `postmaster.pid` if it is empty, as after a power cut. The server would assume that another server is starting, and give up
+/// (`CreateLockFile` in its `miscinit.c`). The caller must know that no server is using the directory.
 ///
 /// # Errors
-/// It is still there.
+/// Fails if the file cannot be removed.
 pub(in crate::postgres) fn remove_empty(data_dir: &Path) -> std::io::Result<()> {
     let file = data_dir.join("postmaster.pid");
     let is_empty = fs::metadata(&file).is_ok_and(|it| it.is_file() && it.len() == 0);
@@ -104,16 +104,16 @@ pub(in crate::postgres) fn remove_empty(data_dir: &Path) -> std::io::Result<()> 
     Ok(())
 }
 
-/// Who holds the data directory.
+/// The process that holds the data directory, according to `postmaster.pid`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// Nobody: there is no lock file.
+    /// There is no lock file, or it has no PID.
     None,
     /// The lock file was left behind.
     Stale {
         /// The pid in it.
         pid: i32,
-        /// Something else has that number now: another process, or a thread of one.
+        /// Whether another process, or a thread of one, has that PID.
         alive: bool,
     },
     /// A single-user server.
@@ -122,7 +122,7 @@ pub enum Found {
     Postmaster(Postmaster),
 }
 
-/// Finds the postmaster of this data directory, whoever started it.
+/// Finds the postmaster of this data directory, even if the agent did not start it.
 #[must_use]
 pub fn find(settings: &Settings) -> Found {
     let Some(file) = PidFile::read(&settings.data_dir) else {
@@ -135,7 +135,7 @@ pub fn find(settings: &Settings) -> Found {
     let process = match Process::open(file.pid) {
         Ok(Some(process)) => process,
         Ok(None) => return stale(is_taken(file.pid)),
-        // A thread, as newer kernels say it.
+        // Newer kernels return this error for the ID of a thread.
         Err(error) if error.kind() == ErrorKind::NotFound => return stale(is_taken(file.pid)),
         Err(error) => {
             tracing::warn!(pid = file.pid, %error, "cannot open the process named by postmaster.pid");
@@ -151,13 +151,14 @@ pub fn find(settings: &Settings) -> Found {
     }
 }
 
-/// Whether the server takes this number for that of a living process. Threads have theirs among those of the processes, and in a container that
-/// was killed the agent's own soon have the last postmaster's.
+/// Whether the server would take this PID for a live process. Thread IDs share the PID space, and after a container was killed, the agent's own
+/// threads soon reuse the last postmaster's PID.
 fn is_taken(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid).is_ok())
 }
 
-/// Lets a server start although the lock file names a living stranger: it ignores a lock that its "grandparent" holds (spec §3.3).
+/// The environment variable that lets a server start although the lock file names an unrelated live process. The server ignores a lock that its
+/// "grandparent" holds (spec §3.3).
 pub(super) fn excuse(found: &Found) -> Option<(&'static str, String)> {
     match found {
         Found::Stale { alive: true, pid } => Some(("PG_GRANDPARENT_PID", pid.to_string())),

@@ -1,6 +1,6 @@
-//! Work on a data directory without a postmaster. Crash recovery brings a crashed one to a clean stop, which pg_rewind needs (spec §10.2).
+//! Runs PostgreSQL in single-user mode. Crash recovery brings a crashed data directory to a clean shutdown, which pg_rewind needs (spec §10.2).
 //!
-//! It never archives (the caller has tried to archive what was left, §10.6) and never listens.
+//! The recovery never archives WAL, because the caller has already tried to archive what was left (§10.6). It never listens for connections.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,7 @@ use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile;
 use crate::types::PgVersion;
 
-/// Why the recovery did not end well.
+/// Why a run in single-user mode failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SingleUserError {
     /// A file could not be removed.
@@ -25,15 +25,15 @@ pub enum SingleUserError {
     #[error("PostgreSQL in single-user mode ended with {status}: {output}")]
     Failed {
         status: std::process::ExitStatus,
-        /// Everything it wrote.
+        /// The server's standard output and standard error, shortened if long.
         output: String,
     },
 }
 
-/// Recovers a crashed data directory. `cancelled` ends the attempt (then the directory is as crashed as before).
+/// Recovers a crashed data directory. If `cancelled` completes first, the attempt ends and the directory still needs recovery.
 ///
 /// # Errors
-/// [`SingleUserError`].
+/// [`SingleUserError`] if the directory cannot be prepared, or the server cannot be run, fails or is cancelled.
 pub async fn recover(
     settings: &Settings,
     version: PgVersion,
@@ -73,11 +73,12 @@ pub async fn recover(
     })
 }
 
-/// Lets a primary that was stopped start as a standby with smaller limits than it had (`max_connections` and its like): a standby must have what the
-/// control file says, and that follows the settings of the last start as a primary. `arguments`: those of the postmaster.
+/// Lets a stopped primary start as a standby with lower limits than it had, such as `max_connections`. A standby needs at least the values in the
+/// control file, which come from the last start as a primary. This function updates them by starting the server in single-user mode with `arguments`,
+/// the postmaster's arguments.
 ///
 /// # Errors
-/// [`SingleUserError`].
+/// [`SingleUserError`] if the server cannot be run or fails.
 pub async fn lower_limits(
     settings: &Settings,
     arguments: &[String],
@@ -122,8 +123,8 @@ fn remove_if_there(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The server keeps the segments that it does not know to be archived, and pg_rewind may need them. What still waits for the archive goes
-/// on waiting: there is another try before pg_rewind.
+/// Removes all archive status files except `.ready`. The server then keeps those segments as unarchived, and pg_rewind may need them. The `.ready`
+/// files stay, because archiving is tried again before pg_rewind.
 fn forget_archived(status: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(status) {
         Ok(entries) => entries,

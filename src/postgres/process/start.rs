@@ -1,4 +1,4 @@
-//! Starting a postmaster, never beside one that runs or beside what it has left.
+//! Starts a postmaster, but never while another one or its leftover processes are running.
 
 use std::fs;
 use std::io;
@@ -14,7 +14,7 @@ use crate::postgres::process::{Postmaster, Process, survivors};
 /// Why no postmaster was started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// One is running on this data directory.
+    /// A postmaster is already running on this data directory.
     #[error("PostgreSQL is already running on this data directory (pid {})", .0.pid())]
     AlreadyRunning(Postmaster),
     /// A single-user server holds the data directory.
@@ -31,20 +31,20 @@ pub enum StartError {
 /// Where a server's log goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
-    /// Where the agent's goes.
+    /// To standard error, like the agent's log.
     StandardError,
-    /// To the agent's standard output: tools that wait for a database tell by that the server for the scripts from the one for clients.
+    /// To the agent's standard output. Tools that wait for a database use this to distinguish the server that runs the initialisation scripts from
+    /// the one that serves clients.
     StandardOutput,
 }
 
-/// Starts a postmaster: `postgres -D <data_dir> --config-file=<…>` and `arguments` (`--name=value`, spec/configuration.md
-/// §5.1). Returns as soon as the process exists; `ready` says when it accepts connections.
+/// Starts a postmaster with `postgres -D <data_dir> --config-file=<…>` and `arguments` (`--name=value`, spec/configuration.md §5.1). Returns as soon
+/// as the process exists. The module `ready` reports when it accepts connections.
 ///
-/// If the agent protects itself from the kernel's memory killer, the
-/// postmaster inherits that, and the backends are told to give it up.
+/// If the agent is protected from the kernel's OOM killer, the postmaster inherits the protection, and the backends are configured to drop it.
 ///
 /// # Errors
-/// [`StartError`]; nothing was started then.
+/// [`StartError`] if the data directory is in use or the program cannot be started.
 pub fn start(
     settings: &Settings,
     arguments: &[String],
@@ -99,7 +99,7 @@ pub fn start(
         source,
     };
     let child = command.spawn().map_err(failed)?;
-    // Not collected before this handle exists, so the pid cannot have been reused.
+    // The child is not reaped before this handle exists, so its PID cannot have been reused.
     let pid = i32::try_from(child.id()).map_err(|e| failed(io::Error::other(e)))?;
     match Process::open(pid).map_err(failed)? {
         Some(postmaster) => {

@@ -1,6 +1,6 @@
 //! Waiting for a file to change: inotify, with a timer as the fallback for file systems that do not report changes.
 //!
-//! It says only that it is time to look again; what changed is the caller's to read.
+//! A watch signals only that it is time to check again. The caller must find out what changed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,15 +19,15 @@ pub(in crate::postgres) fn readable(fd: OwnedFd) -> std::io::Result<AsyncFd<Owne
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
-/// A watch on one path. For a directory: its entries coming, changing and going.
+/// A watch on one path. For a directory, it reports entries that are created, changed or removed.
 pub(in crate::postgres) struct Watch {
     inotify: Option<AsyncFd<OwnedFd>>,
     fallback: Duration,
 }
 
 impl Watch {
-    /// Watches `path`; if that is impossible the fallback alone wakes. Only changes after this call count, so the first
-    /// look belongs after it.
+    /// Watches `path`. If that is impossible, only the `fallback` timer wakes the caller. Earlier changes are not reported, so the caller must make
+    /// its first check after this call.
     pub(in crate::postgres) fn new(path: &Path, fallback: Duration) -> Watch {
         let open = || -> std::io::Result<AsyncFd<OwnedFd>> {
             let fd = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;

@@ -1,7 +1,7 @@
-//! The WAL archive, by the commands that the configuration has for it (spec/postgres-management.md §10.6).
+//! Accesses the WAL archive through the configured commands (spec/postgres-management.md §10.6).
 //!
-//! PostgreSQL runs them itself as long as it runs. This is for what a stopped server has left to do, and for what has to be known before
-//! one is started.
+//! A running PostgreSQL runs these commands itself. This module archives what a stopped server has left, and fetches what is needed before a server
+//! starts.
 
 use std::fs;
 use std::io;
@@ -15,7 +15,7 @@ use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::types::PgVersion;
 
-/// Why the archive got or gave nothing.
+/// Why archiving could not be carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     /// The command could not be run, or was cancelled.
@@ -51,11 +51,11 @@ pub fn not_archived(settings: &Settings, version: PgVersion) -> Result<Vec<Strin
     Ok(names)
 }
 
-/// Archives the WAL of a stopped server that still waits for it, so that it is not lost with a rewind. Returns the names that could not be
-/// archived. `archive_command`: the effective one, of a server with archiving on.
+/// Archives a stopped server's pending WAL, so that a rewind does not lose it. Returns the names that could not be archived. `archive_command` is the
+/// effective command of a server that has archiving on.
 ///
 /// # Errors
-/// The status directory could not be read, or the command was cancelled.
+/// Fails if the status directory cannot be read or updated, or if the command cannot be run or is cancelled.
 pub async fn archive_ready(
     settings: &Settings,
     version: PgVersion,
@@ -81,12 +81,12 @@ pub async fn archive_ready(
     Ok(failed)
 }
 
-/// Under which name the last segment of a server is archived, which it has not filled.
+/// The name under which a server's last, unfinished segment is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Last {
-    /// Its own: nobody writes there any more.
+    /// The segment's own name, because no server will write to it again.
     Whole,
-    /// With `.partial`, as PostgreSQL does it. Another member may go on writing there, and an archive takes each name only once.
+    /// The name with `.partial`, as PostgreSQL does it. Another member may continue the segment, and an archive accepts each name only once.
     Partial,
 }
 
@@ -119,7 +119,7 @@ pub async fn archive_until(
     };
     let partial = wal.join(&archived);
     if name == Last::Partial {
-        // It may be there from an earlier time.
+        // An earlier attempt may have left the link.
         let _ = fs::remove_file(&partial);
         fs::hard_link(wal.join(last), &partial).map_err(FileError::wrap("link", &partial))?;
     }
@@ -140,7 +140,7 @@ pub async fn archive_until(
     Ok(failed)
 }
 
-/// Whether the command took it.
+/// Runs the archive command for one file, and returns whether it succeeded.
 async fn archive_one(
     settings: &Settings,
     wal: &Path,
@@ -169,7 +169,7 @@ const COMMANDS: [&str; 4] = [
     "archive_cleanup_command",
 ];
 
-/// Takes out of a restored data directory what its server has archived with: this one would write into the other's archive.
+/// Removes the archiving settings from a restored data directory. Otherwise this server would write into the original server's archive.
 ///
 /// # Errors
 /// A file could not be read or written.
@@ -200,7 +200,7 @@ pub fn forget_commands(settings: &Settings) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Brings a file back from the archive and puts it at `path`; whether it was there.
+/// Fetches a file from the archive to `path`. Returns whether the archive supplied it.
 ///
 /// # Errors
 /// The command could not be run, or was cancelled.

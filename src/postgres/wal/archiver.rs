@@ -1,14 +1,14 @@
-//! The archiver of a running server: what waits for it, and whether it gets on.
+//! The archiver of a running server: its backlog, and whether it makes progress.
 
 use std::time::Duration;
 
 use crate::clock;
 use crate::postgres::sql::{Session, SqlError};
 
-/// Between two looks at it.
+/// The interval between checks of the archiver.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The archive does not take what was written.
+/// Why waiting for the archive to catch up failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatchUpError {
     /// The server could not be asked.
@@ -19,15 +19,15 @@ pub enum CatchUpError {
     Stalled {
         /// The number of unarchived segments.
         waiting: i64,
-        /// How long it was given.
+        /// How long the archive was given to accept a segment.
         limit: Duration,
     },
 }
 
-/// How many segments wait.
+/// The number of WAL segments that are waiting to be archived.
 ///
 /// # Errors
-/// [`SqlError`].
+/// [`SqlError`] if a query fails.
 pub async fn waiting(session: &Session) -> Result<i64, SqlError> {
     let wal = match session.version().await?.at_least(10) {
         true => "pg_wal",
@@ -43,17 +43,16 @@ pub async fn waiting(session: &Session) -> Result<i64, SqlError> {
 /// restored without one.
 ///
 /// # Errors
-/// [`SqlError`].
+/// [`SqlError`] if the statement fails.
 pub async fn mark_time(session: &Session) -> Result<(), SqlError> {
     let commit = "SELECT pg_catalog.txid_current()";
     session.query_one(commit, &[]).await.map(drop)
 }
 
-/// Ends the present segment and waits until the archive has it with all before it, for as long as it takes one within `limit`. At once where there is
-/// no archive.
+/// Switches to a new WAL segment and waits until the finished one and all earlier ones are archived. Returns at once if archiving is off.
 ///
 /// # Errors
-/// [`CatchUpError`].
+/// [`CatchUpError`] if a query fails, or if the archive accepts no segment for `limit`.
 pub async fn catch_up(session: &Session, limit: Duration) -> Result<(), CatchUpError> {
     let switch = match session.version().await?.at_least(10) {
         true => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal()), 'pg_wal'",

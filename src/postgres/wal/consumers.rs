@@ -1,7 +1,7 @@
-//! Consumers of logical slots, seen by a server that stops.
+//! Keeps the consumers of logical slots from blocking a shutdown.
 //!
-//! PostgreSQL ends a logical sender only when its consumer has confirmed all that it was sent, and writes no shutdown checkpoint before: one
-//! that never confirms its last record (Debezium with an older driver) keeps the server from stopping for ever.
+//! PostgreSQL ends a logical WAL sender only when its consumer has confirmed everything it was sent, and writes no shutdown checkpoint before that. A
+//! consumer that never confirms its last record (Debezium with an older driver) blocks the shutdown for ever.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -13,12 +13,12 @@ use crate::postgres::Settings;
 use crate::postgres::process::Process;
 use crate::postgres::sql::{SqlError, Target};
 
-/// For a server that may hang to say who consumes.
+/// The timeout for listing the consumers, since the server may hang.
 const ASK_LIMIT: Duration = Duration::from_millis(500);
-/// Time for a consumer that is up to date: it confirms within milliseconds of the last record. What another one has not confirmed it gets again,
-/// from its slot.
+/// How long consumers get to confirm in an ordinary stop. An up-to-date consumer confirms within milliseconds of the last record. Any other receives
+/// the unconfirmed changes again from its slot.
 pub const MOMENT: Duration = Duration::from_secs(1);
-/// Time for a consumer to catch up before a major upgrade, which takes a slot along only if everything in it was confirmed.
+/// How long consumers get to catch up before a major upgrade, which migrates a slot only if all its changes were confirmed.
 pub const BEFORE_UPGRADE: Duration = Duration::from_secs(60);
 
 /// The consumers of logical slots that are connected when a stop begins.
@@ -28,7 +28,7 @@ pub struct Consumers {
     patience: Duration,
 }
 
-/// A process of the server that sends to a consumer.
+/// A WAL sender process that serves a consumer.
 #[derive(Debug)]
 struct Sender {
     process: Process,
@@ -37,7 +37,7 @@ struct Sender {
 }
 
 impl Consumers {
-    /// Asks a running server; none if it does not answer. Each gets `patience` to confirm what it is sent.
+    /// Lists the running server's consumers, or none if it does not answer. `patience` is how long they get to confirm what they are sent.
     pub async fn find(settings: &Settings, patience: Duration) -> Consumers {
         let asked = tokio::time::timeout(ASK_LIMIT, ask(settings)).await;
         let senders = match asked.unwrap_or(Err(SqlError::Timeout("ask for consumers"))) {
@@ -50,8 +50,8 @@ impl Consumers {
         Consumers { senders, patience }
     }
 
-    /// Disconnects those of a stopping server that have not left in time, then waits until it is dropped. Call it when no client can write any
-    /// more.
+    /// Disconnects the consumers of a stopping server that have not left in time, then waits until the future is dropped. Call this once no client
+    /// can write any more.
     pub(in crate::postgres) async fn end(&self) -> Infallible {
         tokio::time::sleep(self.patience).await;
         for sender in self.senders.iter().filter(|it| it.process.is_alive()) {

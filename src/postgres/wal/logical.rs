@@ -1,5 +1,5 @@
-//! Logical slots on standbys (spec/postgres-management.md §11.6, 11+): copied from the leader once ([`crate::postgres::wal::slot_copy`]), then moved along
-//! with it, so that a consumer finds its slot after a failover. Nothing here decides when.
+//! Logical slots on standbys (spec/postgres-management.md §11.6, 11+). A slot is copied from the leader once ([`crate::postgres::wal::slot_copy`])
+//! and then advanced in step with it, so that a consumer finds its slot after a failover. The callers decide when.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::slots::PresentSlot;
 use crate::types::{Lsn, PgVersion};
 
-/// A session on the leader, with the rights to read its files. Another cluster's server at its address is refused.
+/// Opens a session on the leader, with the rights to read its files. Fails if the server at that address belongs to another cluster.
 pub(in crate::postgres) async fn ask_leader(
     settings: &Settings,
     version: PgVersion,
@@ -23,17 +23,17 @@ pub(in crate::postgres) async fn ask_leader(
         .await
 }
 
-/// Moves a copy along.
+/// Advances the local copy of a logical slot to `to`.
 ///
 /// # Errors
-/// [`SqlError`]; see [`is_broken`].
+/// [`SqlError`] if the connection or the statement fails. See also [`is_broken`].
 pub async fn advance(
     settings: &Settings,
     name: &str,
     database: &str,
     to: Lsn,
 ) -> Result<(), SqlError> {
-    // Decoding from where the slot is may take its time.
+    // Decoding from the slot's position may take a long time.
     let session = Target::local(settings)
         .named("Patroni slots")
         .database(database)
@@ -46,16 +46,16 @@ pub async fn advance(
     Ok(())
 }
 
-/// The slot's WAL is gone (58P01) or the slot is invalidated (55000): only a new copy helps.
+/// Whether the error means that only a new copy of the slot helps: its WAL is gone (58P01), or it is invalidated (55000).
 #[must_use]
 pub fn is_broken(error: &SqlError) -> bool {
     matches!(error.code(), Some("58P01" | "55000"))
 }
 
-/// The oldest catalog transactions that slots on the leader keep, by slot. Empty if it is in recovery.
+/// The `catalog_xmin` of each slot on the leader. Empty if the leader is in recovery.
 ///
 /// # Errors
-/// [`SqlError`].
+/// [`SqlError`] if the connection or the query fails.
 pub async fn catalog_horizons(
     settings: &Settings,
     version: PgVersion,
@@ -71,32 +71,32 @@ pub async fn catalog_horizons(
     Ok(rows.into_iter().filter_map(horizon).collect())
 }
 
-/// Which copies a consumer could use after a failover (spec/ha.md §16.3). A new copy may need catalog rows that the leader has already
-/// removed; it is ready once this node's feedback has held them back on the leader since before the slot's own horizon.
+/// Tracks which copied slots a consumer could use after a failover (spec/ha.md §16.3). A new copy may need catalog rows that the leader has already
+/// removed. It is ready once this member's standby feedback protects, on the leader, all catalog rows from the copy's `catalog_xmin` on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Readiness {
-    /// Slots that are not ready; with the slot's horizon on the leader once feedback has reached it.
+    /// The slots that are not ready. Each has its `catalog_xmin` on the leader, recorded once feedback has arrived there.
     waiting: BTreeMap<String, Option<u32>>,
     ready: std::collections::BTreeSet<String>,
 }
 
-/// What a look at the leader showed.
+/// The result of checking the leader's slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
-    /// These have become ready.
+    /// The slots that have become ready.
     Ready(Vec<String>),
     /// The leader's physical slot for this node holds no catalog rows back: feedback has not arrived.
     NoFeedback,
 }
 
 impl Readiness {
-    /// The server was started again, or is another: nothing is known of its slots.
+    /// Forgets all slots, because the server was restarted or replaced.
     pub fn forget(&mut self) {
         self.waiting.clear();
         self.ready.clear();
     }
 
-    /// Takes in which copies there are; new ones are not ready.
+    /// Records which copies exist. New ones are not ready.
     pub fn observe<'a>(&mut self, copies: impl Iterator<Item = &'a str> + Clone) {
         let there = |name: &String| copies.clone().any(|copy| copy == name);
         self.waiting.retain(|name, _| there(name));
@@ -113,7 +113,8 @@ impl Readiness {
         self.waiting.keys().map(String::as_str)
     }
 
-    /// Takes in what the leader holds back. `feedback_slot`: the physical slot on the leader that this node's feedback reaches.
+    /// Updates the readiness from the leader's `catalog_xmin` values. `feedback_slot` is the physical slot on the leader that receives this member's
+    /// feedback.
     pub fn look(
         &mut self,
         on_leader: &BTreeMap<String, Option<u32>>,
@@ -149,7 +150,7 @@ impl Readiness {
     }
 }
 
-/// Transaction numbers wrap around.
+/// Whether the transaction ID `earlier` precedes or equals `later`, allowing for wraparound.
 fn not_after(earlier: u32, later: u32) -> bool {
     later.wrapping_sub(earlier) < 1 << 31
 }
@@ -187,13 +188,13 @@ mod tests {
             readiness.look(&leader(Some(650), 700), "other", &local(700)),
             Seen::NoFeedback
         );
-        // Feedback is there: from now on the slot's horizon on the leader counts.
+        // Feedback has arrived, so the slot's horizon on the leader is recorded.
         let none = Seen::Ready(vec![]);
         assert_eq!(
             readiness.look(&leader(Some(650), 700), "me", &local(700)),
             none
         );
-        // It moves on there, this node's feedback follows, the copy is still behind it.
+        // The leader's slot advances and this member's feedback follows, but the copy is still behind the feedback.
         assert_eq!(
             readiness.look(&leader(Some(720), 800), "me", &local(710)),
             none

@@ -1,7 +1,6 @@
-//! Whether a standby can ever go on where it receives from.
+//! Detects a standby that needs WAL which its upstream has already removed.
 //!
-//! A server that was away for longer than its upstream keeps WAL asks again and again for a segment that is gone, and says so in its own log
-//! only.
+//! A standby that was away for longer than its upstream keeps WAL requests the missing segment again and again, and reports that only in its own log.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -14,28 +13,28 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::older_wal::segment_number;
 use crate::types::{Lsn, PgVersion, Timeline};
 
-/// A page of WAL begins with magic, flags, timeline and its own position (`XLogPageHeaderData` in PostgreSQL's `xlog_internal.h`).
+/// The size of a WAL page. A page begins with magic, flags, timeline and its own position (`XLogPageHeaderData` in PostgreSQL's `xlog_internal.h`).
 const PAGE: u64 = 8192;
 
-/// WAL that a standby waits for in vain.
+/// WAL that a standby needs and its upstream has removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
-    /// Where the standby stood then: once it has moved on it lacks nothing.
+    /// The standby's position when the gap was found. Once the standby has advanced, nothing is missing.
     pub at: Lsn,
-    /// The segment that it needs next.
+    /// The segment that the standby needs next.
     pub segment: String,
 }
 
-/// The segment that the running standby here needs next, if `upstream` has later ones and not that one.
+/// The segment that the local standby needs next, if `upstream` lacks it but has later ones.
 ///
 /// # Errors
-/// One of the two servers cannot be asked.
+/// Fails if either server cannot be queried.
 pub async fn look(
     settings: &Settings,
     version: PgVersion,
     upstream: &Upstream,
 ) -> Result<Option<Missing>, SqlError> {
-    // Before, the directory and the functions have other names.
+    // Before PostgreSQL 10, the directory and the functions have other names.
     if !version.at_least(10) {
         return Ok(None);
     }
@@ -78,7 +77,7 @@ fn is_gone(names: &[String], next: u64, size: u32) -> bool {
     numbers.binary_search(&next).is_err() && numbers.last().is_some_and(|last| *last > next)
 }
 
-/// The first segment from this position on that is not here to its end.
+/// The number of the first segment, from this position on, that is not complete in the local WAL directory.
 fn next_segment(wal: &Path, timeline: Timeline, at: Lsn, size: u32) -> u64 {
     let size_of = u64::from(size);
     let mut number = at.0 / size_of;
@@ -92,7 +91,7 @@ fn next_segment(wal: &Path, timeline: Timeline, at: Lsn, size: u32) -> u64 {
     number
 }
 
-/// Whether the last page was written for this segment: files are made in full length, and used again.
+/// Whether the file's last page was written for this segment. The length proves nothing, because WAL files are preallocated and recycled.
 fn is_whole(path: &Path, number: u64, size: u64) -> bool {
     let last = size.saturating_sub(PAGE);
     let read = || -> std::io::Result<[u8; 16]> {

@@ -1,8 +1,9 @@
-//! WAL from before this standby was copied. Its own begins at its base backup; a logical slot that it takes over may have to decode from
-//! further back. Those segments are read from the leader, which keeps them for the same slot, while the server runs, and put in place while
-//! it is stopped and nothing can remove them.
+//! Fetches WAL from before this standby was cloned. The standby's own WAL begins at its base backup, but a copied logical slot may have to decode
+//! from further back. The leader keeps those segments for the same slot. They are read from it while the local server runs, and put in place while
+//! the local server is stopped and cannot remove them.
 //!
-//! Until then they lie in `pg_wal` under names that PostgreSQL takes for its own drafts: it removes them after a crash and never reads them.
+//! Until then they are kept in `pg_wal` under names that PostgreSQL treats as its own temporary files. It removes those after a crash and never reads
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,14 +18,15 @@ use crate::postgres::sql::{Session, SqlError};
 use crate::postgres::{directory, files::write};
 use crate::types::Lsn;
 
-/// More than this is not fetched, in bytes: the slot is copied once its consumer has moved on.
+/// The most WAL that is fetched, in bytes. A slot that needs more is copied once its consumer has advanced.
 const LIMIT: u64 = 1 << 30;
-/// Read at once, in bytes.
+/// How many bytes are read per query.
 const CHUNK: u32 = 4 << 20;
 const DRAFT: &str = "xlogtemp.howdah.";
 const UNFINISHED: &str = "xlogtemp.howdah-unfinished";
 
-/// WAL that decoding takes, as far as a server may lack it: what is after its last checkpoint is there, or it could not start.
+/// The range of WAL that decoding needs and this server may lack. It ends at the last checkpoint, since the server could not start without the WAL
+/// after that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// Where the slot decodes from.
@@ -35,7 +37,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// From there to the last checkpoint of this server.
+    /// The range from `from` to this server's last checkpoint.
     #[must_use]
     pub fn new(from: Lsn, here: &ControlData) -> Span {
         Span {
@@ -49,7 +51,7 @@ impl Span {
         segment_number(name, self.segment_size)
     }
 
-    /// The segments that are neither there nor fetched, by number.
+    /// The numbers of the segments that are neither present nor already fetched.
     fn missing(&self, names: &[String]) -> BTreeSet<u64> {
         let size = u64::from(self.segment_size);
         let present: BTreeSet<u64> = names
@@ -62,7 +64,7 @@ impl Span {
             .collect()
     }
 
-    /// Whether that much may be fetched to a file system with so many bytes free.
+    /// Checks that the missing segments fit within both the limit and half of the `free` bytes.
     fn check_size(&self, missing: &BTreeSet<u64>, free: u64) -> Result<(), WalError> {
         let bytes = missing.len() as u64 * u64::from(self.segment_size);
         let limit = LIMIT.min(free / 2);
@@ -73,8 +75,8 @@ impl Span {
         Ok(())
     }
 
-    /// The files that have these segments, of those that the leader has. A segment may be there once for each timeline; the server picks
-    /// by its history.
+    /// The leader's files for the missing segments. A segment may exist once per timeline. All of them are returned, and the server chooses by its
+    /// history.
     fn files<'a>(
         &self,
         missing: &BTreeSet<u64>,
@@ -95,7 +97,7 @@ impl Span {
     }
 }
 
-/// A segment's place in the history of the cluster, whatever its timeline; `None`: not the name of a segment.
+/// A segment's sequence number, regardless of its timeline. Returns `None` if `name` is not a segment's name.
 pub(in crate::postgres) fn segment_number(name: &str, segment_size: u32) -> Option<u64> {
     if name.len() != 24 || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -114,7 +116,7 @@ pub enum WalError {
     /// A file here cannot be written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// It would be too much.
+    /// Too much WAL is missing.
     #[error(
         "its position {from} is {} MB before the first WAL of this server; at most {} MB are fetched from the leader, and no more than half \
          of what is free here: it is copied when its consumer has moved on", bytes >> 20, limit >> 20
@@ -122,12 +124,12 @@ pub enum WalError {
     TooMuch {
         /// Where the slot decodes from.
         from: Lsn,
-        /// What is missing here.
+        /// The bytes that are missing locally.
         bytes: u64,
-        /// What may be fetched.
+        /// The most bytes that may be fetched.
         limit: u64,
     },
-    /// The leader has removed it.
+    /// The leader has removed the WAL.
     #[error("the leader has no WAL from {from} on any more")]
     Gone {
         /// Where the slot decodes from.
@@ -144,7 +146,7 @@ fn names_in(directory: &Path) -> Result<Vec<String>, FileError> {
     read().map_err(FileError::wrap("read", directory))
 }
 
-/// Whether all of it is here, or fetched.
+/// Whether all segments of `span` are present or already fetched.
 ///
 /// # Errors
 /// `pg_wal` cannot be read.
@@ -153,10 +155,10 @@ pub fn is_here(data_dir: &Path, span: Span) -> Result<bool, FileError> {
     Ok(span.missing(&names).is_empty())
 }
 
-/// Fetches what is missing. When it is dropped half-way, the whole segments stay, and the next call goes on after them.
+/// Fetches the missing segments. If the future is dropped, the complete segments stay, and the next call continues after them.
 ///
 /// # Errors
-/// [`WalError`].
+/// [`WalError`] if too much is missing, the leader has removed a segment, or a query or file operation fails.
 pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(), WalError> {
     let wal = data_dir.join("pg_wal");
     let missing = span.missing(&names_in(&wal)?);
@@ -183,7 +185,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
     Ok(())
 }
 
-/// Whether it was there in its whole length.
+/// Fetches one segment. Returns `false` if the leader's file is shorter than a segment.
 async fn fetch_one(
     session: &Session,
     wal: &Path,
@@ -220,8 +222,8 @@ async fn fetch_one(
     Ok(true)
 }
 
-/// Puts what was fetched in place, in the data directory of a stopped server: for its archiver it is done, as after a base backup
-/// (`pg_receivewal` and `pg_basebackup` mark theirs alike).
+/// Gives the fetched segments their real names, in the data directory of a stopped server. They are marked as archived, as `pg_receivewal` and
+/// `pg_basebackup` mark theirs.
 ///
 /// # Errors
 /// A file cannot be renamed or written.
@@ -251,7 +253,7 @@ pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Removes what was fetched and is of no use any more.
+/// Removes fetched segments that were not put in place.
 ///
 /// # Errors
 /// A file cannot be removed.

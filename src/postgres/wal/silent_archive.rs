@@ -1,7 +1,7 @@
-//! An archive that does not answer while a standby is to be promoted.
+//! Keeps an unresponsive WAL archive from blocking a promotion.
 //!
-//! Before it leaves recovery PostgreSQL asks the archive for the next segment and for history files, one after the other, and waits for
-//! each as long as the `restore_command` takes (`RestoreArchivedFile` in `xlogarchive.c`). What is not there by then counts as absent.
+//! Before it leaves recovery, PostgreSQL asks the archive for the next segment and for history files, one after the other. It waits for each as long
+//! as the `restore_command` takes (`RestoreArchivedFile` in `xlogarchive.c`). A file that the command does not supply counts as absent.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use crate::clock;
 use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::promote::titled;
 
-/// For the first file. An archive that answers needs a fraction of it.
+/// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// For each one after that was in vain.
+/// The timeout for each file after the first timeout.
 const LESS_PATIENCE: Duration = Duration::from_millis(500);
 /// The time between two checks.
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// Ends the commands that wait for the archive, until it is dropped. `is_ours`: tells by its command line the process that may be ended with
-/// SIGTERM; the shell around it must make an ordinary failure of that, or the server ends with it.
+/// Terminates restore commands that wait too long for the archive, until the future is dropped. `is_ours` recognises, by its command line, the
+/// process that may be sent SIGTERM. The shell around that process must turn the signal into an ordinary failure, or the server exits too.
 pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) -> Infallible {
     let mut patience = PATIENCE;
     let mut waiting: Option<(Process, crate::types::Moment)> = None;
@@ -37,7 +37,7 @@ pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) ->
                     tracing::warn!(
                         "the WAL archive does not answer; the promotion goes on without it"
                     );
-                    // It may have ended by itself in this moment.
+                    // The process may have just exited by itself.
                     let _ = found.signal(Signal::TERM);
                     patience = LESS_PATIENCE;
                 }

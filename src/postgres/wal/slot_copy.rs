@@ -1,12 +1,14 @@
 //! Copies of logical slots (spec/postgres-management.md §11.6): PostgreSQL has no statement that copies a slot between servers.
 //!
-//! A copy is all that decoding takes, so that it works whenever this server becomes the primary, also when nobody has moved the slot since:
-//! - the slot's state file;
-//! - the snapshot that the leader has written down at the slot's position, if there is one: without it, decoding begins only when all
-//!   transactions that ran there have ended, and silently leaves out what was committed meanwhile;
-//! - the WAL from that position on, as far as this server does not have it ([`older_wal`]).
+//! A copy includes everything that decoding needs. It therefore works whenever this server becomes the primary, even if the slot has not been
+//! advanced since. It consists of:
 //!
-//! All of it is read while the server runs, and put in place while it is stopped. Nothing here decides when.
+//! - The slot's state file.
+//! - The snapshot that the leader has serialised at the slot's position, if there is one. Without it, decoding begins only when all transactions that
+//!   were running at that position have ended, and silently skips what was committed meanwhile.
+//! - The WAL from that position on, as far as this server lacks it ([`older_wal`]).
+//!
+//! All of this is read while the local server runs, and put in place while it is stopped. The callers decide when.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -25,10 +27,10 @@ use crate::postgres::{Settings, files::write};
 use crate::slots::LogicalSlot;
 use crate::types::{Lsn, PgVersion};
 
-/// A snapshot is a few kilobytes; one of this size is not taken, in bytes.
+/// Snapshots of at least this many bytes are not copied. A normal one has a few kilobytes.
 const SNAPSHOT_LIMIT: usize = 16 << 20;
 
-/// Between two looks at how far the replay is: it is mostly there at the first.
+/// The interval between checks of the replay position. The first check usually succeeds.
 const REPLAY_PERIOD: Duration = Duration::from_millis(20);
 
 /// A slot as the leader has it.
@@ -39,9 +41,9 @@ pub struct Copy {
     pub state: Vec<u8>,
     /// Where decoding begins.
     pub from: Lsn,
-    /// What its consumer has got.
+    /// The position that the slot's consumer has confirmed.
     pub consumed: Lsn,
-    /// The content of the snapshot that is written down for this position.
+    /// The content of the snapshot file for the position `from`, if there is one.
     pub snapshot: Option<Vec<u8>>,
 }
 
@@ -51,16 +53,16 @@ pub enum CopyError {
     /// The leader cannot be asked.
     #[error(transparent)]
     Sql(#[from] SqlError),
-    /// It is a standby (still): its slots are copies themselves.
+    /// The leader is still a standby, so its slots are copies themselves.
     #[error("the leader is still in recovery")]
     InRecovery,
 }
 
-/// Reads the wanted slots from the leader. Those that it does not have, or has as something else, are left out; so are those whose WAL
-/// cannot be had, and failover slots (17+), which PostgreSQL copies itself. What was fetched of the WAL stays for another try.
+/// Reads the wanted slots from the leader. It skips slots that the leader lacks or defines differently, slots whose WAL cannot be fetched, and
+/// failover slots (17+), which PostgreSQL copies itself. WAL that was already fetched stays for the next attempt.
 ///
 /// # Errors
-/// [`CopyError`].
+/// [`CopyError`] if the leader cannot be queried or is still in recovery.
 pub async fn read(
     settings: &Settings,
     version: PgVersion,
@@ -77,7 +79,7 @@ pub async fn read(
     } else {
         ""
     };
-    // 'pg_replslot' is a directory of slots by name, which are safe in a path; snapshots are named by their position.
+    // `pg_replslot` has a directory per slot, and slot names are safe in a path. Snapshots are named after their position.
     let snapshot = snapshot_name("restart_lsn");
     let statement = format!(
         "SELECT slot_name::text, database::text, plugin::text, restart_lsn::text, \
@@ -124,14 +126,14 @@ pub async fn read(
     Ok(copies)
 }
 
-/// How PostgreSQL names the file of a snapshot, in SQL: by the number of its position (`%X-%X`), which 19 prints with leading zeros.
+/// An SQL expression for the name of a snapshot file, which is its position as `%X-%X`. It strips the leading zeros that PostgreSQL 19 prints.
 #[must_use]
 pub fn snapshot_name(position: &str) -> String {
     format!(r"pg_catalog.regexp_replace({position}::text, '/0*([0-9A-F])', '-\1')")
 }
 
-/// Waits until this standby has replayed all that the consumers of these slots have got. With a slot that is further than its server they
-/// would miss what is written first after a promotion.
+/// Waits until this standby has replayed everything that these slots' consumers have confirmed. If a slot were ahead of its server, its consumer
+/// would miss the first writes after a promotion.
 ///
 /// # Errors
 /// The server does not answer.
@@ -148,11 +150,11 @@ pub async fn await_replay(settings: &Settings, copies: &[Copy]) -> Result<(), Co
     Ok(())
 }
 
-/// Puts the copies into the data directory of a stopped server, `here` its control file; one of the same name is replaced. Those whose WAL
-/// was removed by the stop's checkpoint are left out.
+/// Installs the copies in the data directory of a stopped server, replacing slots of the same name, and returns the names installed. `here` is the
+/// server's control file. Copies whose WAL was removed by the shutdown checkpoint are skipped.
 ///
 /// # Errors
-/// A file or directory cannot be written. What is half written has a name that PostgreSQL removes at its start.
+/// Fails if a file or directory cannot be written. Partly written files have names that PostgreSQL removes when it starts.
 pub fn install<'a>(
     data_dir: &Path,
     copies: &'a [Copy],
@@ -181,7 +183,7 @@ fn place(data_dir: &Path, copy: &Copy) -> Result<(), FileError> {
         let snapshots = data_dir.join("pg_logical/snapshots");
         let name = copy.from.to_string().replace('/', "-");
         let place = snapshots.join(format!("{name}.snap"));
-        // The name of PostgreSQL's own drafts, which it removes.
+        // PostgreSQL treats this name as one of its own temporary files, and removes it.
         let draft = snapshots.join(format!("{name}.snap.howdah.tmp"));
         write_new(&draft, content, file_mode)?;
         fs::rename(&draft, &place).map_err(FileError::wrap("rename", &draft))?;

@@ -80,11 +80,11 @@ pub async fn read(
         .collect()
 }
 
-/// Carries out one step. The guards against concurrent change are in the statements: a slot that became active is not dropped.
+/// Carries out one step. The statements guard against concurrent changes, so a slot that became active is not dropped. A logical slot is created in
+/// the session's own database.
 ///
 /// # Errors
-/// The statement failed. A slot that exists already, is gone already, or became active is none. A logical slot is created in the
-/// session's own database.
+/// Fails if the statement fails. A slot that already exists, is already gone, or became active is not an error.
 pub async fn carry_out(
     client: &Client,
     action: &SlotAction,

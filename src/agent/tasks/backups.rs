@@ -1,6 +1,7 @@
-//! Backups beside the loop: the leader makes them, each member knows what there is. When one is due and of which kind is `crate::backup`'s.
+//! The backup task, which runs beside the loop. The leader makes the backups, and every member reads which ones exist. `crate::backup` decides when a
+//! backup is due and of which kind.
 //!
-//! Nothing here can hold up who leads: the program is one of low priority, and it is ended as soon as this member does not lead any more.
+//! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
 mod away;
 mod delegate;
@@ -45,14 +46,15 @@ use delegate::Delegate;
 use histories::Histories;
 use program::ProgramError;
 
-/// How old the knowledge of the repository may get. Somebody else may use it, too.
+/// How often the repository's contents are read again. Other members or programs may change the repository too.
 const REFRESH: Duration = Duration::from_secs(600);
-/// How often the leader looks at its archive.
+/// How often the leader checks the state of WAL archiving.
 const GLANCE: Duration = Duration::from_secs(15);
-/// Before something that has failed is tried again: at first, and at most.
+/// The first and the longest delay before a retry after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 
-/// Writes what pgBackRest has to know, before a server runs that archives. `None`: there are no backups, and no secrets of theirs stay.
+/// Writes pgBackRest's configuration, which must exist before a server that archives starts. If backups are not configured, removes the configuration
+/// instead, so that their secrets do not stay on disk.
 pub(in crate::agent) fn configure(config: &Config) {
     let data_dir = &config.postgresql.data_dir;
     let written = match &config.backup {
@@ -74,7 +76,8 @@ pub(in crate::agent) fn configure(config: &Config) {
     }
 }
 
-/// A new cluster that is to follow the archive of another one: what that takes in its first configuration, and what pgBackRest has to know.
+/// Prepares a new cluster that is to follow another cluster's archive. Adds `standby_cluster` to its initial dynamic configuration, and writes
+/// pgBackRest's configuration for that archive.
 pub(in crate::agent) fn follow_archive(config: &mut Config) {
     let data_dir = &config.postgresql.data_dir;
     let restore = config.bootstrap.restore.as_ref();
@@ -97,7 +100,7 @@ pub(in crate::agent) fn follow_archive(config: &mut Config) {
     dcs.entry("standby_cluster").or_insert(section);
 }
 
-/// The method that makes a replica of a backup.
+/// The name of the replica creation method that restores a backup.
 pub(in crate::agent) const SEED: &str = "backup";
 
 /// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
@@ -168,35 +171,35 @@ struct BackupWorker {
     delegate: Delegate,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<BackupRequest>,
-    /// Somebody waits for whether this begins.
+    /// A pending request, and the channel on which its caller waits to learn whether it has begun.
     asked: Option<(Asked, oneshot::Sender<Taken>)>,
     /// How many attempts in a row have failed.
     failed: u32,
-    /// The last restore that was tried here: releases of pgBackRest before 2.41 cannot write that into the repository.
+    /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
     tried: Option<Tried>,
     away: Away,
     histories: Histories,
     said: LogDedup,
-    /// Like `said`, for WAL that waits.
+    /// Suppresses repeats of the log line about WAL that waits for the archive.
     waits: LogDedup,
 }
 
-/// What only the leader does.
+/// A request that only the leader can serve.
 #[derive(Debug)]
 enum Asked {
-    /// A backup; `None`: of the kind that is due.
+    /// A backup of this kind, or of the kind that is due if `None`.
     Backup(Option<Kind>),
-    /// The way back to an earlier moment.
+    /// A restore in place to an earlier moment.
     Restore(RestoreSpec),
 }
 
-/// What came of a restore that was tried.
+/// The result of a trial restore.
 #[derive(Debug)]
 struct Tried {
     repository: u32,
     label: String,
     at: WallTime,
-    /// What is wrong with the backup.
+    /// What is wrong with the backup, or `None` if the trial succeeded.
     reason: Option<String>,
 }
 
@@ -206,7 +209,7 @@ impl Tried {
     }
 }
 
-/// Why there is no new backup.
+/// Why a backup could not be made.
 #[derive(Debug, thiserror::Error)]
 enum BackupError {
     #[error(transparent)]
@@ -237,7 +240,7 @@ enum BackupError {
 
 impl BackupWorker {
     async fn run(mut self) {
-        // An agent that was killed could not.
+        // Clean up after an agent that was killed during a restore.
         let settings = self.context.settings();
         in_place::clear(&settings).await;
         loop {
@@ -258,7 +261,8 @@ impl BackupWorker {
         }
     }
 
-    /// Says what went wrong, once; how long nothing is to be done now. `done`: whether this member has the duty.
+    /// Reports the result of a round, logs an error unless it is a repeat, and returns how long to wait before the next round. `done` is `Ok(true)`
+    /// if this member is responsible for the backups.
     fn judge(&mut self, backup: &Backup, done: Result<bool, BackupError>) -> Duration {
         let on_duty = matches!(done, Ok(true));
         let trouble = done.err().map(|trouble| causes::line(&trouble.into()));
@@ -274,7 +278,7 @@ impl BackupWorker {
             self.failed = 0;
             self.said.forget();
             let next = self.report.borrow().next.filter(|_| on_duty);
-            // One that was due and could not be tried waits for the next look.
+            // A trial restore that was due but could not be run waits for the next round.
             let trial = self.next_trial(backup).filter(|at| *at > clock::wall());
             let next = next.into_iter().chain(trial).min();
             let left = next.map(|next| next.0.saturating_sub(clock::wall().0));
@@ -289,7 +293,8 @@ impl BackupWorker {
         (first * 2_u32.saturating_pow(self.failed - 1)).min(most)
     }
 
-    /// Waits for a time, an order, another configuration, or for this member to begin or cease to lead. `false`: the agent has ended.
+    /// Waits until `pause` has passed, a backup or restore is requested, the configuration changes, or this member starts or stops leading. Returns
+    /// `false` if the agent has ended.
     async fn rest(&mut self, pause: Duration) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
         let was_on_duty = is_on_duty(&self.context.view.borrow_and_update(), clock::now());
@@ -329,7 +334,7 @@ impl BackupWorker {
         }
     }
 
-    /// Looks at the archive.
+    /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
     async fn glance(&mut self, settings: &Settings) {
         let archive = archive(settings).await.ok();
         let now = clock::wall();
@@ -354,10 +359,10 @@ impl BackupWorker {
         update_report(&self.report, |report| report.archive = archive);
     }
 
-    /// Somebody wants to know what there is.
+    /// Serves a request for the list of backups: reads the repository unless the report is fresh, and then replies.
     async fn look(&mut self, reply: oneshot::Sender<()>) {
         let backup_config = self.backup_config.borrow().clone();
-        // While the question waited the answer may have come.
+        // The repository may have been read while this request was queued.
         let is_fresh = self.report.borrow().is_fresh(clock::wall());
         if let (Some(backup), false) = (backup_config, is_fresh) {
             let settings = self.context.settings();
@@ -401,7 +406,8 @@ impl BackupWorker {
         Ok(inventory)
     }
 
-    /// Looks at what there is, and does what is due if this member leads; whether it does.
+    /// Reads the repositories and runs a trial restore if one is due. On the leader, also makes the backup or restore that is due or requested.
+    /// Returns whether this member is responsible for the backups.
     async fn round(&mut self, backup: &Backup, settings: &Settings) -> Result<bool, BackupError> {
         update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
@@ -437,15 +443,15 @@ impl BackupWorker {
         update_report(&self.report, |report| report.running = None);
         let (on_duty, restored) = done?;
         match restored {
-            // The server is stopped for it, which ends every duty.
+            // This is outside the `select!` above because it stops the server, which makes `relieved` complete.
             Some(restored) => self.put_in_place(backup, settings, restored).await,
             None => self.no_restore("this member does not lead any more"),
         }
         Ok(on_duty)
     }
 
-    /// Tries a restore if one is due and that is this member's part. It is no reason to hold anything else up: whoever becomes or ceases to be
-    /// the leader has other things to do.
+    /// Runs a trial restore if one is due on this member. The trial is cancelled when this member becomes or stops being the leader, so that it does
+    /// not delay more important work.
     async fn consider_trial(&mut self, backup: &Backup, settings: &Settings, there: &Inventory) {
         let next = self.next_trial(backup);
         let is_due = next.is_some_and(|next| next <= clock::wall());
@@ -482,7 +488,7 @@ impl BackupWorker {
         }
     }
 
-    /// Writes into the repository what came of a restore that was tried, if that says something of the backup.
+    /// Records the result of a trial restore in the repository, unless the trial failed for a reason unrelated to the backup.
     async fn record(
         &mut self,
         backup: &Backup,
@@ -517,7 +523,7 @@ impl BackupWorker {
         });
     }
 
-    /// When this member tries a restore, if that is its part.
+    /// When this member's next trial restore is due, or `None` if it has none to run.
     fn next_trial(&self, backup: &Backup) -> Option<WallTime> {
         if !is_tester(&self.context.view.borrow(), clock::now()) {
             return None;
@@ -536,7 +542,7 @@ impl BackupWorker {
         ours: SystemId,
     ) -> Result<Option<in_place::Restored>, BackupError> {
         let address = Address::of(backup, &settings.data_dir);
-        // Without any of them nothing is to be done, and the archiver would give a worse reason.
+        // If no repository is usable, nothing can be done. Report that here, because the check of the archiver would give a less useful reason.
         let troubles = inventory.repositories.iter();
         let troubles = troubles.map(|there| Some((there.number, there.trouble.clone()?)));
         if let Some(troubles) = troubles.collect::<Option<Vec<_>>>()
@@ -548,7 +554,8 @@ impl BackupWorker {
         keep_wal(backup, settings, options::Archive::Kept).await;
         let mut trouble = match check_archiving(&address, settings).await {
             Ok(()) => None,
-            // One that refuses does not keep the others from having their backups. Nothing is restored meanwhile: it would lack for ever what waits.
+            // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
+            // get the WAL that is still waiting.
             Err(refused @ BackupError::Program(_))
                 if inventory.repositories.len() > 1
                     && !matches!(self.asked, Some((Asked::Restore(_), _))) =>
@@ -604,7 +611,7 @@ impl BackupWorker {
         }
     }
 
-    /// Makes sure that each repository has a place for this cluster, and for no other one.
+    /// Creates or upgrades this cluster's stanza in each repository where needed. Fails if the stanza belongs to another cluster.
     async fn admit(
         &mut self,
         backup: &Backup,
@@ -624,7 +631,7 @@ impl BackupWorker {
                 Some(theirs) if theirs == ours => {}
                 Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
                 Some(theirs) => {
-                    // PostgreSQL would keep its WAL for an archive that never takes it, until the disk is full.
+                    // Drop the WAL. Otherwise PostgreSQL would keep it for an archive that never accepts it, until the disk is full.
                     keep_wal(backup, settings, options::Archive::Dropped).await;
                     return Err(BackupError::Foreign {
                         stanza: backup.stanza.as_str().to_owned(),
@@ -636,7 +643,7 @@ impl BackupWorker {
                 None => is_new = true,
             }
         }
-        // Both go to all repositories at once, and change nothing where nothing is to be done.
+        // `stanza-upgrade` and `stanza-create` act on all repositories at once, and change nothing in those that do not need it.
         if is_older {
             program::upgrade(&address, settings).await?;
             tracing::info!(
@@ -644,7 +651,7 @@ impl BackupWorker {
                 backup.stanza.as_str()
             );
         }
-        // One that is away would get another place, too.
+        // While a repository's directory is missing, `stanza-create` would make a new stanza in its place too.
         let is_new = is_new && !self.away.is_any();
         if is_new {
             program::create(&address, settings).await?;
@@ -660,7 +667,7 @@ impl BackupWorker {
         }
     }
 
-    /// Goes on answering while something is done. `busy`: what becomes of other requests meanwhile.
+    /// Runs `work` while answering requests. Requests for a backup or a restore get the answer `busy`.
     async fn attend<T>(&mut self, work: impl Future<Output = T>, busy: &Taken) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -676,7 +683,10 @@ impl BackupWorker {
         }
     }
 
-    /// Makes one in this repository. `is_alone`: no other one could keep WAL from it. `Some`: it was given up for this restore, which may be to undo the last one, and would wait for hours.
+    /// Makes a backup in the repository `there`. `is_alone` means that there is no other repository whose failure could hold up this one's WAL.
+    ///
+    /// Returns `Some` with a restore request if the backup was cancelled for it. That restore may be meant to undo the previous one, and would
+    /// otherwise wait for hours.
     async fn make(
         &mut self,
         backup: &Backup,
@@ -747,7 +757,7 @@ impl BackupWorker {
     }
 }
 
-/// What is to be made in a repository now; `None`: nothing. `wanted`: what somebody has asked for.
+/// The kind of backup to make in this repository now, or `None` if none is due or requested. `wanted` is the kind that was requested.
 fn kind(
     backup: &Backup,
     there: &Repository,
@@ -762,11 +772,11 @@ fn kind(
     }
     let full = backup.full_schedule.as_ref();
     let kind = wanted.unwrap_or_else(|| planning::kind(full, made, &local(now)));
-    // The first one has nothing to build on.
+    // The first backup must be a full one, because it has no earlier backup to build on.
     Some(if made.is_empty() { Kind::Full } else { kind })
 }
 
-/// A repository for people. Only the first one is set up here.
+/// A repository's name for messages. Only the first repository is configured through Howdah, so the others are named by number.
 fn named(backup: &Backup, number: u32) -> String {
     match number {
         1 => backup.repository.place.to_string(),
@@ -774,7 +784,7 @@ fn named(backup: &Backup, number: u32) -> String {
     }
 }
 
-/// The leader, with a PostgreSQL that takes writes.
+/// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
 fn is_on_duty(view: &NodeView, now: Moment) -> bool {
     view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
 }
@@ -788,7 +798,7 @@ async fn try_restore(
     trial::run(&address, settings, made).await
 }
 
-/// One member tries restores: the first of the replicas that run, or the leader where there is none.
+/// Whether this member runs the trial restores. The first running replica does, or the leader if there is none.
 fn is_tester(view: &NodeView, now: Moment) -> bool {
     let Some(cluster) = view.current_cluster(now) else {
         return false;
@@ -812,7 +822,7 @@ async fn changes_part(mut view: ViewReceiver) {
     }
 }
 
-/// Completes when this member does not lead any more.
+/// Completes when this member stops being responsible for the backups ([`is_on_duty`]).
 async fn relieved(mut view: ViewReceiver) {
     loop {
         let now = clock::now();
@@ -833,7 +843,7 @@ fn local(at: WallTime) -> chrono::DateTime<Local> {
     time.unwrap_or_default()
 }
 
-/// Whether PostgreSQL keeps what is not archived yet.
+/// Rewrites pgBackRest's configuration so that WAL that is not yet archived is kept or dropped, according to `archive`.
 async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archive) {
     let (backup, data_dir) = (backup.clone(), settings.data_dir.clone());
     let writing = spawn_blocking(move || program::configure(&backup, &data_dir, archive));
@@ -844,7 +854,7 @@ async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archiv
     }
 }
 
-/// Without WAL a backup is worth nothing, and would wait for it in vain.
+/// Checks that WAL archiving works. Without WAL a backup is useless, and pgBackRest would wait for it in vain.
 async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), BackupError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let row = session
@@ -871,7 +881,7 @@ async fn check_archiving(address: &Address, settings: &Settings) -> Result<(), B
     }
 }
 
-/// How the archive does.
+/// Queries the state of WAL archiving and the free space for WAL.
 async fn archive(settings: &Settings) -> Result<report::Archive, SqlError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let row = session
@@ -899,7 +909,7 @@ async fn archive(settings: &Settings) -> Result<report::Archive, SqlError> {
         since: time(1),
         until: time(2),
         bytes: number(0) * number(3),
-        // Unknown is no reason to worry.
+        // Unknown free space must not cause a warning.
         free: free.ok().and_then(Result::ok).unwrap_or(u64::MAX),
     })
 }

@@ -1,7 +1,7 @@
-//! Citus beside the loop (spec/ha.md §20). A worker's leader tells the coordinator's what happens to it; the coordinator's leader keeps
-//! `pg_dist_node` right, in a task with a connection of its own. What is to be changed and in which order is `crate::citus`.
+//! The Citus tasks that run beside the loop (spec/ha.md §20). The leader of a worker group sends its events to the coordinator's leader. That leader
+//! keeps `pg_dist_node` up to date, in a task with its own connection. `crate::citus` decides what to change and in which order.
 //!
-//! Nothing here can hold up who leads: a worker waits for the coordinator for a bounded time and goes on whatever it says.
+//! Nothing here can block a change of leader: a worker waits for the coordinator for a bounded time, and continues whatever the answer is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use crate::types::{MemberName, Moment, PgState, Role};
 use super::Context;
 use crate::agent::Agent;
 
-/// How long the coordinator may take to answer what does not wait for it (spec/rest-api.md §15).
+/// How long the coordinator may take to answer an event for which it does not have to wait (spec/rest-api.md §15).
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-/// How long a change without an event waits for queries that are running: Citus' own default.
+/// How long a change without an event waits for running queries. This is Citus' own default.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
-/// How much longer than that such a change may take.
+/// How much longer than [`COOLDOWN`] a change without an event may take.
 const MARGIN: Duration = Duration::from_secs(5);
-/// No event holds a group's traffic longer, whatever it says.
+/// The longest time for which an event may hold a group's traffic, whatever timeout it asks for.
 const LONGEST: Duration = Duration::from_secs(600);
 
 /// This node's part in a Citus cluster.
@@ -43,19 +43,19 @@ pub(in crate::agent) struct Citus {
     store: Store,
     client: Client,
     scope: String,
-    /// Of a node of the coordinator's group.
+    /// The queue of the task that maintains `pg_dist_node`. Only nodes of the coordinator's group have one.
     coordinator_task: Option<mpsc::Sender<Asked>>,
     /// The store shows this node as a running primary.
     announced: bool,
-    /// What is told is told in its order.
+    /// Keeps the notifications to the coordinator in order.
     order: Arc<Mutex<()>>,
 }
 
-/// An event, and who waits until it has been served.
+/// An event, and the channel of a caller that waits until it has been served.
 type Asked = (Event, Option<oneshot::Sender<()>>);
 
 impl Citus {
-    /// Starts what the configuration asks for; on a node of the coordinator's group that is the task for the table.
+    /// Sets up this node's part. On a node of the coordinator's group, starts the task that maintains `pg_dist_node`.
     pub(in crate::agent) fn start(
         configured: &config::Citus,
         me: &MemberName,
@@ -89,7 +89,7 @@ impl Citus {
         }
     }
 
-    /// What tells the coordinator of this node; the coordinator itself tells nobody.
+    /// A notifier that sends this node's events to the coordinator, or `None` in the coordinator's own group.
     pub(in crate::agent) fn notifier(
         &self,
         settings: &observation::Settings,
@@ -106,8 +106,8 @@ impl Citus {
         })
     }
 
-    /// `POST /citus`. What holds traffic is answered when it does, everything else at once; so is everything that this node can do
-    /// nothing about.
+    /// Handles `POST /citus`. A `before_demote` event is answered once the traffic is held. Other events are answered at once, and so is any event
+    /// that this node cannot act on.
     pub(in crate::agent) fn take(&self, event: CitusEvent, reply: oneshot::Sender<()>) {
         let (Some(coordinator_task), Some(phase)) =
             (&self.coordinator_task, Phase::by_name(&event.kind))
@@ -135,19 +135,19 @@ impl Citus {
     }
 }
 
-/// Whoever asked may have gone away, which is its business.
+/// Sends the reply. It does not matter if the caller has gone away.
 fn answer(reply: oneshot::Sender<()>) {
     let _gone = reply.send(()).is_err();
 }
 
 impl Agent {
-    /// `None`: this node does not lead a worker's group.
+    /// The notifier for the coordinator, or `None` unless this node leads a worker group.
     fn notifier(&self) -> Option<CoordinatorNotifier> {
         let citus = self.citus.as_ref().filter(|_| self.lead.is_held())?;
         citus.notifier(&self.settings)
     }
 
-    /// What this job of a leader tells the coordinator with; `None`: it has nothing to tell.
+    /// The notifier with which this job informs the coordinator, or `None` if the job has nothing to report.
     pub(in crate::agent) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
         let primary = matches!(self.role, Role::Primary | Role::Promoted);
         let tells = match job {
@@ -170,7 +170,8 @@ impl Agent {
         self.notifier().filter(|_| tells)
     }
 
-    /// The store has been told this state of this node: a primary that runs, and that no job is about to stop, is news to the coordinator.
+    /// Called after this node's state was written to the store. Sends `after_promote` to the coordinator when the node has become a running primary
+    /// and has no job that might stop it.
     pub(in crate::agent) fn announce_primary(&mut self, state: PgState, role: Role) {
         let notifier = self.notifier();
         let idle = self.job.running().is_none();
@@ -184,7 +185,7 @@ impl Agent {
     }
 }
 
-/// Tells the coordinator's leader what happens to this one.
+/// Sends the events of a worker group's leader to the coordinator's leader.
 #[derive(Clone)]
 pub(in crate::agent) struct CoordinatorNotifier {
     group: u32,
@@ -198,7 +199,8 @@ pub(in crate::agent) struct CoordinatorNotifier {
 }
 
 impl CoordinatorNotifier {
-    /// Tells it. Before a primary stops that takes until the traffic waits, for which queries that are running are given `retry_timeout`.
+    /// Sends an event and logs the result. For `before_demote` this waits until the traffic is held, for which running queries get up to
+    /// `retry_timeout` to finish.
     pub(in crate::agent) async fn tell(&self, phase: Phase) {
         let patience = match phase {
             Phase::BeforeDemote => self.ttl.min(self.retry_timeout + ATTEMPT),
@@ -253,15 +255,15 @@ impl CoordinatorNotifier {
     }
 }
 
-/// Keeps the table, while this node is the coordinator's leader.
+/// Maintains `pg_dist_node` while this node is the coordinator's leader.
 struct CoordinatorTask {
     database: String,
     store: Store,
     context: Context,
     agenda: Agenda<Option<oneshot::Sender<()>>>,
-    /// An open transaction is this session's.
+    /// The session in which any open transaction runs.
     session: Option<Session>,
-    /// What was complained about last, so that it is said once.
+    /// The last error that was logged, so that it is not repeated.
     complaint: Option<String>,
 }
 
@@ -271,7 +273,7 @@ impl CoordinatorTask {
         loop {
             let now = clock::now();
             if !self.is_on_duty(now) {
-                // An open transaction ends with its session, and whoever waits goes on.
+                // Dropping the session ends an open transaction, and dropping the agenda releases the callers that wait.
                 self.session = None;
                 self.agenda = Agenda::default();
                 settle_at = now;
@@ -299,7 +301,7 @@ impl CoordinatorTask {
                 }
                 Next::Nothing(until) => until,
             };
-            // What is asked goes before what is due again and again.
+            // Events take priority over the periodic comparison.
             if let Ok((event, ticket)) = events.try_recv() {
                 self.agenda.add(event, ticket, clock::now());
                 continue;
@@ -322,13 +324,13 @@ impl CoordinatorTask {
         }
     }
 
-    /// The coordinator's leader, with a PostgreSQL that takes writes.
+    /// Whether this node is the coordinator's leader, with a PostgreSQL that takes writes.
     fn is_on_duty(&self, now: Moment) -> bool {
         let view = self.context.view.borrow();
         view.takes_writes(now) && !view.settings.standby_cluster
     }
 
-    /// Says once what went wrong, until it is something else. After an error nothing is known of the session.
+    /// Logs an error unless it repeats the last one. After an error the session's state is unknown, so the session is dropped.
     fn complain(&mut self, done: Result<(), UpdateError>, doing: &str) {
         match done {
             Ok(()) => self.complaint = None,
@@ -355,7 +357,7 @@ impl CoordinatorTask {
         self.complain(done, "the end of a transaction");
     }
 
-    /// Carries out what an event asks for, if it comes from the one who leads that group.
+    /// Carries out an event, if its sender is the leader of that group.
     async fn serve(&mut self, event: &Event, until: Moment) -> Result<(), UpdateError> {
         let groups = self.groups(until).await?;
         let Some(address) = groups
@@ -406,8 +408,8 @@ impl CoordinatorTask {
         Ok(())
     }
 
-    /// Brings every group up to date in which nothing is going on. Trouble with one does not keep the others; an event does until the
-    /// next time.
+    /// Updates the rows of every group that has no event in progress. An error in one group does not stop the others. A new event postpones the
+    /// remaining groups until the next call.
     async fn settle(&mut self, events: &mpsc::Receiver<Asked>) -> Result<(), UpdateError> {
         let groups = self.groups(clock::now() + COOLDOWN).await?;
         let mut trouble = None;
@@ -458,7 +460,7 @@ impl CoordinatorTask {
         }
     }
 
-    /// Opens a transaction that the server ends by itself should this process not come to it.
+    /// Opens a transaction with timeouts, so that the server ends it if this process fails to.
     async fn begin(&mut self, until: Moment) -> Result<(), UpdateError> {
         self.connect().await?;
         let left = clock::now().until(until).as_millis().max(1);
@@ -484,7 +486,7 @@ impl CoordinatorTask {
         Ok(())
     }
 
-    /// The group's rows as they are, in an open transaction as it has left them.
+    /// Reads the group's rows, including the changes of an open transaction.
     async fn rows(&self, group: u32, until: Moment) -> Result<Vec<Row>, UpdateError> {
         let reading = self.live()?.query(citus::READ, &[]);
         let answer = match tokio::time::timeout(clock::now().until(until), reading).await {
@@ -496,7 +498,7 @@ impl CoordinatorTask {
         for row in answer {
             let of: i32 = row.try_get(1).map_err(unexpected)?;
             let port: i32 = row.try_get(3).map_err(unexpected)?;
-            // A port that is none belongs to no server: the address is one that nobody wants.
+            // An invalid port becomes 0, so that the address matches no server.
             let address = Address {
                 host: row.try_get(2).map_err(unexpected)?,
                 port: u16::try_from(port).unwrap_or(0),
@@ -521,12 +523,12 @@ impl CoordinatorTask {
         }
     }
 
-    /// The session there is. Within a transaction there is no other: a statement on a new one would be committed by itself.
+    /// The current session. This never reconnects, because a statement on a new session would be committed outside the open transaction.
     fn live(&self) -> Result<&Session, UpdateError> {
         self.session.as_ref().ok_or(UpdateError::NotConnected)
     }
 
-    /// Makes the session, anew when it is gone or its settings have changed. Never within a transaction.
+    /// Connects if there is no live session or the settings have changed. Must not be called within a transaction.
     async fn connect(&mut self) -> Result<(), UpdateError> {
         let stale = |session: &Session| session.is_closed();
         if self.session.as_ref().is_none_or(stale)
@@ -544,7 +546,7 @@ impl CoordinatorTask {
     }
 }
 
-/// Why the table is not as it should be.
+/// Why `pg_dist_node` could not be updated.
 #[derive(Debug, thiserror::Error)]
 enum UpdateError {
     #[error("{0}")]

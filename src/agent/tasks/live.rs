@@ -1,4 +1,4 @@
-//! Answers peers with the status of this moment, beside the loop: in an election both sides ask each other while their loops wait.
+//! Answers peers with PostgreSQL's current status. This runs beside the loop, because in an election members query each other while their loops wait.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::postgres::observe::{Observer, Wants};
 
 /// An unused connection is closed after this time.
 const IDLE: Duration = Duration::from_secs(10);
-/// One query answers all who asked before it began.
+/// The capacity of the request queue. One query answers all requests that arrived before it began.
 const WAITING: usize = 64;
 /// How long one query may take.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ async fn serve(
             observer.forget();
         }
         for request in waiting {
-            // Whoever asked may have given up.
+            // The caller may have given up.
             let _gone = request.send(status.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! The role with which poolers look users up. Whoever leads sees to it, beside the loop; the poolers themselves are beside the routers.
+//! Creates the role with which poolers look up users. The leader does this in a task beside the loop. The poolers themselves run with the routers.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::postgres::pooler::{ROLE, provide_role};
 
 use super::Context;
 
-/// Before a server that has refused is asked again.
+/// The delay before a retry after a failure.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// The role's password; `None`: no pooler is known of here.
+/// The password of the lookup role, or `None` if this member's configuration has no pooler.
 pub(in crate::agent) fn lookup_password(config: &Config) -> Option<Secret> {
     let pooler = &config.pooler;
     let replication = &config.postgresql.authentication.replication;
     let password = pooler.password(replication.password.as_ref());
-    // One that was given is for poolers elsewhere as well.
+    // An explicit password counts even without a local pooler, because poolers elsewhere may use it.
     password.filter(|_| pooler.listen.is_some() || pooler.password.is_some())
 }
 
-/// Goes on until the agent ends.
+/// Keeps the lookup role up to date whenever this member leads. Runs until the agent ends.
 pub(in crate::agent) async fn provide(
     mut passwords: watch::Receiver<Option<Secret>>,
     context: Context,
@@ -30,7 +30,7 @@ pub(in crate::agent) async fn provide(
     let mut view = context.view.clone();
     let mut complaint = None;
     loop {
-        // The role is in the data: whoever takes over looks again, and finds it.
+        // The role is replicated with the data, so a new leader checks again and normally finds it.
         let leads = |view: &std::sync::Arc<crate::node::NodeView>| {
             let writes = view.postgres.as_ref().is_some_and(|it| it.is_writable());
             writes && view.leader_until.is_some_and(|until| clock::now() < until)

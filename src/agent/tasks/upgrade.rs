@@ -1,5 +1,5 @@
-//! A running cluster goes on with another major version. The leader does it: everything that can be found out beforehand is looked at while
-//! clients are served, and the loop stops the server only when nothing speaks against it (`agent::jobs::upgrade`, `ha::upgrade`).
+//! The task that upgrades a running cluster to another major version. The leader runs all possible checks while clients are still served. The loop
+//! stops the server only if no check blocks the upgrade (`agent::jobs::upgrade`, `ha::upgrade`).
 
 mod collations;
 mod examine;
@@ -27,11 +27,11 @@ use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 use super::{Context, update_report};
 use rebuild::rebuild_indexes;
 
-/// What was seen of the programs counts for so long.
+/// How long the list of installed major versions is cached.
 const FRESH: Duration = Duration::from_secs(10);
-/// For the archive to take another segment, while clients go on. After a few failures PostgreSQL waits for a minute.
+/// How long the archive may take to accept one more segment, while clients are still served. After a few failures PostgreSQL waits for a minute.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
-/// For the new server to take writes once the data are there. Longer than any start may take by itself.
+/// How long the new server may take to accept writes once the data is upgraded. This is longer than any start should take.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// Starts the task, which ends with the agent.
@@ -61,14 +61,14 @@ struct UpgradeWorker {
     context: Context,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<UpgradeRequest>,
-    /// When it last looked which programs there are.
+    /// When the installed major versions were last listed.
     looked: Option<Moment>,
 }
 
 impl UpgradeWorker {
     async fn run(mut self) {
         self.look().await;
-        // An agent that was killed right after an upgrade could not.
+        // Clean up after an agent that was killed right after an upgrade.
         self.tidy().await;
         while let Some(request) = self.requests.recv().await {
             match request {
@@ -82,7 +82,7 @@ impl UpgradeWorker {
         }
     }
 
-    /// Which programs there are. Anybody may ask, so it does not look each time.
+    /// Publishes which major versions are installed. The result is cached, because any client of the API can ask for it.
     async fn look(&mut self) {
         let now = clock::now();
         if self.looked.is_some_and(|at| now.since(at) < FRESH) {
@@ -100,7 +100,7 @@ impl UpgradeWorker {
         let examining = self.examine(&settings, to);
         let findings = examining.await;
         let blocked = findings.iter().any(|finding| finding.blocks);
-        // Whoever has gone away has not heard that it begins, and it does not.
+        // If the caller has gone away, it cannot learn that the upgrade begins, so the upgrade does not begin.
         let is_gone = reply.send(findings).is_err();
         if blocked || check || is_gone {
             self.abandon(&settings).await;
@@ -148,7 +148,7 @@ impl UpgradeWorker {
         }
     }
 
-    /// Goes on answering while something is done.
+    /// Runs `work` while answering requests. Requests for an upgrade or a rebuild are refused with the message `busy`.
     async fn attend<T>(&mut self, work: impl Future<Output = T>, busy: &str) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -179,7 +179,7 @@ impl UpgradeWorker {
     }
 }
 
-/// Does it on a thread of its own: a directory may have very many files, and this one is the loop's.
+/// Runs `work` on a separate thread. A directory may have very many files, and the current thread also runs the loop.
 async fn beside<T: Send + 'static>(
     work: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> anyhow::Result<T> {
@@ -187,7 +187,7 @@ async fn beside<T: Send + 'static>(
     Ok(spawn_blocking(move || runtime.block_on(work())).await?)
 }
 
-/// Has the loop do it; for how long nobody could write.
+/// Asks the loop to carry out the upgrade, and waits for the new server. Returns how long writes were unavailable.
 async fn upgrade_now(
     mut view: ViewReceiver,
     settings: watch::Receiver<Settings>,
@@ -196,11 +196,11 @@ async fn upgrade_now(
 ) -> Result<Duration, String> {
     let settings = settings.borrow().clone();
     let data_dir = settings.data_dir.clone();
-    // The new version would not know that they were made by other rules.
+    // Rebuild stale indexes first, because the new version would not know that they were built with other collation rules.
     rebuild_indexes(&settings).await.map_err(|reason| {
         format!("what sorts text by other rules is rebuilt first, and that has failed: {reason}")
     })?;
-    // WAL that the archive has not taken is lost with the old data.
+    // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
         let session = Target::local(&settings).named("Patroni").connect().await?;
         archiver::catch_up(&session, ARCHIVE_LIMIT).await?;

@@ -1,5 +1,5 @@
-//! A directory with backups may be away for a while: where it was mounted there is an empty one. Whoever began anew there would archive WAL that is
-//! missing in the repository once it is back. So each member remembers which directories had a place of its cluster.
+//! Detects a backup directory that is temporarily unmounted, which leaves an empty directory at its path. A new stanza there would receive WAL that
+//! is missing from the real repository once that is back. So each member remembers which directories held its cluster's stanza.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,27 +20,27 @@ use crate::types::{Moment, SystemId};
 
 use super::program;
 
-/// How long a member waits for a directory before it makes another place for the cluster.
+/// How long a member waits for a missing directory before it creates a new stanza at that path.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// A directory when the cluster had a place in it.
+/// A directory as it was when it held this cluster's stanza.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Seen {
     path: PathBuf,
-    /// Tells it from an empty one that is there without it.
+    /// Distinguishes the directory from the empty mount point that is left when it is unmounted.
     inode: u64,
     cluster: String,
 }
 
-/// By the numbers of the repositories.
+/// The remembered directories, by repository number.
 type Directories = BTreeMap<u32, Seen>;
 
-/// Repositories that are away, and since when.
+/// The repositories whose directory is missing, and since when.
 #[derive(Debug, Default)]
 pub(super) struct Away(BTreeMap<u32, Moment>);
 
 impl Away {
-    /// Compares what there is with what this member remembers, and marks what is away.
+    /// Compares the directories with those that this member remembers, and marks the missing ones as unusable in `inventory`.
     pub(super) async fn look(
         &mut self,
         backup: &Backup,
@@ -83,14 +83,14 @@ impl Away {
         }
     }
 
-    /// Nothing may be made in all repositories at once.
+    /// Whether this member is still waiting for any directory. If so, no stanza may be created, because that acts on all repositories at once.
     pub(super) fn is_any(&self) -> bool {
         let now = clock::now();
         self.0.values().any(|since| now.since(*since) < PATIENCE)
     }
 }
 
-/// The directory of a repository; `None`: it is none, or that of another host.
+/// The directory of a repository, or `None` if the repository is not a directory or is on another host.
 fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
     let given = inherited(ChildKind::Tool);
     let option = |name: &str| {
@@ -108,7 +108,7 @@ fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
     }
 }
 
-/// Remembers the directories that have a place of this cluster. Returns those that had one, and are missing or others by now.
+/// Records in `file` the directories that hold this cluster's stanza. Returns those that held it earlier and are now missing or replaced.
 fn compare(
     file: &Path,
     directories: Vec<(u32, PathBuf, bool)>,
@@ -163,7 +163,7 @@ mod tests {
         fs::create_dir(&place).unwrap();
         assert!(!away(false, "a"));
         assert!(!away(true, "a"));
-        // Its files were removed.
+        // The directory was emptied, but it is the same directory.
         assert!(!away(false, "a"));
         fs::rename(&place, dir.path().join("elsewhere")).unwrap();
         assert!(away(false, "a"));

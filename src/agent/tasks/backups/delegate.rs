@@ -1,4 +1,4 @@
-//! The leader has a replica make a backup. Meanwhile pgBackRest runs here as a server that lets exactly that replica in.
+//! Delegates a backup from the leader to a replica. Meanwhile the leader runs a pgBackRest server that accepts only that replica.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use super::program;
 use super::standby::SILENCE;
 use super::tls_identity::lay_out;
 
-/// Between two questions how it goes: at first, when it may be a small one, and at most.
+/// The first and the longest interval between two requests for progress. The first is short because the backup may be small.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// For an answer to one.
+/// The timeout of a request for progress.
 const ANSWER: Duration = Duration::from_secs(15);
-/// How long it may take until a directory shows here what another host has written there.
+/// How long it may take until files that another host wrote to a shared directory are visible here.
 const SHOWN: Duration = Duration::from_secs(90);
 
-/// The ways to the replicas.
+/// What the leader needs to find and reach the replicas.
 #[derive(Clone)]
 pub(super) struct Delegate {
     pub(super) view: ViewReceiver,
@@ -36,7 +36,7 @@ pub(super) struct Delegate {
     pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
-/// A member to ask.
+/// A replica that can be asked to make a backup.
 struct Replica {
     name: String,
     api_url: String,
@@ -44,7 +44,7 @@ struct Replica {
     client: Client,
 }
 
-/// What is to be made.
+/// The backup to make.
 #[derive(Clone, Copy)]
 pub(super) struct BackupSpec<'a> {
     pub(super) backup: &'a Backup,
@@ -55,14 +55,14 @@ pub(super) struct BackupSpec<'a> {
 }
 
 impl Delegate {
-    /// Has a replica make it, if that is wanted. `false`: none could, and it is for the leader to do.
+    /// Has a replica make the backup, if that is configured. Returns `false` if no replica made it, so that the leader has to.
     pub(super) async fn make(&self, spec: BackupSpec<'_>) -> bool {
         if spec.backup.from != Source::Replica {
             return false;
         }
         let tls_identity = self.tls_identity.borrow().clone();
         let Some(tls_identity) = tls_identity else {
-            // Why there are none has been said.
+            // `tls_identity::keep` has already logged why there is no certificate.
             return false;
         };
         for replica in self.replicas() {
@@ -112,7 +112,7 @@ impl Delegate {
         let listen = listens_on(&settings.listen_addresses, &tls_identity.host, has_ipv6);
         let serving = program::serve(&address, settings, (listen, backup.port), &files);
         let task = self.task(spec, tls_identity);
-        // The server ends with this, and with it whatever the replica still does.
+        // Leaving the `select!` ends the pgBackRest server, and with it whatever the replica is still doing.
         tokio::select! {
             failure = serving => return Err(format!(
                 "it cannot be let in at {listen}, port {} (PATRONI_BACKUP_PORT): {failure}",
@@ -152,7 +152,7 @@ fn said(error: impl Display) -> String {
     error.to_string()
 }
 
-/// Has the replica begin, and asks until it is done.
+/// Asks the replica to begin the backup, and polls until it is done.
 async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
     let mut heard = clock::now();
     let mut pause = PAUSE.0;
@@ -176,7 +176,7 @@ async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
                 task.is_new = false;
                 None
             }
-            // Once it has begun, a server that is busy for a moment is no reason to give it up.
+            // Once the backup has begun, a 5xx answer from a briefly busy server is no reason to give it up.
             Ok(answer) if task.is_new || answer.status < 500 => {
                 return Err(format!("it answers {}: {}", answer.status, answer.body));
             }
@@ -191,7 +191,7 @@ async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
     }
 }
 
-/// What is not seen here would be made again and again.
+/// Waits until the replica's backup is visible in this member's repository. A backup that is not visible here would be made again and again.
 async fn await_new(address: &Address, before: &Repository) -> Result<(), String> {
     let is_new = |there: &Repository| {
         let mut backups = there.backups().iter();

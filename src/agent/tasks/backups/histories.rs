@@ -1,5 +1,5 @@
-//! What the histories of timelines in a repository say. Each of them costs a call of pgBackRest and a request to its bucket, and none ever changes:
-//! whoever looks often remembers them for a while.
+//! A cache of the timeline history files in a repository. Reading one costs a call of pgBackRest and a request to the bucket, and the files never
+//! change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,23 +10,23 @@ use crate::types::{Moment, Timeline, WallTime};
 /// After this time a file is read again: it may have become unreadable.
 const KEPT: Duration = Duration::from_secs(600);
 
-/// A file: the number of its repository, the part of the archive, and its timeline.
+/// Identifies a history file by repository number, archive directory and timeline.
 pub(in crate::agent) type File<'a> = (u32, &'a str, Timeline);
 
-/// What was read, by file.
+/// The cached contents of history files.
 #[derive(Debug, Default)]
 pub(in crate::agent) struct Histories(BTreeMap<(u32, String, Timeline), Known>);
 
 #[derive(Debug)]
 struct Known {
-    /// When the file came into the repository. A new one of the same name has another time.
+    /// When the file was written to the repository. A new file of the same name has a different time.
     came: Option<WallTime>,
     read: Moment,
     ancestors: Vec<HistoryEntry>,
 }
 
 impl Histories {
-    /// What this file says; `None`: it has to be read.
+    /// The cached contents of this file, or `None` if it has to be read.
     pub(super) fn get(
         &self,
         (repository, archive, timeline): File,
@@ -39,7 +39,7 @@ impl Histories {
         is_valid.then(|| known.ancestors.clone())
     }
 
-    /// This file was read.
+    /// Caches the contents of a file that was just read.
     pub(super) fn put(
         &mut self,
         (repository, archive, timeline): File,

@@ -1,5 +1,6 @@
-//! A running cluster goes back to an earlier moment. The leader restores the files beside its own and has a server recover them that nobody
-//! reaches. Only when the target is reached does it stop: what cannot be had costs nothing, and the way back takes as long as a restart.
+//! Restores a running cluster to an earlier moment. The leader restores the files beside its data directory and recovers them with an isolated
+//! scratch server. It stops its own server only once the target is reached. So an unreachable target costs no downtime, and a successful restore
+//! costs as much as a restart.
 
 use std::fs;
 use std::io::Write as _;
@@ -35,17 +36,18 @@ use super::reached;
 use super::scratch::{self, Scratch};
 use super::source::{self, SourceError};
 
-/// What was written last comes into the archive within this time, or it is behind.
+/// How long the latest WAL may take to reach the archive before the archive counts as behind.
 const ARCHIVED: Duration = Duration::from_secs(20);
-/// Between two looks whether it has.
+/// The interval between two checks of whether a file has been archived.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What the other server takes from this one: a recovery needs as much room for connections and locks, and records what is lost otherwise.
+/// Reads the settings that the scratch server copies from the running one. Recovery needs limits for connections and locks that are as high, and
+/// without the other settings the scratch server would not record everything that the running one does.
 const SHARED: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
     'max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions', 'max_locks_per_transaction',
     'track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
 
-/// Why the cluster stays where it is.
+/// Why a restore in place was refused or failed.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     #[error("the cluster is paused, and its replicas would not follow: patronictl resume")]
@@ -80,19 +82,20 @@ enum Obstacle {
     Roles(#[from] BootstrapError),
 }
 
-/// The files are beside the data, and reach to the target.
+/// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
 pub(super) struct Restored(());
 
-/// What is to be done.
+/// A restore that has passed the checks.
 struct Task {
     found: source::Found,
-    /// Settings for the server that recovers.
+    /// Settings for the scratch server, as `name=value`.
     shared: Vec<String>,
 }
 
 impl BackupWorker {
-    /// Gets everything ready; `None`: it is not to be, and whoever asked has been told, or reads it in the report.
+    /// Checks the request, and restores and recovers the files beside the data directory. Returns `None` if that fails or the caller has gone. The
+    /// reason for a failure is in the reply or in the report.
     pub(super) async fn restore(
         &mut self,
         backup: &Backup,
@@ -190,7 +193,7 @@ impl BackupWorker {
         }
         let kept_as = kept.display();
         if outcome == Some(RestartOutcome::Done) {
-            // From then on every time is one of the cluster as it is now, or of what it has left.
+            // Once the history is archived, every target time maps to either the restored cluster or the timeline that it has left.
             await_history(settings).await;
             let address = Address::of(backup, &settings.data_dir);
             if let Err(error) = archive_the_end(&address, settings, &kept).await {
@@ -212,7 +215,7 @@ impl BackupWorker {
         self.end_restore(Err(reason));
     }
 
-    /// Whoever waits for a restore learns that there is none.
+    /// Marks the restore in progress, if there is one, as failed in the report, where its caller reads the reason.
     pub(super) fn no_restore(&self, reason: &str) {
         let restore = self.report.borrow().restore.clone();
         if restore.is_some_and(|restore| restore.end.is_none()) {
@@ -243,7 +246,7 @@ async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
         .map_err(std::io::Error::other)??)
 }
 
-/// Waits until the archive knows of the timeline that a restore has begun.
+/// Waits until the history file of the timeline that the restore began has been archived.
 async fn await_history(settings: &Settings) {
     let status = settings.data_dir.join("pg_wal/archive_status");
     let until = clock::now() + ARCHIVED;
@@ -262,7 +265,7 @@ async fn await_history(settings: &Settings) {
     tracing::warn!("the archive does not know of the restore yet: patronictl backup list");
 }
 
-/// What was written until the exchange can be restored as well, and with it the restore undone.
+/// Archives the last WAL of the old data directory `kept`. Everything written until the exchange can then be restored, so the restore can be undone.
 async fn archive_the_end(
     address: &Address,
     settings: &Settings,
@@ -286,7 +289,7 @@ async fn archive_the_end(
     Ok(())
 }
 
-/// Removes what is unfinished.
+/// Removes the files of an unfinished restore.
 pub(super) async fn clear(settings: &Settings) {
     let data_dir = settings.data_dir.clone();
     let home = place(&data_dir);
@@ -301,12 +304,12 @@ pub(super) async fn clear(settings: &Settings) {
     }
 }
 
-/// Where the other server has its socket.
+/// The directory for the scratch server's socket and configuration.
 fn place(data_dir: &Path) -> std::path::PathBuf {
     Home::of(data_dir).dir().join("restore")
 }
 
-/// Whether it can be done at all, as far as that shows before anything is copied.
+/// Checks whether the restore is possible, as far as that can be known before anything is copied.
 async fn examine(
     backup: &Backup,
     settings: &Settings,
@@ -342,7 +345,7 @@ async fn examine(
     Ok(Task { found, shared })
 }
 
-/// Brings what was written up to this moment into the archive.
+/// Switches to a new WAL segment, and waits until everything written so far is archived.
 async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(), Obstacle> {
     archiver::mark_time(session).await?;
     let switch = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())";
@@ -364,7 +367,7 @@ async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(
     }
 }
 
-/// Restores and recovers up to the target, and stops there. The subscriptions that are disabled.
+/// Restores the backup, recovers it up to the target, and stops the scratch server. Returns the subscriptions that were disabled.
 async fn prepare(
     backup: &Backup,
     settings: &Settings,
@@ -386,7 +389,8 @@ async fn prepare(
         .iter()
         .map(|(name, value)| format!("{name}={value}"));
     let mut options: Vec<String> = recovery.chain(task.shared.iter().cloned()).collect();
-    // It keeps what it writes for the archive, which the member's own server fills: nobody may find there what never came to be.
+    // The scratch server keeps its WAL but does not archive it; the member's own server does that later. The archive must not contain the WAL of a
+    // restore that never took effect.
     options.extend(["archive_mode=on", "archive_command="].map(str::to_owned));
     let mut server = std::pin::pin!(binaries::run(scratch.command(&options)));
     let not_reached = |reason: String| Obstacle::NotReached {
@@ -406,7 +410,7 @@ async fn prepare(
         return Err(not_reached(scratch::last_words(&ended)));
     }
     let wal = dir.join("pg_wal");
-    // The archive has to tell the timeline that begins with this restore from one that begins with a failover.
+    // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || edit_history(&wal, timelines::by_restore))
         .await
         .map_err(std::io::Error::other)??;
@@ -444,8 +448,10 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
     Ok(())
 }
 
-/// The recovery ends, the member's own users get the passwords of today, and the server is told to stop. The subscriptions that are disabled:
-/// their publishers do not send again what the cluster had, and keep what comes for whoever undoes the restore.
+/// Waits for the end of recovery, gives the member's own roles their current passwords, and signals the scratch server to stop.
+///
+/// Also disables the subscriptions and returns their names. Publishers do not resend what the cluster had already received, and they must keep new
+/// changes in case the restore is undone.
 async fn finish(scratch: &Scratch) -> Result<Vec<String>, Obstacle> {
     let settings = &scratch.settings;
     scratch

@@ -1,4 +1,4 @@
-//! Whether a directory with backups is of any use when it is needed: it has to outlive the container, and all members have to see the same one.
+//! Checks that a backup directory will be usable when it is needed: it must outlive the container, and all members must see the same one.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -22,11 +22,11 @@ use crate::timestamps::{self, Parsed};
 use super::REFRESH;
 use crate::agent::log_dedup::LogDedup;
 
-/// For another member to say what it sees: it asks its repository before that.
+/// How long to wait for another member's list of backups. That member reads its repository before it answers.
 const ANSWER: Duration = Duration::from_secs(30);
 
-/// Looks whenever there are other backups, and says what is wrong with their place. It asks members that may be asking this one, so it is no part
-/// of what answers them.
+/// Checks the backup directory whenever the number of backups changes, and at least every [`REFRESH`], and reports problems. This is separate from
+/// the task that answers other members, because it queries members that may be querying this one.
 pub(super) async fn watch(
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
     view: ViewReceiver,
@@ -61,7 +61,7 @@ pub(super) async fn watch(
     }
 }
 
-/// What is wrong with the place of the backups, for people.
+/// The problems with the backup directory, as messages for users.
 async fn doubts(
     backup: &Backup,
     view: &ViewReceiver,
@@ -91,7 +91,7 @@ async fn doubts(
     others.collect()
 }
 
-/// Members that have none of this one's backups. The leader asks everybody, the others ask the leader.
+/// The members that see none of this member's backups. The leader asks all other members, and the others ask the leader.
 async fn who_sees_others(view: &NodeView, report: &Report, client: &Client) -> Vec<String> {
     let (Some(cluster), Some(inventory)) = (view.current_cluster(clock::now()), &report.inventory)
     else {
@@ -119,7 +119,7 @@ async fn ask(client: &Client, api_url: &str) -> Option<Value> {
     serde_json::from_str(&asking.await.ok()?.body).ok()
 }
 
-/// Both have backups to show, or had the time to see them, and none in common.
+/// Whether the other member's answer `told` lists none of our backups, although at least one had ended before that member read its repository.
 fn are_strangers(ours: &Inventory, told: &Value) -> bool {
     let (ours, Some(theirs)) = (ours.backups(), told["backups"].as_array()) else {
         return false;
@@ -134,7 +134,7 @@ fn are_strangers(ours: &Inventory, told: &Value) -> bool {
     seen.peek().is_some() && !seen.any(|made| is_there(&made.label))
 }
 
-/// Whether a directory, or what there is of the way to it, lies on the file system of another one.
+/// Whether `directory`, or its nearest existing ancestor, is on the same file system as `other`.
 fn is_on(directory: &Path, other: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).map(|it| it.dev()).ok();
     let there = directory.ancestors().find_map(device);
@@ -169,7 +169,7 @@ mod tests {
         assert!(are_strangers(&ours, &told(&[], later)));
         assert!(are_strangers(&ours, &told(&["20261222-030559F"], later)));
         assert!(!are_strangers(&ours, &told(&["20261222-030558F"], later)));
-        // It has looked before there was anything.
+        // The other member read its repository before there was a backup.
         assert!(!are_strangers(
             &ours,
             &told(&[], "1970-01-01T00:00:30+00:00")

@@ -1,5 +1,4 @@
-//! Runs pgBackRest. At low priority, and never longer than whoever waits for it: a dropped call ends the program with all that it has
-//! started.
+//! Runs pgBackRest, at low priority. The program never outlives its caller: dropping a call kills it with all its children.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -26,37 +25,37 @@ use crate::types::{Timeline, WallTime};
 
 use super::histories::{self, Histories};
 
-/// Why the program has not done what it should.
+/// Why a call of pgBackRest failed.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum ProgramError {
-    /// It is not there.
+    /// pgBackRest is not installed.
     #[error(
         "this member has no {PROGRAM}, which makes the backups: install the package pgbackrest"
     )]
     Missing,
-    /// It could not be run.
+    /// pgBackRest could not be started.
     #[error(transparent)]
     NotRun(#[from] ToolError),
-    /// In its own words.
+    /// pgBackRest failed, with this message.
     #[error("{0}")]
     Failed(String),
-    /// It has not answered.
+    /// pgBackRest did not finish within this time.
     #[error("the repository does not answer within {} s", .0.as_secs())]
     Silent(Duration),
-    /// Its answer tells of trouble.
+    /// pgBackRest's output is unreadable or reports a problem.
     #[error(transparent)]
     Info(#[from] InfoError),
 }
 
-/// How long it may take to say what there is.
+/// The timeout of commands that only read, such as `info`.
 const INFO_LIMIT: Duration = Duration::from_secs(60);
-/// How long it may take to make room for a new cluster, or to take one file.
+/// The timeout for creating or upgrading a stanza, archiving one file, or writing an annotation.
 const CREATE_LIMIT: Duration = Duration::from_secs(180);
 
-/// Writes the configuration file, and nothing if it is there already.
+/// Writes pgBackRest's configuration file, unless it already has the right contents.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub(in crate::agent) fn configure(
     backup: &Backup,
     data_dir: &Path,
@@ -69,23 +68,23 @@ pub(in crate::agent) fn configure(
 /// Like [`configure`], for the cluster that this one is restored from.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub(in crate::agent) fn configure_source(restore: &Restore, data_dir: &Path) -> io::Result<()> {
     let text = options::source_configuration(restore, data_dir);
     place(&Home::of(data_dir).source(), &text)
 }
 
-/// Puts a file of this member's own in place.
+/// Atomically writes a file that only its owner can read, unless it already has these contents.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file or its directory cannot be written.
 pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
     }
     let dir = path.parent().unwrap_or(path);
     (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
-    // Beside it and moved into place: the archiver may read it at any moment.
+    // Write a temporary file and rename it, because the archiver may read the file at any moment.
     let draft = path.with_extension("conf.new");
     let mut file = fs::OpenOptions::new()
         .write(true)
@@ -98,10 +97,10 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&draft, path)
 }
 
-/// Takes the configuration file away, with the secrets in it.
+/// Removes pgBackRest's configuration file, and so the secrets in it.
 ///
 /// # Errors
-/// It is there and cannot be removed.
+/// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
     remove(&Home::of(data_dir).configuration())
 }
@@ -109,7 +108,7 @@ pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
 /// Like [`forget`], for the cluster that this one was restored from.
 ///
 /// # Errors
-/// It is there and cannot be removed.
+/// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget_source(data_dir: &Path) -> io::Result<()> {
     remove(&Home::of(data_dir).source())
 }
@@ -121,10 +120,10 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// What the repositories have of this cluster.
+/// Lists what the repositories hold for this cluster.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out, or its output is unusable.
 pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
     let mut command = question(address);
     command.arg("info");
@@ -134,7 +133,7 @@ pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, Progr
 /// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if [`info`] does, or if a history cannot be read and no usable repository is left.
 pub(in crate::agent) async fn survey(
     address: &Address,
     known: &mut Histories,
@@ -155,7 +154,7 @@ pub(in crate::agent) async fn survey(
             }
         }
     }
-    // Another one may still have everything.
+    // Another repository may still have everything.
     let is_any_well = inventory.repositories.iter().any(|it| it.trouble.is_none());
     match failure {
         Some(failure) if !is_any_well => Err(failure),
@@ -184,10 +183,10 @@ async fn epochs(
     Ok(epochs)
 }
 
-/// The history of a cluster that ends with this timeline.
+/// Reads the epoch of the cluster's history that ends with this timeline.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if the archive cannot be listed or the history file cannot be read.
 pub(in crate::agent) async fn history(
     address: &Address,
     repository: u32,
@@ -229,10 +228,10 @@ async fn epoch(
     Ok(tree.epoch(timeline, ancestors, until))
 }
 
-/// The newest WAL of an epoch; `None`: the archive has none.
+/// The newest WAL of an epoch, or `None` if the archive has none.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if the archive cannot be listed.
 pub(in crate::agent) async fn newest(
     address: &Address,
     repository: u32,
@@ -257,10 +256,10 @@ fn unreadable(error: impl std::fmt::Display) -> InfoError {
     InfoError::Unreadable(error.to_string())
 }
 
-/// Makes room for a cluster that the repository does not know.
+/// Creates the stanza for a cluster that the repository does not know yet.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out.
 pub(in crate::agent) async fn create(
     address: &Address,
     settings: &Settings,
@@ -271,10 +270,10 @@ pub(in crate::agent) async fn create(
     run(command, Some(CREATE_LIMIT)).await.map(drop)
 }
 
-/// Tells the repository that the cluster has another major version: it keeps what it has, and what comes lies apart from that.
+/// Upgrades the stanza to the cluster's new major version. The repository keeps what it has, and stores new backups and WAL separately.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out.
 pub(in crate::agent) async fn upgrade(
     address: &Address,
     settings: &Settings,
@@ -285,10 +284,10 @@ pub(in crate::agent) async fn upgrade(
     run(command, Some(CREATE_LIMIT)).await.map(drop)
 }
 
-/// Archives one file of WAL as PostgreSQL would: the reason why it cannot is not PostgreSQL's to tell.
+/// Archives one WAL file as PostgreSQL would. Unlike PostgreSQL, this returns the reason for a failure.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out.
 pub(in crate::agent) async fn push(
     address: &Address,
     settings: &Settings,
@@ -300,10 +299,10 @@ pub(in crate::agent) async fn push(
     run(command, Some(CREATE_LIMIT)).await.map(drop)
 }
 
-/// Brings a backup back into this empty directory, for a server that is to run as soon as it is consistent.
+/// Restores a backup into the empty directory `dir`, for a server that is promoted as soon as it is consistent.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest cannot be run or the restore fails.
 pub(in crate::agent) async fn restore_on_trial(
     address: &Address,
     made: &Made,
@@ -319,11 +318,10 @@ pub(in crate::agent) async fn restore_on_trial(
     run(command, None).await.map(drop)
 }
 
-/// Brings a backup back into this empty directory; the recovery is for others to set up. Tablespaces go to `spaces`, whatever is in their
-/// own places.
+/// Restores a backup into the empty directory `dir`. The caller sets up the recovery. Tablespaces go to `spaces`, not to their original locations.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest cannot be run or the restore fails.
 pub(in crate::agent) async fn restore_beside(
     address: &Address,
     made: &Made,
@@ -339,10 +337,10 @@ pub(in crate::agent) async fn restore_beside(
     run(command, None).await.map(drop)
 }
 
-/// Writes a remark to a backup, for everybody who asks for it.
+/// Adds an annotation to a backup, which all readers of the repository see.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out. Releases before 2.41 have no annotations.
 pub(in crate::agent) async fn annotate(
     address: &Address,
     made: &Made,
@@ -361,15 +359,15 @@ pub(in crate::agent) async fn annotate(
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Primary<'a> {
     pub(super) server: &'a Server,
-    /// How both know each other.
+    /// The key and certificates with which the replica and the leader authenticate each other.
     pub(super) tls_identity: &'a Files,
 }
 
-/// Makes a backup in one repository, and removes old ones there but for so many full ones and what builds on them. `primary`: this member is a
-/// replica, and the backup is the leader's.
+/// Makes a backup in one repository, and expires old ones there except for `kept` full backups and those that depend on them. `primary` is given if
+/// this member is a replica that makes the backup for the leader.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest cannot be run or the backup fails.
 pub(super) async fn make(
     address: &Address,
     settings: &Settings,
@@ -408,7 +406,7 @@ fn ending_with(parent: u32) -> Command {
     command
 }
 
-/// Lets a replica reach the server here that shows the right certificate, until the program fails or this is dropped.
+/// Runs pgBackRest's TLS server for the replica that has the trusted certificate, until the server fails or the future is dropped.
 pub(super) async fn serve(
     address: &Address,
     settings: &Settings,
@@ -452,10 +450,10 @@ pub(super) async fn serve(
     }
 }
 
-/// Whether the program can let others reach a server here; else its own words on which one it is.
+/// Checks whether the installed pgBackRest has a TLS server. If not, the inner `Err` holds the version that it reports.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if `pgbackrest version` fails or times out.
 pub(super) async fn has_server() -> Result<Result<(), String>, ProgramError> {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command.args([PROGRAM, "version"]).kill_on_drop(true);
@@ -467,7 +465,7 @@ pub(super) async fn has_server() -> Result<Result<(), String>, ProgramError> {
     })
 }
 
-/// From 2.37 on. What cannot be read is newer than this.
+/// Whether the version is 2.37 or later. A version that cannot be parsed is assumed to be later.
 fn is_recent(version: &str) -> bool {
     let number = version.split_whitespace().next_back().unwrap_or_default();
     let mut parts = number.split('.').map_while(|part| part.parse::<u32>().ok());
@@ -475,10 +473,10 @@ fn is_recent(version: &str) -> bool {
     version.is_none_or(|version| version >= (2, 37))
 }
 
-/// Whether some of a backup comes back outside of the data directory.
+/// Whether a backup has tablespaces, which are restored outside the data directory.
 ///
 /// # Errors
-/// [`ProgramError`].
+/// Fails if pgBackRest fails or times out, or its output is unusable.
 pub(in crate::agent) async fn has_tablespaces(
     address: &Address,
     made: &Made,
@@ -498,7 +496,7 @@ fn choose(command: &mut Command, made: &Made) {
         .arg(format!("--set={}", made.label));
 }
 
-/// The user has a word on this option.
+/// Whether the user has set this option through a `PGBACKREST_*` variable.
 fn is_given(option: &str) -> bool {
     let name = format!("PGBACKREST_{}", option.replace('-', "_").to_uppercase());
     inherited(ChildKind::Tool)
@@ -506,7 +504,8 @@ fn is_given(option: &str) -> bool {
         .any(|(given, _)| *given == *name)
 }
 
-/// For what is answered at once. A server that refuses is asked again and again, and only then is its refusal told.
+/// Builds a command that should answer quickly, in JSON. Its I/O timeout is short because pgBackRest keeps retrying a server that refuses, and only
+/// then reports the refusal.
 fn question(address: &Address) -> Command {
     let mut command = command(address);
     if !is_given("io-timeout") {
@@ -527,7 +526,7 @@ fn command(address: &Address) -> Command {
     command
 }
 
-/// Port and socket of the server here.
+/// The port and the socket directory of the local server.
 pub(super) fn local_server(settings: &Settings) -> (u16, Option<PathBuf>) {
     let running = PidFile::read(&settings.data_dir);
     let port = running.as_ref().and_then(|file| file.port);
@@ -536,7 +535,7 @@ pub(super) fn local_server(settings: &Settings) -> (u16, Option<PathBuf>) {
     (port.unwrap_or(settings.port), socket)
 }
 
-/// How it reaches the server, which is always over the socket.
+/// Adds the options with which pgBackRest connects to the local server, always through the Unix socket.
 fn connect(command: &mut Command, settings: &Settings) {
     let (port, socket) = local_server(settings);
     let user = settings.superuser.username.clone();
@@ -557,7 +556,7 @@ fn connect(command: &mut Command, settings: &Settings) {
     identify(command, settings);
 }
 
-/// How it reaches the server of another member.
+/// Adds the options with which pgBackRest on a replica reaches the leader's server.
 fn reach(
     command: &mut Command,
     Primary {
@@ -588,7 +587,7 @@ fn reach(
     command.arg("--backup-standby=y");
 }
 
-/// As whom it connects to PostgreSQL.
+/// Sets the password and the session options with which pgBackRest connects to PostgreSQL.
 fn identify(command: &mut Command, settings: &Settings) {
     if let Some(password) = settings.superuser.password.as_ref().map(Secret::expose) {
         command.env("PGPASSWORD", password);
@@ -611,7 +610,7 @@ async fn run(command: Command, limit: Option<Duration>) -> Result<String, Progra
             }
             Ok(output.stdout)
         }
-        // What `nice` says where there is no such program.
+        // `nice` exits with 127 if the program does not exist.
         Some(127) => Err(ProgramError::Missing),
         Some(_) => Err(ProgramError::Failed(match complaint(&output.stderr) {
             reason if reason.is_empty() => format!("{PROGRAM} ended with {}", output.status),
@@ -624,9 +623,9 @@ async fn run(command: Command, limit: Option<Duration>) -> Result<String, Progra
     }
 }
 
-/// The error in what the program says, with its hints, as one line.
+/// Extracts the error and its hints from pgBackRest's output, as one line.
 fn complaint(said: &str) -> String {
-    // Why it has not found a server is a warning before the error that there is none.
+    // The reason why pgBackRest found no server is in a warning that precedes the error.
     let at = said.find("unable to check pg").unwrap_or_else(|| {
         let error = said.find("ERROR: ");
         error.map_or(0, |at| at + "ERROR: ".len())

@@ -1,4 +1,4 @@
-//! Whether a recovery has come as far as the archive goes. PostgreSQL takes WAL that is missing or damaged for its end, and says that all is well.
+//! Checks that a recovery reached the end of the archive. PostgreSQL treats missing or damaged WAL as the end, and reports success.
 
 use anyhow::{Context as _, bail};
 
@@ -9,11 +9,11 @@ use crate::postgres::wal::archive;
 use crate::postgres::{Settings, control, directory};
 use crate::types::Lsn;
 
-/// Fails if the recovery that this data directory had last ended before this WAL.
+/// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
 pub(in crate::agent) async fn check(settings: &Settings, newest: &Newest) -> anyhow::Result<()> {
     let (left, segment_size) = end(settings).await?;
     let last = wal_file(left.timeline, left.switch_point, segment_size);
-    // Behind the timeline: an earlier one may have the newest WAL.
+    // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.
     if last.get(8..) < newest.segment.get(8..) {
         bail!(
             "the archive goes on to {}, and the recovery has ended at {} on timeline {}: what comes next in the archive is missing or damaged; \
@@ -26,10 +26,10 @@ pub(in crate::agent) async fn check(settings: &Settings, newest: &Newest) -> any
     Ok(())
 }
 
-/// Like [`check`], for an archive that cannot be listed: asks this `restore_command` for what would come next. Its source may still be writing, so that
-/// only a gap is a failure.
+/// Like [`check`], for an archive that cannot be listed: asks the `restore_command` in `command` for the next two segments. The source cluster may
+/// still be writing, so only a gap is a failure.
 pub(in crate::agent) async fn probe(settings: &Settings, command: &str) -> anyhow::Result<()> {
-    // A method may bring data that need no recovery.
+    // A bootstrap method may supply data that needs no recovery.
     let Ok((left, segment_size)) = end(settings).await else {
         return Ok(());
     };
@@ -39,7 +39,7 @@ pub(in crate::agent) async fn probe(settings: &Settings, command: &str) -> anyho
         let name = wal_file(left.timeline, next, segment_size);
         let never = std::future::pending::<()>();
         let is_there = archive::fetch(settings, command, &name, &place, never).await;
-        // It is mostly not there.
+        // The file usually does not exist.
         let _ = std::fs::remove_file(&place);
         anyhow::Ok(is_there?.then_some(name))
     };

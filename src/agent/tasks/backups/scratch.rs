@@ -1,5 +1,6 @@
-//! A server on restored files, beside this member's own: nobody reaches it but through a socket in its directory, and it reaches nobody. What
-//! the original does to the world around it is in the data, too: subscriptions, commands, extensions that work by themselves.
+//! An isolated server that runs on restored files, beside this member's own. It is reachable only through a socket in its directory, and it connects
+//! to nothing. That matters because the data includes whatever the original does to other systems: subscriptions, commands, and extensions with
+//! background work.
 
 use std::fs;
 use std::io;
@@ -17,17 +18,17 @@ use crate::postgres::process::binaries::{self, ChildKind, ToolOutput};
 use crate::postgres::sql::Target;
 use crate::postgres::subscriptions::NO_WORKERS;
 
-/// An empty one: that of the other server is not for this one.
+/// The scratch server's configuration file. It is empty, because the original server's configuration does not suit the scratch server.
 const CONFIGURATION: &str = "postgresql.conf";
-/// How long its recovery may take.
+/// How long the scratch server's recovery may take.
 const RECOVERY: Duration = Duration::from_secs(24 * 3600);
-/// Between two questions whether it has ended.
+/// The interval between two checks of whether the recovery has ended.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What it does without, since which major version there is such a setting. `ALTER SYSTEM` may have set it for the original, and that came with
-/// the data.
+/// Settings that turn features off in the scratch server, each with the first major version that has it. `ALTER SYSTEM` may have turned them on for
+/// the original, and those settings are restored with the data.
 const QUIET: [(u32, &str); 15] = [
-    // `pg_cron` and its like go to work as soon as the recovery ends.
+    // Extensions such as `pg_cron` start working as soon as the recovery ends.
     (0, "shared_preload_libraries="),
     (0, "session_preload_libraries="),
     (0, "local_preload_libraries="),
@@ -35,11 +36,11 @@ const QUIET: [(u32, &str); 15] = [
     (17, "event_triggers=off"),
     (0, "archive_command="),
     (15, "archive_library="),
-    // Before 12 these are in a file of their own, which is made for the recovery.
+    // Before PostgreSQL 12 these are in `recovery.conf`, which is written afresh for the recovery.
     (12, "archive_cleanup_command="),
     (12, "recovery_end_command="),
     (12, "primary_conninfo="),
-    // Nobody follows who could confirm a commit.
+    // There is no standby that could acknowledge a commit.
     (0, "synchronous_standby_names="),
     (0, "log_destination=stderr"),
     (0, "logging_collector=off"),
@@ -47,20 +48,20 @@ const QUIET: [(u32, &str); 15] = [
     (0, "ssl=off"),
 ];
 
-/// Such a server; it need not run.
+/// A scratch server, which may or may not be running.
 #[derive(Debug)]
 pub(super) struct Scratch {
-    /// How it is reached.
+    /// The settings for connecting to the scratch server.
     pub(super) settings: Settings,
-    /// Where its socket and its configuration are.
+    /// The directory of the server's socket and configuration.
     dir: PathBuf,
 }
 
 impl Scratch {
-    /// `data_dir`: the restored files. `dir` is made where it is missing.
+    /// Writes the configuration for a server on the restored files in `data_dir`. Creates `dir` if it is missing.
     ///
     /// # Errors
-    /// Something cannot be written there.
+    /// Fails if `dir` or a file in it cannot be written.
     pub(super) fn prepare(dir: &Path, data_dir: &Path, settings: &Settings) -> io::Result<Scratch> {
         (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
@@ -77,7 +78,7 @@ impl Scratch {
         })
     }
 
-    /// What starts it. `more`: settings as `name=value`.
+    /// The command that starts the server. `more` holds additional settings as `name=value`.
     pub(super) fn command(&self, more: &[String]) -> Command {
         let mut command = binaries::command("nice", ChildKind::Server);
         command
@@ -93,7 +94,7 @@ impl Scratch {
             "hot_standby=off".to_owned(),
             "shared_buffers=32MB".to_owned(),
             "autovacuum=off".to_owned(),
-            // Its last words are read here, and what ALTER SYSTEM has set came with the data.
+            // `last_words` parses the server's log, and `ALTER SYSTEM` may have set another language in the restored data.
             "lc_messages=C".to_owned(),
         ];
         let major = directory::major_version(&self.settings.data_dir);
@@ -107,7 +108,7 @@ impl Scratch {
         command
     }
 
-    /// Waits until it takes writes; `Err`: it takes too long, in words.
+    /// Waits until the server takes writes. Returns a message as the error if the recovery takes too long.
     pub(super) async fn recovered(&self) -> Result<(), String> {
         let until = clock::now() + RECOVERY;
         while clock::now() < until {
@@ -130,13 +131,13 @@ fn access(dir: &Path) -> PathBuf {
     dir.join("pg_hba.conf")
 }
 
-/// Why it has ended, from its last words.
+/// Extracts from the server's log why it exited.
 pub(super) fn last_words(output: &ToolOutput) -> String {
     let mut lines = output.stderr.lines().rev();
     let last = lines.find(|line| line.contains("FATAL") || line.contains("PANIC"));
     let last = last.map(|line| line.split_once("FATAL:").map_or(line, |(_, reason)| reason));
     let last = last.unwrap_or("it ended by itself").trim();
-    // Why the archive did not hand a file out, PostgreSQL does not say.
+    // PostgreSQL does not report why the archive failed to supply a file, so add pgBackRest's error.
     let said = output.stderr.rsplit_once("ERROR: [");
     match said.and_then(|(_, reason)| reason.lines().next()) {
         Some(reason) => format!("{last}; {PROGRAM}: [{reason}"),

@@ -1,4 +1,4 @@
-//! Where a restore comes from: any of the repositories that has a backup from which the target can be reached.
+//! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,21 +13,21 @@ use crate::types::{PgVersion, Timeline};
 use super::histories::Histories;
 use super::program::{self, ProgramError};
 
-/// What a restore begins with.
+/// The backup with which a restore begins.
 #[derive(Debug)]
 pub(in crate::agent) struct Found {
     pub(in crate::agent) backup: Made,
-    /// Of which major version it is.
+    /// The backup's major version.
     pub(in crate::agent) major: Option<PgVersion>,
-    /// The restore as PostgreSQL has to be told of it.
+    /// The restore, with its target and timeline as they must be passed to PostgreSQL.
     pub(in crate::agent) restore: Restore,
     /// The newest WAL on the way to the target.
     pub(in crate::agent) newest: Option<Newest>,
-    /// What can be had, for people.
+    /// The range that can be restored, as text for users.
     pub(in crate::agent) range: String,
 }
 
-/// Why there is nothing to begin with.
+/// Why no suitable backup was found.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum SourceError {
     #[error(transparent)]
@@ -36,10 +36,10 @@ pub(in crate::agent) enum SourceError {
     Unreachable(#[from] Unreachable),
 }
 
-/// The backup that suits the target, of the cluster as it is now.
+/// Finds the backup that suits the target, among those of the cluster's current major version.
 ///
 /// # Errors
-/// [`SourceError`].
+/// Fails if the repositories cannot be read, or the target cannot be reached from any such backup.
 pub(in crate::agent) async fn find(
     restore: &Restore,
     address: &Address,
@@ -49,10 +49,10 @@ pub(in crate::agent) async fn find(
     find_of(restore, address, &inventory, present).await
 }
 
-/// Like [`find`], or else of an earlier major version.
+/// Like [`find`], but falls back to backups of earlier major versions.
 ///
 /// # Errors
-/// [`SourceError`].
+/// Fails if the repositories cannot be read, or the target cannot be reached from any backup.
 pub(in crate::agent) async fn find_of_any_major(
     restore: &Restore,
     address: &Address,
@@ -102,7 +102,7 @@ async fn find_of(
                     .is_none_or(|best| is_nearer(restore, &next.backup, &best.backup));
                 found = if is_better { Some(next) } else { found };
             }
-            // An empty one is not worth a word beside one that has something.
+            // Prefer the error of a repository that has backups to that of an empty one.
             Err(error) => match &failure {
                 Some(SourceError::Unreachable(Unreachable::Nothing { .. })) | None => {
                     failure = Some(error);
@@ -115,7 +115,8 @@ async fn find_of(
     found.ok_or_else(|| failure.unwrap_or_else(nothing))
 }
 
-/// Less is to be replayed. Where nobody knows how far the target is, the first backup is the safe one.
+/// Whether `one` is a better start than `other`. The later backup leaves less WAL to replay. If the target's position is unknown, the earlier backup
+/// is the safe choice.
 fn is_nearer(restore: &Restore, one: &Made, other: &Made) -> bool {
     match restore.target {
         Target::Name(_) | Target::Transaction(_) => one.ended < other.ended,
@@ -146,7 +147,7 @@ async fn find_in(
         }
         _ => None,
     };
-    // Nothing was archived since the restore with which the epoch begins.
+    // The start of the epoch is the fallback if nothing was archived since the restore that began it.
     let since = epoch.as_ref().and_then(|epoch| epoch.since);
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
     let backup = restoring::choose(restore, part, epoch.as_ref(), latest)?;

@@ -1,4 +1,4 @@
-//! A replica makes a backup for the leader, who keeps it going by asking how it goes.
+//! Makes a backup on a replica at the leader's request. The leader keeps the backup going by polling for its progress.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,19 +16,20 @@ use crate::{causes, clock};
 use super::program::{self, Primary, ProgramError};
 use super::tls_identity::lay_out;
 
-/// A leader that does not ask for so long has given the backup up, or is gone.
+/// A leader that has not polled for this long has given up the backup or is gone.
 pub(super) const SILENCE: Duration = Duration::from_secs(60);
 
-/// A leader whose agent has just begun may have a certificate that the store does not tell of yet.
+/// How long to wait for the leader's certificate to appear in the store. An agent that has just started may not have published it yet.
 const NEWS: Duration = Duration::from_secs(30);
 
-/// A server that applies what it receives later, or not at all, never gets to where the backup begins. Before 12 that is no setting.
+/// Asks whether WAL replay is delayed or paused. Such a standby would not reach the position at which the backup begins. Before PostgreSQL 12,
+/// `recovery_min_apply_delay` is not a server setting.
 const LAGS: &str = "SELECT coalesce(current_setting('recovery_min_apply_delay', true), '0') <> '0' OR pg_is_wal_replay_paused()";
 
-/// A leader asks here, and waits for the answer.
+/// A leader's request, and the channel for the answer.
 pub(super) type Request = (Task, oneshot::Sender<Progress>);
 
-/// What it takes to make one.
+/// The task that makes backups on a replica.
 pub(super) struct ReplicaBackupWorker {
     pub(super) backup_config: watch::Receiver<Option<Arc<Backup>>>,
     pub(super) view: ViewReceiver,
@@ -36,7 +37,7 @@ pub(super) struct ReplicaBackupWorker {
     pub(super) tls_identity: watch::Receiver<Option<Arc<TlsIdentity>>>,
 }
 
-/// Why there is no backup.
+/// Why this replica did not make the backup.
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
     #[error("PATRONI_BACKUP_FROM is not replica there, or its pgBackRest cannot do it")]
@@ -54,7 +55,7 @@ enum Refusal {
 }
 
 impl ReplicaBackupWorker {
-    /// Does what leaders ask for, one at a time, for as long as the agent runs.
+    /// Serves the requests of leaders, one backup at a time, for as long as the agent runs.
     pub(super) async fn run(self, mut requests: mpsc::Receiver<Request>) {
         let mut last: Option<(String, Progress)> = None;
         let mut next = requests.recv().await;
@@ -78,7 +79,7 @@ impl ReplicaBackupWorker {
         }
     }
 
-    /// Makes one, and answers meanwhile; what came of it, and what else somebody has asked for.
+    /// Makes a backup while answering the leader's polls. Returns the result, and the request for another backup if one interrupted it.
     async fn attend(
         &self,
         task: &Task,

@@ -1,5 +1,5 @@
-//! Keys and certificates for backups that two members make together. Each member makes its own, publishes the certificate in its document and
-//! believes exactly the one that the other has published there.
+//! Keys and certificates for backups that two members make together. Each member generates its own and publishes the certificate in its member
+//! document. It trusts only the certificate that the other member has published.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::peers::host_of;
 
 use super::program::{self, place};
 
-/// How long a certificate is valid, and after how long there is a new one. Clocks may differ by a day.
+/// How long a certificate is valid. It is replaced much sooner, after [`RENEWED`], and allows for clocks that differ by a day.
 const VALID: Days = Days::new(60);
 const RENEWED: Duration = Duration::from_secs(20 * 24 * 3600);
 
@@ -48,12 +48,12 @@ pub(super) async fn keep(
             if backup_config.changed().await.is_err() {
                 return;
             }
-            // Another release may have been installed.
+            // Check again, because another release of pgBackRest may have been installed.
             can = None;
             continue;
         }
         let is_old = clock::now().since(made_at) >= RENEWED;
-        // Without an answer of the store it is the one that it was.
+        // If the store does not provide the host, keep the previous one.
         if let Some(host) = host.or_else(|| made_for.clone())
             && (made_for.as_ref() != Some(&host) || is_old)
         {
@@ -102,10 +102,10 @@ fn today() -> NaiveDate {
 
 fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
     let mut wanted = CertificateParams::default();
-    // pgBackRest compares an address as a name, too, and earlier releases in no other way.
+    // Use a DNS name even for an IP address. pgBackRest also compares an address as a name, and earlier releases compare it in no other way.
     wanted.subject_alt_names = vec![SanType::DnsName(Ia5String::try_from(host)?)];
     wanted.distinguished_name.push(DnType::CommonName, NAME);
-    // Nobody can make others with it.
+    // The certificate cannot be used to sign others.
     wanted.is_ca = IsCa::ExplicitNoCa;
     let at = |day: NaiveDate| {
         let number = |number: u32| u8::try_from(number).unwrap_or(1);
@@ -122,10 +122,10 @@ fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
     })
 }
 
-/// Writes them down for one backup, with the other member's certificate. They stay as they are until it is over.
+/// Writes this member's key and certificate and the other member's certificate to files, for one backup. The files do not change until it is over.
 ///
 /// # Errors
-/// One cannot be written.
+/// Fails if a file cannot be written.
 pub(super) async fn lay_out(
     tls_identity: &Arc<TlsIdentity>,
     trusted: &str,
@@ -143,10 +143,10 @@ pub(super) async fn lay_out(
     writing.await.map_err(io::Error::other)?
 }
 
-/// Removes what was written down.
+/// Removes the files that [`lay_out`] wrote.
 ///
 /// # Errors
-/// It is there and cannot be removed.
+/// Fails if their directory exists and cannot be removed.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(Home::of(data_dir).tls_identity()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

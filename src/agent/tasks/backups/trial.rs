@@ -1,5 +1,5 @@
-//! A restore that is tried: the last backup is brought back beside the data, started without any network, read as a whole, and removed. Only
-//! that shows that there is a backup.
+//! Trial restores. The last backup is restored beside the data directory, started without any network, read in full, and removed. Only that proves
+//! that the backup is usable.
 
 use std::fs;
 use std::io;
@@ -20,10 +20,10 @@ use super::scratch::{self, Scratch};
 const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const QUIET: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
 
-/// Why a backup could not be restored, or not be read.
+/// Why a backup could not be restored or read.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum TrialError {
-    /// Nothing was tried.
+    /// There is too little free space, so nothing was tried.
     #[error(
         "there is no room for a second copy beside the data: {free} MB are free, and it takes {needed} MB"
     )]
@@ -33,16 +33,16 @@ pub(in crate::agent) enum TrialError {
         /// The space that the restore needs, in megabytes.
         needed: u64,
     },
-    /// Its place cannot be made or removed.
+    /// The trial's directory cannot be created or removed.
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    /// It could not be brought back.
+    /// pgBackRest could not restore the backup.
     #[error(transparent)]
     Program(#[from] ProgramError),
-    /// PostgreSQL does not start with it.
+    /// PostgreSQL does not start on the restored files.
     #[error("PostgreSQL does not run with what was restored: {0}")]
     Server(String),
-    /// Not everything can be read.
+    /// Some of the restored data cannot be read.
     #[error("what was restored is damaged: {0}")]
     Damaged(String),
     /// A program could not be run.
@@ -51,7 +51,7 @@ pub(in crate::agent) enum TrialError {
 }
 
 impl TrialError {
-    /// It says something of the backup, not of this member.
+    /// Whether the error shows a problem with the backup rather than with this member.
     pub(in crate::agent) fn is_about_backup(&self) -> bool {
         match self {
             TrialError::Program(_) | TrialError::Server(_) | TrialError::Damaged(_) => true,
@@ -65,7 +65,7 @@ fn place(settings: &Settings) -> PathBuf {
     Home::of(&settings.data_dir).dir().join("trial")
 }
 
-/// Removes what a trial has left that was given up.
+/// Removes the trial's directory, including what a cancelled trial has left.
 pub(in crate::agent) async fn clear(settings: &Settings) -> Result<(), TrialError> {
     let path = place(settings);
     let removed = path.clone();
@@ -81,7 +81,7 @@ pub(in crate::agent) async fn clear(settings: &Settings) -> Result<(), TrialErro
 /// Restores a backup and reads everything in it.
 ///
 /// # Errors
-/// [`TrialError`].
+/// Fails if there is no room for the copy, if the backup cannot be restored, started or read, or if the copy cannot be removed.
 pub(in crate::agent) async fn run(
     address: &Address,
     settings: &Settings,
@@ -92,7 +92,7 @@ pub(in crate::agent) async fn run(
     let home = dir.parent().unwrap_or(&dir).to_owned();
     let free = spawn_blocking(move || directory::free_space(&home)).await;
     let free = free.ok().and_then(Result::ok).unwrap_or_default();
-    // The other half stays for the data that matter.
+    // Require twice the backup's size, so that half remains for the live data.
     let needed = made.size * 2 + (64 << 20);
     if free < needed {
         let (free, needed) = (free >> 20, needed >> 20);
@@ -123,7 +123,8 @@ async fn restore_and_read(
         "max_prepared_transactions=100",
         "fsync=off",
     ];
-    // A restore may have left this timeline before the backup. Before 12 it is the default, and no setting of the server.
+    // A restore may have branched off this timeline before the backup. Before PostgreSQL 12, `current` is the default and this is not a server
+    // setting.
     if directory::major_version(&data_dir).is_some_and(|major| major.at_least(12)) {
         options.push("recovery_target_timeline=current");
     }
@@ -136,15 +137,15 @@ async fn restore_and_read(
         quiet.map_err(|error| TrialError::Server(error.to_string()))?;
         read(&scratch.settings).await
     };
-    // Whatever comes first, the server is gone with the end of this.
+    // Whichever finishes first, the server is killed when this function returns.
     tokio::select! {
         ended = &mut server => Err(TrialError::Server(scratch::last_words(&ended?))),
         done = reading => done,
     }
 }
 
-/// The extension that is installed for the look calls event triggers, and what those do is meant for the original. From 17 on the server is told
-/// by a setting.
+/// Disables event triggers. Installing the extension for the check would fire them, and their actions are meant for the original. From PostgreSQL 17
+/// on, the setting `event_triggers` does this instead.
 async fn silence_triggers(settings: &Settings) -> Result<(), SqlError> {
     let target = Target::local(settings).named("Patroni");
     let session = target.connect().await?;
@@ -158,7 +159,7 @@ async fn silence_triggers(settings: &Settings) -> Result<(), SqlError> {
     Ok(())
 }
 
-/// Reads every table; with `pg_amcheck`, which 14 has brought, tables and indexes are compared as well.
+/// Reads every table. With `pg_amcheck` (PostgreSQL 14 and later), checks the indexes as well.
 async fn read(settings: &Settings) -> Result<(), TrialError> {
     let has_amcheck = settings.program("pg_amcheck").exists();
     let (tool, options): (&str, &[&str]) = match has_amcheck {

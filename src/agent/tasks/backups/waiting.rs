@@ -1,5 +1,5 @@
-//! WAL for the repositories that take it while another one does not. PostgreSQL offers the first file that somebody refuses again and again, and none
-//! of those behind it.
+//! Pushes WAL to the working repositories while another one fails. PostgreSQL keeps retrying the first file that any repository refuses, and offers
+//! none of the later ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -15,12 +15,12 @@ use crate::postgres::Settings;
 
 use super::program;
 
-/// Between two looks for new WAL.
+/// The interval between two checks for new WAL.
 const PAUSE: Duration = Duration::from_millis(500);
-/// What has waited for so long is not on its way.
+/// A file that has waited this long is assumed to be stuck.
 const LATE: Duration = Duration::from_secs(4);
 
-/// Brings everything that waits to whoever takes it, for as long as it is called.
+/// Pushes every stuck WAL file to the repositories that accept it, until the future is dropped.
 pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();
@@ -33,7 +33,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
             if now.since(since) < LATE || !offered.insert(name.clone()) {
                 continue;
             }
-            // PostgreSQL goes on with whoever refuses it, and the reason is told elsewhere.
+            // PostgreSQL retries the file for the repository that refuses it, and the reason is reported elsewhere.
             if let Err(error) = program::push(address, settings, &name).await {
                 tracing::debug!("{name} is not in every repository: {error}");
             }

@@ -1,5 +1,5 @@
-//! At each start and promotion: whether what the indexes are sorted by is what this member sorts by. It is looked at beside the loop, once the server
-//! runs, and keeps nobody waiting.
+//! Checks at each start and promotion whether the indexes were built with the collation versions that this member has. The check runs beside the loop
+//! once the server is running, and delays nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::timestamps::PgTimestamp;
 use crate::types::PgState;
 use crate::upgrade::Report;
 
-/// Between two looks while something is to be done, or nobody has answered.
+/// The interval between checks while there are stale collations, or after a check has failed.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Between two looks where everything is in order: nothing tells a standby that its leader has written down other versions.
+/// The interval between checks while all is well. A standby is not notified when its leader records other collation versions.
 const SOMETIMES: Duration = Duration::from_secs(3600);
 
-/// One life of the server in one role.
+/// Identifies one run of the server in one role: the postmaster's start time, and whether it takes writes.
 type Life = (PgTimestamp, bool);
 
 fn life(view: &NodeView) -> Option<Life> {
@@ -74,7 +74,7 @@ pub(super) async fn watch(
     }
 }
 
-/// What is wrong in a database, and what to do.
+/// The warning about one database's stale collations, with the remedy.
 fn sentence(stale: &Stale) -> String {
     let [made, present] = &stale.versions;
     format!(

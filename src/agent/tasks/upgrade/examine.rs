@@ -1,4 +1,4 @@
-//! What speaks against an upgrade, while nothing is changed.
+//! The checks before a major upgrade. They do not change the running cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,15 @@ use crate::upgrade::Finding;
 
 use super::{UpgradeWorker, beside};
 
-/// For members to come into order that have just been started.
+/// How long to wait for members that have just been started to run and catch up.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
-/// For another member to say what it has.
+/// How long to wait for another member's list of installed major versions.
 const ANSWER: Duration = Duration::from_secs(10);
-/// What an empty cluster takes, with its WAL, and each database more.
+/// The disk space for an empty cluster with its WAL. Each database needs [`DATABASE`] bytes more.
 const EMPTY: u64 = 160 << 20;
 const DATABASE: u64 = 16 << 20;
 
-/// Slots that an upgrade takes along, or does not: from 17 on logical ones come.
+/// Lists the logical slots, which an upgrade keeps only if the old version is 17 or later.
 const SLOTS: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' ORDER BY 1";
 const DATABASES: &str = "SELECT count(*) FROM pg_catalog.pg_database";
 
@@ -49,7 +49,7 @@ fn note(text: impl Into<String>) -> Finding {
 }
 
 impl UpgradeWorker {
-    /// Everything that was found. If nothing blocks, the new data directory is prepared.
+    /// Runs all checks and returns their findings. If none blocks the upgrade, the new data directory is prepared.
     pub(super) async fn examine(&self, settings: &Settings, to: PgVersion) -> Vec<Finding> {
         let view = self.in_order().await;
         let mut findings = of_cluster(&view);
@@ -78,7 +78,7 @@ impl UpgradeWorker {
         findings
     }
 
-    /// The cluster as soon as every member runs and follows, or as it is after a moment: one may just have been started.
+    /// Returns the view as soon as every member is running and caught up, or after [`SETTLE_LIMIT`]. A member may just have been started.
     async fn in_order(&self) -> Arc<NodeView> {
         let is_in_order = |view: &NodeView| {
             let limit = view.settings.maximum_lag_on_failover;
@@ -96,7 +96,7 @@ impl UpgradeWorker {
     }
 }
 
-/// Each member has to follow, with programs of its own.
+/// Checks that another member has the new version's binaries, which it needs to follow the upgrade.
 async fn of_programs(members: &Members, member: &Member, to: PgVersion) -> Option<Finding> {
     let name = &member.name;
     let api_url = member.api_url.as_deref()?;
@@ -121,7 +121,7 @@ async fn of_programs(members: &Members, member: &Member, to: PgVersion) -> Optio
     })
 }
 
-/// Why a member could not follow.
+/// Why a member could not follow the upgrade, or `None` if it is running and nearly caught up.
 fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
     let name = &member.name;
     if member.state != Some(PgState::Running) {
@@ -135,7 +135,7 @@ fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
     (!is_near).then(|| format!("{name} does not follow closely: wait until it does"))
 }
 
-/// The state in which the cluster is.
+/// Checks that this member's role and the cluster's state allow an upgrade.
 fn of_cluster(view: &NodeView) -> Vec<Finding> {
     let reason = if !view.takes_writes(clock::now()) {
         "only the leader can upgrade, and only while its PostgreSQL takes writes"
@@ -151,7 +151,7 @@ fn of_cluster(view: &NodeView) -> Vec<Finding> {
     vec![blocks(reason)]
 }
 
-/// What is there if everything goes wrong.
+/// Warns if there is no backup to fall back on.
 fn of_backups(view: &NodeView) -> Option<Finding> {
     let backups = view.backups.as_ref()?.report.borrow().clone();
     let has_one = (backups.inventory.as_ref()).is_some_and(|it| !it.backups().is_empty());
@@ -160,7 +160,7 @@ fn of_backups(view: &NodeView) -> Option<Finding> {
     })
 }
 
-/// What the server and `pg_upgrade` say. `only_ask`: nothing is prepared, as there will be no upgrade yet.
+/// Runs the checks on the local server, and those of `pg_upgrade`. With `only_ask`, nothing is prepared, because the upgrade is already blocked.
 async fn of_server(
     settings: &Settings,
     to: PgVersion,
@@ -205,7 +205,7 @@ async fn of_server(
             )));
         }
     }
-    // From 17 on they come as they are.
+    // From PostgreSQL 17 on, an upgrade keeps subscriptions as they are.
     if !version.at_least(17) {
         let subscriptions = subscriptions::enabled(&session, version).await?;
         if !subscriptions.is_empty() {

@@ -1,4 +1,4 @@
-//! What is left to do when clients are served again.
+//! The steps of an upgrade that run after clients are served again.
 
 use std::num::NonZero;
 
@@ -13,7 +13,7 @@ use super::UpgradeWorker;
 
 const DATABASES: &str =
     "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
-/// Extensions whose new programs come with a newer version of their objects.
+/// Lists the extensions for which the new binaries have a newer version.
 const OUTDATED: &str = "SELECT name::text FROM pg_catalog.pg_available_extensions
     WHERE installed_version <> default_version ORDER BY 1";
 
@@ -44,7 +44,7 @@ async fn update_extensions(settings: &Settings) -> anyhow::Result<()> {
         for extension in &session.query(OUTDATED, &[]).await? {
             let extension: String = extension.get(0);
             let update = format!("ALTER EXTENSION {} UPDATE", quote_identifier(&extension));
-            // One that has no way to the new version does not keep the others from theirs.
+            // An extension without an update path does not stop the others from being updated.
             match session.execute(&update).await {
                 Ok(()) => tracing::info!("{extension} in {database} is updated"),
                 Err(error) => tracing::error!("{update} in {database}: {error}"),
@@ -54,7 +54,7 @@ async fn update_extensions(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Without statistics queries take their time. From 18 on an upgrade takes most of them along.
+/// Collects planner statistics, without which queries are slow. From PostgreSQL 18 on, an upgrade keeps most of them.
 async fn analyze(settings: &Settings) -> anyhow::Result<()> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let version: PgVersion = session.version().await?;

@@ -1,4 +1,4 @@
-//! Indexes that are sorted by other rules than the leader has are built anew, while clients go on.
+//! Rebuilds the indexes that were built with other collation versions than the leader has, while clients are still served.
 
 use tokio::sync::oneshot;
 
@@ -45,7 +45,7 @@ impl UpgradeWorker {
     }
 }
 
-/// Whatever needs it, if anything does.
+/// Rebuilds all indexes with stale collations, if there are any.
 pub(super) async fn rebuild_indexes(settings: &Settings) -> Result<(), RebuildError> {
     let found = collations::survey(settings).await?;
     collations::rebuild(settings, &found).await

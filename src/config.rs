@@ -1,4 +1,4 @@
-//! Settings: where they come from, what they mean, and all their faults at once (spec/configuration.md).
+//! Reads and checks the settings, and reports all their faults at once (spec/configuration.md).
 //!
 //! [`Config::load`] reads files and environment into one typed, checked struct and touches nothing else. Dynamic
 //! configuration (the store's `/config`) is [`dynamic::Dynamic`]; `effective` combines both into what PostgreSQL gets.
@@ -61,10 +61,11 @@ pub const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
 /// Exit status for a configuration that cannot be used (EX_USAGE).
 pub const EXIT_BAD_CONFIGURATION: u8 = 64;
 
-/// Set in our image (docker/Dockerfile). Between the two, not a setting.
+/// An internal variable, not a setting, that Howdah's image sets (docker/Dockerfile).
 pub const IN_CONTAINER: &str = "HOWDAH_CONTAINER";
 
-/// The names of the settings that stand behind the image's name and are the cluster's, with commas. Between the entry point and the member.
+/// An internal variable from the image's entry point to the member. It lists, separated by commas, the cluster-wide PostgreSQL settings that were
+/// given as arguments after the image's name.
 pub const SERVER_OPTIONS: &str = "HOWDAH_SERVER_OPTIONS";
 
 /// Makes the image start a test cluster with that many members, where a CI service cannot be given a command.
@@ -74,7 +75,7 @@ pub const TEST_CLUSTER_DIR: &str = "howdah-cluster";
 /// The file in a test cluster's directory that tells `patronictl` how to reach it.
 pub const TEST_CLUSTER_FILE: &str = "patronictl.yaml";
 
-/// A text that never shows in logs: `Debug` prints `***`.
+/// A text that never appears in logs: `Debug` prints `***`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -143,7 +144,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Everything wrong with the configuration; prints one line each. Exit with [`EXIT_BAD_CONFIGURATION`].
+/// All faults of a configuration, displayed one per line. The caller should exit with [`EXIT_BAD_CONFIGURATION`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Faults(pub Vec<Fault>);
 
@@ -168,7 +169,7 @@ pub struct Config {
     pub scope: String,
     /// Name of this member.
     pub name: MemberName,
-    /// It is that of its container, which nobody has chosen; a container made anew has another.
+    /// Whether `name` is the container's generated host name, which changes when the container is recreated.
     pub is_named_by_container: bool,
     /// Part of the path in the store; see [`Config::base_path`].
     pub namespace: String,
@@ -176,33 +177,33 @@ pub struct Config {
     pub guard: Guard,
     pub log: Log,
     pub restapi: RestApi,
-    /// One address that follows the primary.
+    /// The router, which gives clients one address that follows the primary.
     pub router: Router,
-    /// PgBouncer in front of it.
+    /// PgBouncer, which the router runs.
     pub pooler: Pooler,
-    /// Command line and this agent's own REST client.
+    /// Settings for the command line and for this agent's own REST client.
     pub ctl: Ctl,
     pub postgresql: LocalPostgres,
     /// How a new cluster is made.
     pub bootstrap: Bootstrap,
-    /// Backups and the WAL archive; `None`: no repository is named.
+    /// Backups and the WAL archive, or `None` if no repository is configured.
     pub backup: Option<Backup>,
     /// Hardware or kernel watchdog.
     pub watchdog: Watchdog,
     pub tags: Tags,
     pub citus: Option<Citus>,
-    /// The data need not survive a crash of the machine.
+    /// Whether the data need not survive a crash of the machine.
     pub is_throwaway: bool,
     pub dcs: DcsSection,
-    /// What files and environment say, merged, without defaults.
+    /// The merged settings from files and the environment, without defaults.
     pub local: Raw,
 }
 
-/// A configuration and what it takes to read it again.
+/// A configuration, with the sources that are needed to reload it.
 #[derive(Debug, Clone)]
 pub struct Loaded {
     pub config: Config,
-    /// To be logged once logging runs.
+    /// Warnings, to be logged once logging runs.
     pub warnings: Vec<String>,
     /// Informational messages, to be logged once logging runs.
     pub notes: Vec<String>,
@@ -236,7 +237,7 @@ impl fmt::Debug for Source {
     }
 }
 
-/// What defaults need to know about the host, asked once.
+/// The facts about the host that defaults depend on. They are read once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Host {
     name: Option<String>,
@@ -246,22 +247,22 @@ pub(crate) struct Host {
     /// The user's home, if files can be made there.
     home: Option<String>,
     is_image: bool,
-    /// The locale is the image's own: nobody has chosen one.
+    /// Whether the locale is the image's default rather than the user's choice.
     has_own_locale: bool,
-    /// The name that this member has had in an earlier container.
+    /// The name that this member had in an earlier container.
     first_name: Option<String>,
     /// Megabytes that a server may use.
     memory: Option<u64>,
-    /// The data directory is gone with the container's next start, and what lies beside it is not.
+    /// Whether the data directory is lost at the container's next start while its parent directory is not.
     loses_data: bool,
-    /// Where PostgreSQL would listen by what its own files and variables say.
+    /// Where PostgreSQL would listen according to its own files and variables.
     listen: Option<Listen>,
     /// See [`SERVER_OPTIONS`].
     server_options: Vec<String>,
 }
 
 impl Loaded {
-    /// Whether single variables alone say everything.
+    /// Whether all settings come from individual variables, without a file or `PATRONI_CONFIGURATION`.
     #[must_use]
     pub fn is_from_environment(&self) -> bool {
         let sources = &self.source.sources;
@@ -271,7 +272,7 @@ impl Loaded {
     /// Reads the files again under the same environment (SIGHUP, `POST /reload`).
     ///
     /// # Errors
-    /// All faults; the caller keeps its old configuration.
+    /// Returns all faults if the configuration is invalid. The caller keeps its old configuration.
     pub fn reload(&self) -> Result<Loaded, Faults> {
         let mut loaded = build(self.source.clone(), Vec::new())?;
         // A cluster keeps the superuser that it was made with.
@@ -281,7 +282,7 @@ impl Loaded {
             let superuser = &mut new.postgresql.authentication.superuser;
             superuser.username.clone_from(name);
         }
-        // Generated passwords are in no source; they stay.
+        // Generated passwords are in no source, so keep the old ones.
         if loaded.config.postgresql.generate_passwords {
             let (new, old) = (
                 &mut loaded.config.postgresql.authentication,
@@ -301,8 +302,8 @@ impl Loaded {
 }
 
 impl Config {
-    /// Takes back from the configuration in force what only a restart of the agent changes (spec/configuration.md §3.1, §3.3): the server
-    /// that runs has its own data directory, and the store knows this member by its name. Returns what differed.
+    /// Resets to their values in `in_force` the settings that only a restart of the agent can change (spec/configuration.md §3.1, §3.3). The running
+    /// server cannot change its data directory, and the store knows this member by its name. Returns the keys that differed.
     pub fn keep_for_life(&mut self, in_force: &Config) -> Vec<&'static str> {
         fn keep<T: Clone + PartialEq>(
             kept: &mut Vec<&'static str>,
@@ -386,15 +387,15 @@ impl Config {
     /// variables win over both.
     ///
     /// # Errors
-    /// All faults together.
+    /// Returns all faults together if the configuration is invalid.
     pub fn load(path: Option<&Path>, environment: &dyn Environment) -> Result<Loaded, Faults> {
         Config::load_for(Purpose::Member, path, environment)
     }
 
-    /// As [`Config::load`], for somebody else than a member.
+    /// Like [`Config::load`], but the caller gives the [`Purpose`].
     ///
     /// # Errors
-    /// All faults together.
+    /// Returns all faults together if the configuration is invalid for this purpose.
     pub fn load_for(
         purpose: Purpose,
         path: Option<&Path>,
@@ -429,7 +430,8 @@ impl Config {
         host.loses_data =
             environment.is_in_memory(&data_dir) && !environment.is_in_memory(&parent_of(&data_dir));
         host.first_name = secrets::first_name(&data_dir, environment);
-        // Whoever writes a file says everything there; other images' entry scripts export these variables all the same.
+        // A configuration file is taken to be complete. Ignore the `postgres` image's variables then, because other images' entry scripts export them
+        // regardless.
         let mut official = match path {
             Some(_) => official::Official::default(),
             None => official(&data_dir, environment, &mut faults),
@@ -504,7 +506,7 @@ impl Config {
     }
 }
 
-/// Where the data lies, as far as that is known before any file is read.
+/// The data directory, as far as it is known before any configuration file is read.
 fn data_dir(reading: &env::Reading, host: &Host) -> PathBuf {
     let layers = [Some(&reading.settings), reading.document.as_ref()];
     let mut named = layers
@@ -515,21 +517,21 @@ fn data_dir(reading: &env::Reading, host: &Host) -> PathBuf {
     PathBuf::from(named.unwrap_or(env::DATA_DIR))
 }
 
-/// The directory that holds the data directory, with all that a member keeps beside it. The image `postgres` has two directories between
-/// its volume and the data, of which the upper one is root's.
+/// The directory that holds the data directory and everything that a member keeps beside it. For the layout of the image `postgres` this is the
+/// volume: that image puts the data two levels below it, and the level in between belongs to root.
 pub(crate) fn parent_of(data_dir: &Path) -> PathBuf {
     if env::official_data_dir(data_dir) {
         return PathBuf::from(env::VOLUME);
     }
     match data_dir.parent() {
-        // Only root writes there: the image's volume is the next best place.
+        // Only root can write to `/`, so use the image's volume instead.
         Some(parent) if parent == Path::new("/") => PathBuf::from(env::VOLUME),
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
         _ => PathBuf::from("."),
     }
 }
 
-/// What the variables of the image `postgres` say. They are for a new cluster: no fault in them keeps one that exists from running.
+/// Reads the variables of the image `postgres`. They are meant for a new cluster, so their faults are ignored if the data directory exists.
 fn official(
     data_dir: &Path,
     environment: &dyn Environment,
@@ -549,7 +551,7 @@ fn build(source: Source, mut faults: Vec<Fault>) -> Result<Loaded, Faults> {
     let environment = &source.sources.environment;
     let before = faults.len();
     let layers = layers::merge(&source.sources, &mut faults);
-    // What a text that cannot be read has to say would only seem to be missing.
+    // Stop if a source cannot be read, because its settings would wrongly be reported as missing.
     if faults.len() > before || environment.broken.contains("") {
         return Err(Faults(faults));
     }
@@ -579,7 +581,7 @@ fn build(source: Source, mut faults: Vec<Fault>) -> Result<Loaded, Faults> {
             source,
         }),
         _ => {
-            // Another name may be why one is missing.
+            // Report unknown variables too: a misspelt or foreign name may be why a setting is missing.
             faults.extend(ignored.iter().chain(foreign).cloned());
             Err(Faults(faults))
         }

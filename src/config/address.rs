@@ -1,10 +1,10 @@
-//! `host[:port]` as configurations spell it, and PostgreSQL's `addr[,addr…][:port]`.
+//! Parses addresses: `host[:port]` as written in configurations, and PostgreSQL's `addr[,addr…][:port]`.
 
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-/// A text that is no address.
+/// The error for a text that is not a valid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an address: {reason}")]
 pub struct BadAddress {
@@ -99,8 +99,8 @@ impl FromStr for Listen {
     }
 }
 
-/// Whether a bare IPv6 address ends in a port all the same: `$(POD_IP):5432` is written without brackets, and Patroni takes what comes after
-/// the last colon for the port. What is left must be an address itself, and four decimal digits a port that anybody may use.
+/// Whether an IPv6 address without brackets nevertheless ends in a port. `$(POD_IP):5432` is written without brackets, and Patroni takes what follows
+/// the last colon as the port. That part must be four decimal digits and an unprivileged port, and the rest must be a valid address.
 fn ends_in_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
         let port = port.parse::<u16>().ok().filter(|_| port.len() == 4);
@@ -108,7 +108,7 @@ fn ends_in_port(text: &str) -> bool {
     })
 }
 
-/// Splits the port off the end. A bare IPv6 address has none, as a rule.
+/// Splits the port off the end. An IPv6 address without brackets has none, unless [`ends_in_port`] finds one.
 fn split(text: &str) -> Result<(&str, Option<u16>), BadAddress> {
     let bad = |reason| BadAddress {
         text: text.to_owned(),

@@ -1,5 +1,5 @@
-//! The section `backup`: where backups and WAL go, when backups are made, how long they are kept. In which words pgBackRest is told is
-//! `crate::backup`'s.
+//! The section `backup`: where backups and WAL go, when backups are made, and how long they are kept. `crate::backup` translates this into
+//! pgBackRest's options.
 
 mod schedule;
 
@@ -18,23 +18,23 @@ pub use schedule::Schedule;
 pub struct Backup {
     /// Where backups and archived WAL are stored.
     pub repository: Repository,
-    /// This cluster's part of it.
+    /// This cluster's name in the repository.
     pub stanza: Stanza,
-    /// When a backup is due; `None`: only when somebody asks for one.
+    /// When a backup is due. With `None`, backups are made only on request.
     pub schedule: Option<Schedule>,
-    /// From when on the next one is a full one; `None`: only the first.
+    /// The times after which the next backup is a full one. With `None`, only the first backup is full.
     pub full_schedule: Option<Schedule>,
-    /// Full backups that are kept at least, with all that builds on them.
+    /// The minimum number of full backups to keep, with all backups that depend on them.
     pub keep: u32,
-    /// Every moment of so many days back can be restored.
+    /// The number of past days in which every moment must be restorable.
     pub keep_days: u32,
-    /// Bytes of WAL since the last backup up to which a replica is made of it.
+    /// A replica is created from the last backup only if at most this many bytes of WAL were written since.
     pub replica_wal: u64,
-    /// When a restore is tried; `None`: never.
+    /// When a trial restore is due, or `None` for never.
     pub trial_schedule: Option<Schedule>,
-    /// Who reads the database for a backup.
+    /// Which member reads the database for a backup.
     pub from: Source,
-    /// Where a leader lets the replica in that makes one.
+    /// The port on which the leader's pgBackRest accepts the replica that makes a backup.
     pub port: u16,
 }
 
@@ -47,13 +47,13 @@ pub enum Source {
     Replica,
 }
 
-/// A repository, and what opens it.
+/// A repository, and what is needed to access it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repository {
     pub place: Location,
-    /// Encrypts what lies there.
+    /// The passphrase that encrypts the repository.
     pub passphrase: Option<Secret>,
-    /// The authorities of its server's certificate.
+    /// The CA certificates for verifying the repository's server.
     pub cafile: Option<PathBuf>,
 }
 
@@ -62,36 +62,36 @@ pub struct Repository {
 pub enum Location {
     /// A directory that all members see.
     Directory(PathBuf),
-    /// S3, or what speaks its protocol.
+    /// S3, or a compatible service.
     S3 {
         bucket: String,
-        /// The path in it.
+        /// The path in the bucket.
         path: String,
         region: String,
-        /// `host[:port]`; `None`: Amazon's own.
+        /// `host[:port]`, or `None` for Amazon's own endpoint.
         endpoint: Option<String>,
-        /// Access key and secret key; `None`: the machine's role.
+        /// The access key and the secret key, or `None` to use the machine's role.
         keys: Option<(String, Secret)>,
     },
     Azure {
         container: String,
-        /// The path in it.
+        /// The path in the container.
         path: String,
         account: String,
-        /// Its key; `None`: the machine's identity.
+        /// The account's key, or `None` to use the machine's identity.
         key: Option<Secret>,
     },
     Gcs {
         bucket: String,
-        /// The path in it.
+        /// The path in the bucket.
         path: String,
-        /// The file with the key of a service account; `None`: the machine's account.
+        /// The key file of a service account, or `None` to use the machine's account.
         key_file: Option<PathBuf>,
     },
 }
 
 impl fmt::Display for Location {
-    /// As it is configured.
+    /// Formats the location as it is written in the configuration.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Location::Directory(path) => write!(f, "{}", path.display()),
@@ -104,7 +104,8 @@ impl fmt::Display for Location {
     }
 }
 
-/// The name of one cluster in a repository: letters, digits and `-._+`, and the name of neither a section nor a directory of others.
+/// The name of one cluster in a repository. It consists of letters, digits and `-._+`, and cannot be mistaken for a section of pgBackRest's
+/// configuration or for another directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stanza(String);
 
@@ -114,8 +115,8 @@ impl Stanza {
         &self.0
     }
 
-    /// The name that follows from that of a cluster, which may be any text. What a stanza cannot have becomes `+` and its number. The
-    /// groups of a Citus cluster are clusters of their own.
+    /// Derives the stanza from a cluster's name, which may be any text. A byte that a stanza cannot contain becomes `+` and its hexadecimal value.
+    /// Each group of a Citus cluster gets its own stanza.
     #[must_use]
     pub fn of_cluster(scope: &str, group: Option<u32>) -> Stanza {
         let scope = match group {
@@ -135,7 +136,7 @@ impl Stanza {
     }
 }
 
-/// A section of pgBackRest's configuration, an option on its command line, or a directory that is there already.
+/// Whether the name could be mistaken for a section of pgBackRest's configuration, a command-line option, or a directory such as `..`.
 fn is_taken(name: &str) -> bool {
     name.starts_with(['-', '.']) || name.starts_with("global")
 }
@@ -158,7 +159,7 @@ impl FromStr for Stanza {
 /// pgBackRest's default port.
 const PORT: u16 = 8432;
 
-/// Reads the section; `None`: no repository is named, so there are no backups.
+/// Reads the section `backup`. Returns `None` if no repository is configured, which turns backups off.
 pub(super) fn section(
     reader: &mut Reader<'_>,
     cluster: (&str, Option<u32>),
@@ -233,7 +234,7 @@ fn schedule(reader: &mut Reader<'_>, key: &str) -> Option<Schedule> {
     }
 }
 
-/// The repository that this key names, with what the section `backup` says of its server.
+/// Reads the repository that `key` names, with the connection settings from the section `backup`.
 pub(super) fn repository(
     reader: &mut Reader<'_>,
     key: &str,
@@ -312,7 +313,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Location> {
     None
 }
 
-/// One line, as everything that goes into pgBackRest's configuration has to be.
+/// Reads a text that must be one line without control characters, like everything that goes into pgBackRest's configuration.
 pub(super) fn plain(reader: &mut Reader<'_>, key: &str) -> Option<String> {
     let text = reader.text(key)?;
     if text.contains(char::is_control) {
@@ -358,7 +359,7 @@ mod tests {
                 .unwrap()
                 .next_after(&at("2026-03-04T12:00:00+01:00"))
         };
-        // A Wednesday; the night after it, and the Sunday.
+        // The start is a Wednesday. The next backup is due the following night, and the next full one on Sunday.
         assert_eq!(next(backup.schedule), Some(at("2026-03-05T01:00:00+01:00")));
         assert_eq!(
             next(backup.full_schedule),

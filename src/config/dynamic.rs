@@ -1,7 +1,7 @@
 //! Dynamic configuration: the store's `/config` as a typed value (spec/configuration.md §4).
 //!
-//! Pure. Lenient where Patroni is: what cannot be read falls to its default with a warning, except the few things that make
-//! a whole document unacceptable, after which the previous one stays in force.
+//! Pure, and lenient where Patroni is: an unreadable value falls back to its default with a warning. A few faults make the whole document
+//! unacceptable, and the previous one then stays in force.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub const LOCAL_ONLY: [&str; 7] = [
     "authentication",
 ];
 
-/// Parameters of PostgreSQL that the cluster controls, and no node of its own accord (§5.1).
+/// PostgreSQL parameters that the cluster controls, and that a node cannot set by itself (§5.1).
 pub const CONTROLLED_PARAMETERS: [&str; 15] = [
     "listen_addresses",
     "port",
@@ -40,12 +40,12 @@ pub const CONTROLLED_PARAMETERS: [&str; 15] = [
     "wal_log_hints",
 ];
 
-/// The key of a permanent slot that says who has made it, and what it says of one that a user has made.
+/// The key of a permanent slot that records who made it.
 pub const MADE_BY: &str = "made_by";
-/// See [`MADE_BY`].
+/// The value of [`MADE_BY`] for a slot that a user made.
 pub const USER: &str = "user";
 
-/// The keys under which a document may have its permanent slots; the first that has any counts.
+/// The keys under which a document may list its permanent slots. The first one that is not empty counts.
 pub const SLOTS: [&str; 3] = ["permanent_replication_slots", "permanent_slots", "slots"];
 
 /// Why a document is not accepted.
@@ -72,7 +72,7 @@ pub enum ClusterType {
     Standby,
 }
 
-/// What kind of slot.
+/// Whether a slot is physical or logical.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotKind {
     Physical,
@@ -82,13 +82,13 @@ pub enum SlotKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PermanentSlot {
     pub kind: SlotKind,
-    /// Only on this type of cluster.
+    /// Restricts the slot to this type of cluster.
     pub cluster_type: Option<ClusterType>,
-    /// A user has made it on the primary, and may drop it there: it is permanent as long as the primary has it.
+    /// Whether a user made the slot on the primary. The user may drop it there, and it is permanent only as long as the primary has it.
     pub is_of_user: bool,
 }
 
-/// Slots left alone: all given properties must match.
+/// A pattern for slots that the agent leaves alone. All given properties must match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IgnoreSlot {
     pub name: Option<String>,
@@ -100,11 +100,11 @@ pub struct IgnoreSlot {
 /// `standby_cluster`, when it makes this a standby cluster: at least one of host, port, restore_command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StandbyCluster {
-    /// May be a comma-separated list.
+    /// The source's host, or a comma-separated list of hosts.
     pub host: Option<String>,
-    /// May be a comma-separated list too.
+    /// The source's port, or a comma-separated list of ports.
     pub port: Option<String>,
-    /// Already in the form of a slot name; `None` = no slot.
+    /// The slot on the source, already converted to a valid slot name, or `None` for no slot.
     pub primary_slot_name: Option<String>,
     /// Methods of creating the standby leader.
     pub create_replica_methods: Vec<String>,
@@ -119,62 +119,62 @@ pub struct StandbyCluster {
 pub struct Dynamic {
     /// Lease of the leader key.
     pub ttl: Duration,
-    /// Between turns when nothing happens.
+    /// The time between turns when nothing happens.
     pub loop_wait: Duration,
     /// How long an operation on the store may be retried.
     pub retry_timeout: Duration,
     /// How far a replica may lag and still be promoted, in bytes.
     pub maximum_lag_on_failover: u64,
-    /// Bytes; `None` = lagging synchronous standbys are kept.
+    /// The lag in bytes above which a synchronous standby is replaced. With `None`, lagging synchronous standbys are kept.
     pub maximum_lag_on_syncnode: Option<u64>,
-    /// Entries kept in the history; 0 = all.
+    /// How many entries the history keeps, or 0 for all.
     pub max_timelines_history: usize,
     /// Refuse candidates behind the cluster's timeline.
     pub check_timeline: bool,
     /// How long a failed primary may recover; zero = fail over at once.
     pub primary_start_timeout: Duration,
-    /// Limit of a primary's stop in synchronous mode; `None` = none.
+    /// The time limit for a primary's stop in synchronous mode, or `None` for no limit.
     pub primary_stop_timeout: Option<Duration>,
-    /// How long clients may take to end their transactions before a planned stop; zero = none (new beyond Patroni).
+    /// How long clients may take to end their transactions before a planned stop, or zero for no wait. Not in Patroni.
     pub drain_timeout: Duration,
-    /// A running primary that answers no query for so long has failed; zero = never (new beyond Patroni).
+    /// A running primary that answers no query for this long has failed. Zero turns the check off. Not in Patroni.
     pub primary_answer_timeout: Duration,
-    /// A disk on which nothing can be written for so long has failed; `None` = never (new beyond Patroni).
+    /// A disk that accepts no write for this long has failed. `None` turns the check off. Not in Patroni.
     pub disk_timeout: Option<Duration>,
-    /// A member that could not serve is no candidate while another can (new beyond Patroni).
+    /// Whether a member that could not serve as leader is passed over while another member can. Not in Patroni.
     pub candidate_checks: bool,
-    /// Bytes that must be free for data and WAL for that; zero = any (new beyond Patroni).
+    /// The bytes that must be free for data and WAL to pass `candidate_checks`, or zero for no minimum. Not in Patroni.
     pub candidate_free_space: u64,
-    /// The race waits this long while WAL still advances.
+    /// How long the race for the leader key waits while WAL still advances.
     pub primary_race_backoff: Duration,
     pub failsafe_mode: bool,
-    /// A leader that hears neither the store nor any member lets its commits wait. Howdah's own.
+    /// Whether a leader that reaches neither the store nor any member holds its commits. Not in Patroni.
     pub isolation_hold: bool,
-    /// In the synchronous modes a leader that is gone or silent is replaced before its lease ends. Howdah's own.
+    /// Whether a leader that is gone or silent is replaced before its lease ends, in the synchronous modes. Not in Patroni.
     pub fast_failover: bool,
-    /// How long the leader may be silent.
+    /// How long the leader may be silent before a fast failover.
     pub fast_failover_timeout: Duration,
-    /// How long the leader may be silent in the asynchronous mode; `None`: until its lease ends. Howdah's own.
+    /// How long the leader may be silent in the asynchronous mode, or `None` to wait until its lease ends. Not in Patroni.
     pub silence_failover_timeout: Option<Duration>,
     /// Maintenance mode.
     pub pause: bool,
-    /// `Off` in a standby cluster, whatever is asked for.
+    /// The synchronous mode. Always `Off` in a standby cluster, whatever the document says.
     pub synchronous_mode: SynchronousMode,
     pub synchronous_mode_strict: bool,
-    /// At least 1 if strict.
+    /// The number of synchronous standbys. At least 1 in strict mode.
     pub synchronous_node_count: u32,
     /// How long a lost member's slot is kept; zero = not at all.
     pub member_slots_ttl: Duration,
     /// Permanent slots by name.
     pub slots: BTreeMap<String, PermanentSlot>,
-    /// Slots left alone.
+    /// Patterns for slots that the agent leaves alone.
     pub ignore_slots: Vec<IgnoreSlot>,
-    /// Slots that users make on the primary stay. `None`: as the member's own configuration has it (new beyond Patroni).
+    /// Whether slots that users make on the primary are kept. With `None`, the member's own configuration decides. Not in Patroni.
     pub keep_user_slots: Option<bool>,
     pub standby_cluster: Option<StandbyCluster>,
     /// Section `postgresql`, raw; `effective` reads it.
     pub postgresql: Map<String, Value>,
-    /// The whole accepted document, timeouts adjusted: what is cached, published again and shown.
+    /// The whole accepted document, with its timeouts adjusted. This is what is cached, published again and shown.
     pub document: Map<String, Value>,
 }
 
@@ -217,19 +217,19 @@ impl Default for Dynamic {
     }
 }
 
-/// Two WAL segments of the usual size: with less PostgreSQL is about to stop by itself.
+/// The default of `candidate_free_space`: two WAL segments of the usual size. With less, PostgreSQL is about to stop by itself.
 const FREE_SPACE: u64 = 32 << 20;
 
-/// How long a disk may take nothing. Volumes in a cloud stall for some seconds now and then.
+/// The default of `disk_timeout`. Cloud volumes occasionally stall for several seconds.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a silent leader is tolerated, and the least that is more than a beat that was missed.
+/// The default of `fast_failover_timeout`. Its minimum, [`SHORTEST_SILENCE`], is just long enough to tolerate one missed heartbeat.
 const SILENCE: Duration = Duration::from_millis(1200);
 const SHORTEST_SILENCE: Duration = Duration::from_millis(700);
 
 const DEFAULT_TTL_SECONDS: i64 = crate::lease::DEFAULT_TTL.as_secs().cast_signed();
 
-/// Timings with default and smallest value. Patroni: the smallest values are 20, 1 and 3.
+/// The timing settings, each with its default and its minimum. Patroni's minimums are 1 for `loop_wait`, 3 for `retry_timeout` and 20 for `ttl`.
 const TIMINGS: [(&str, i64, i64); 3] = [
     ("loop_wait", 10, 1),
     ("retry_timeout", 10, 1),
@@ -240,7 +240,7 @@ impl Dynamic {
     /// Reads a document; returns it with warnings.
     ///
     /// # Errors
-    /// A timing that is no integer, or a section of the wrong shape: keep the previous configuration.
+    /// Fails if a timing is not an integer or a section has the wrong shape. The caller keeps the previous configuration.
     pub fn read(document: &Map<String, Value>) -> Result<(Dynamic, Vec<String>), Unacceptable> {
         if let Some((key, reason)) = check(document).into_iter().next() {
             return Err(Unacceptable(format!("{key} {reason}")));
@@ -330,7 +330,7 @@ impl Dynamic {
     }
 }
 
-/// What makes a document unacceptable: (key, reason).
+/// Lists the faults that make a document unacceptable, as (key, reason).
 pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for (key, _, _) in TIMINGS {
@@ -368,8 +368,8 @@ pub(crate) fn check(document: &Map<String, Value>) -> Vec<(String, String)> {
     found
 }
 
-/// Completes the initial configuration with explicit timings, so that all agents of the cluster agree on them. With a `ttl`
-/// alone the others follow from it.
+/// Completes the initial configuration with explicit timings, so that all agents of the cluster agree on them. If only `ttl` is given, the others are
+/// derived from it.
 pub(crate) fn fill_timings(document: &mut Map<String, Value>) {
     let ttl = document
         .get("ttl")
@@ -390,7 +390,7 @@ pub(crate) fn fill_timings(document: &mut Map<String, Value>) {
     }
 }
 
-/// Raises what is too small and restores `loop_wait + 2*retry_timeout <= ttl` (§4.2).
+/// Raises timings that are below their minimum, and restores `loop_wait + 2*retry_timeout <= ttl` (§4.2).
 fn adjust_timings(document: &mut Map<String, Value>, warnings: &mut Vec<String>) {
     let mut values = [0; 3];
     for (slot, (key, preset, least)) in values.iter_mut().zip(TIMINGS) {
@@ -424,7 +424,7 @@ fn adjust_timings(document: &mut Map<String, Value>, warnings: &mut Vec<String>)
     }
 }
 
-/// Reads single keys; what is unreadable falls to the default with a warning.
+/// Reads single keys. An unreadable value falls back to the default with a warning.
 struct Lenient<'a> {
     document: &'a Map<String, Value>,
     warnings: Vec<String>,
@@ -463,7 +463,7 @@ impl<'a> Lenient<'a> {
         self.seconds(key, preset)
     }
 
-    /// A "mode": anything unreadable is off (§1.2).
+    /// Reads a "mode", which is off if its value is unreadable (§1.2).
     fn boolean(&mut self, key: &str) -> bool {
         self.boolean_or(key, false)
     }
@@ -511,7 +511,7 @@ impl<'a> Lenient<'a> {
         Some(wanted.max(least))
     }
 
-    /// Seconds; 0 or off: for ever.
+    /// Reads `disk_timeout`, in seconds. Returns `None`, meaning no limit, for 0 or `off`.
     fn disk_timeout(&mut self) -> Option<Duration> {
         let given = self.get("disk_timeout");
         let word = given.filter(|given| value::parse_int(given, None).is_none());

@@ -1,7 +1,6 @@
-//! The only reader of the environment: `PATRONI_*` by the table of `variables`, and what the host says about itself.
+//! The only reader of the environment. It reads `PATRONI_*` according to the table in `variables`, and facts about the host.
 //!
-//! Reads everything, then reports all faults together. Never changes the environment: children are started with
-//! what [`inherited`] leaves of it.
+//! Reads everything, then reports all faults together. Never changes the environment: child processes get the part of it that [`inherited`] returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -15,23 +14,23 @@ use super::store_table::STORE_SECTIONS;
 use super::variables::{self, Kind, PARAMETER_PREFIX, Variable};
 use super::{Fault, foreign, names, text, value, yaml};
 
-/// What configuration may ask of its surroundings; tests use [`FakeEnvironment`].
+/// The configuration's access to variables, files and facts about the host. Tests use [`FakeEnvironment`].
 pub trait Environment {
-    /// All variables of the process; U+FFFD stands for what is no text.
+    /// All variables of the process. Invalid UTF-8 is replaced with U+FFFD.
     fn variables(&self) -> BTreeMap<String, String>;
-    /// What a file holds.
+    /// The contents of a file.
     ///
     /// # Errors
-    /// As the file system says.
+    /// Fails if the file cannot be read.
     fn bytes(&self, path: &Path) -> std::io::Result<Vec<u8>>;
     /// The text of a file.
     ///
     /// # Errors
-    /// As the file system says, or it is no text.
+    /// Fails if the file cannot be read or is not text.
     fn read(&self, path: &Path) -> std::io::Result<String> {
         text::decode(self.bytes(path)?)
     }
-    /// Whether what is written there is gone with the container's next start.
+    /// Whether this path is on an in-memory file system, whose contents are lost at the container's next start.
     fn is_in_memory(&self, _path: &Path) -> bool {
         false
     }
@@ -48,17 +47,18 @@ pub trait Environment {
 
 /// The image's volume.
 pub(super) const VOLUME: &str = "/var/lib/postgresql";
-/// Where the data lies if nobody says so.
+/// The default data directory.
 pub(super) const DATA_DIR: &str = "/var/lib/postgresql/data";
 
-/// Whether this is where the image `postgres` has its data from PostgreSQL 18 on.
+/// Whether this is the data directory that the image `postgres` uses from PostgreSQL 18 on.
 pub(super) fn official_data_dir(path: &Path) -> bool {
     let below = path.strip_prefix(VOLUME).ok().and_then(Path::to_str);
     let major = below.and_then(|below| below.strip_suffix("/docker"));
     major.is_some_and(|major| major.parse::<u32>().is_ok())
 }
 
-/// `PGDATA`. Where that is the image's own, and there is none of its data, a volume or mount of the image `postgres` counts.
+/// The value of `PGDATA`. If that is the default of Howdah's image and holds no data, returns the data directory of the image `postgres` instead, if
+/// a volume or mount provides one.
 #[must_use]
 pub fn pgdata(environment: &dyn Environment) -> Option<String> {
     let mut variables = environment.variables();
@@ -93,7 +93,7 @@ impl Environment for ProcessEnvironment {
     }
 
     fn is_in_memory(&self, path: &Path) -> bool {
-        // The kernel's number for a tmpfs.
+        // 0x01021994 is the kernel's `TMPFS_MAGIC`.
         let nearest = path
             .ancestors()
             .find_map(|path| rustix::fs::statfs(path).ok());
@@ -126,7 +126,7 @@ impl Environment for ProcessEnvironment {
             })
             .unwrap_or_default();
         found.sort_by_key(|ip| !ip.is_ipv4());
-        // The address a packet to elsewhere would leave from; nothing is sent.
+        // Fall back to the source address of an outgoing packet. Nothing is sent.
         found.into_iter().next().or_else(|| {
             let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
             socket.connect(("10.255.255.255", 9)).ok()?;
@@ -139,7 +139,7 @@ impl Environment for ProcessEnvironment {
     }
 }
 
-/// Where this host has PostgreSQL's server.
+/// The directories on this host that contain the `postgres` binary.
 pub(crate) fn postgres_dirs() -> Vec<PathBuf> {
     let packaged = ["/usr/lib/postgresql", "/usr"]
         .into_iter()
@@ -173,7 +173,7 @@ fn programs(path: Vec<PathBuf>, versions: &Path) -> Option<PathBuf> {
 #[derive(Debug, Clone, Default)]
 pub struct FakeEnvironment {
     pub variables: BTreeMap<String, String>,
-    /// Files besides those of the file system.
+    /// The contents of the files that this environment has, by path.
     pub files: BTreeMap<PathBuf, String>,
     /// The host's name, if it matters.
     pub host: Option<String>,
@@ -217,7 +217,7 @@ impl Environment for FakeEnvironment {
     }
 }
 
-/// What libpq reads, from PostgreSQL 13 to 18: its connection options, the settings of a session, and where it looks for files.
+/// The variables that libpq reads, from PostgreSQL 13 to 18: connection options, session settings and file locations.
 const LIBPQ: [&str; 44] = [
     "PGAPPNAME",
     "PGCHANNELBINDING",
@@ -271,23 +271,23 @@ pub fn is_for_libpq(name: &OsStr) -> bool {
     LIBPQ.iter().any(|known| name == *known)
 }
 
-/// Of those, defaults of the server's own settings.
+/// The variables in [`LIBPQ`] that are also defaults for the server's own settings.
 const DEFAULTS_OF_SERVER: [&str; 2] = ["PGCLIENTENCODING", "PGDATESTYLE"];
 
-/// Whose program is started: it decides what of this process's environment the program inherits. The agent's own settings never are.
+/// The kind of a child process, which decides what it inherits of the environment. No child inherits the agent's own settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildKind {
-    /// A command of the user's: everything else. A callback that moves a label or an address finds Kubernetes' API by it, and what connects to
-    /// a server finds libpq's variables.
+    /// A user's command, which inherits everything but the agent's settings. A callback that moves a label or an address needs Kubernetes' variables,
+    /// and a command that connects to a server needs libpq's.
     User,
-    /// A tool that the agent needs: how it connects is the agent's to say, not libpq's variables.
+    /// A tool that the agent runs. It does not inherit libpq's variables, because the agent decides how it connects.
     Tool,
-    /// The server and the commands that it would run: no `KUBERNETES_*` either (spec/configuration.md §2.2). Its standby connection reads
-    /// libpq's variables before the password file.
+    /// The server and the commands that it would run. They do not inherit `KUBERNETES_*` (spec/configuration.md §2.2), nor libpq's connection
+    /// variables, which a standby's connection would prefer to the password file.
     Server,
 }
 
-/// What a program inherits, with `PG_MALLOC_ARENA_MAX` under the name that the C library knows.
+/// The variables that a child process inherits. `PG_MALLOC_ARENA_MAX` is renamed to `MALLOC_ARENA_MAX`, which the C library reads.
 #[must_use]
 pub fn inherited(child_kind: ChildKind) -> Vec<(OsString, OsString)> {
     left_to(child_kind, std::env::vars_os())
@@ -330,24 +330,24 @@ pub(crate) fn search_path() -> Vec<PathBuf> {
         .unwrap_or_default()
 }
 
-/// What the `PATRONI_*` variables say.
+/// The result of reading the `PATRONI_*` variables.
 #[derive(Clone, Default)]
 pub(crate) struct Reading {
     /// `PATRONI_CONFIGURATION`, parsed.
     pub document: Option<Map<String, Value>>,
-    /// Everything else, as a configuration.
+    /// The settings from all variables other than `PATRONI_CONFIGURATION`.
     pub settings: Map<String, Value>,
     /// Which variable set which key.
     pub origins: BTreeMap<String, String>,
-    /// Keys whose variables cannot be understood, which is a fault already; the empty one stands for all.
+    /// The keys whose variables are invalid and already reported as faults. The empty key stands for all keys.
     pub broken: BTreeSet<String>,
-    /// What is odd about variables that count.
+    /// Warnings about variables that are in use.
     pub warnings: Vec<String>,
-    /// Unknown variables: a warning, or beside other faults what may be their cause.
+    /// Unknown variables. They are warnings, but are listed with the faults if there are any, because they may be the cause.
     pub ignored: Vec<Fault>,
     /// Variables of other images.
     pub foreign: Vec<Fault>,
-    /// An unknown variable of a store: none may be chosen by default then.
+    /// An unknown variable that seems meant for a store. If there is one, no store is chosen by default.
     pub misspelt_store: Option<String>,
 }
 
@@ -369,7 +369,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Re
                 continue;
             }
         };
-        // An alias stands behind the right name, which the table has first.
+        // The proper name takes precedence over an alias, and comes first in the table.
         if row.alias.is_some() && reading.origins.contains_key(&row.key) {
             continue;
         }
@@ -428,7 +428,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Re
     reading
 }
 
-/// Takes a variable, or the file that it names, out of the environment: its name and its text.
+/// Removes a variable and its `_FILE` form from `given`. Returns the name that was used, and the value.
 fn take(
     row: &Variable,
     given: &mut BTreeMap<String, String>,
@@ -442,13 +442,13 @@ fn take(
     text_of(&row.name, plain, file, environment)
 }
 
-/// A file's text without the end of its last line.
+/// A file's text without its final line ending.
 pub(super) fn line_of(text: &str) -> &str {
     let line = text.strip_suffix('\n').unwrap_or(text);
     line.strip_suffix('\r').unwrap_or(line)
 }
 
-/// What a variable says by itself or through the file of its `_FILE` form: under which name, and the text.
+/// A variable's value, given directly or in the file that its `_FILE` form names. Returns the name that was used, and the value.
 pub(super) fn text_of(
     name: &str,
     plain: Option<String>,
@@ -479,10 +479,10 @@ pub(super) fn text_of(
     Ok(Some((name, text)))
 }
 
-/// What an environment file makes of `NAME="value"`.
+/// The hint for `NAME="value"` in an environment file, which keeps the quotes.
 const QUOTED: &str = "the quotes are part of the value; remove them where it is set (docker's --env-file takes lines as they are)";
 
-/// Whether a text stands in quotes as a whole.
+/// Whether the whole text is enclosed in one pair of quotes.
 fn in_quotes(text: &str) -> bool {
     ['"', '\''].iter().any(|quote| {
         let inner = text
@@ -496,7 +496,7 @@ fn is_setting(name: &str, text: &str) -> bool {
     name.starts_with("PATRONI_") && !text.is_empty() && !is_service_link(name, text)
 }
 
-/// A fault in a secret must not repeat the text.
+/// Removes the quoted value from a fault's reason, so that a secret is not shown.
 fn hide(reason: &str) -> String {
     reason
         .split('"')
@@ -572,7 +572,7 @@ fn parse(kind: Kind, text: &str) -> Result<Value, String> {
     }
 }
 
-/// A map, of which the braces may be left out.
+/// Parses a YAML map whose braces may be left out.
 pub(crate) fn dict(text: &str) -> Result<Value, String> {
     let trimmed = text.trim();
     let wrapped = if trimmed.starts_with('{') {
@@ -588,7 +588,7 @@ pub(crate) fn dict(text: &str) -> Result<Value, String> {
     }
 }
 
-/// `%(word)`.
+/// Whether the text contains a placeholder of the form `%(word)`.
 fn has_placeholder(text: &str) -> bool {
     text.split("%(").skip(1).any(|rest| {
         rest.find(')').is_some_and(|end| {
@@ -617,7 +617,7 @@ fn list(trimmed: &str) -> Result<Value, String> {
     }
 }
 
-/// The map at a dotted path, made where it is missing.
+/// The map at a dotted path, which is created if it is missing.
 fn at<'a>(map: &'a mut Map<String, Value>, path: &str) -> &'a mut Map<String, Value> {
     let mut map = map;
     for part in path.split('.') {
@@ -633,7 +633,7 @@ fn at<'a>(map: &'a mut Map<String, Value>, path: &str) -> &'a mut Map<String, Va
     map
 }
 
-/// Sets one key; a map laid on a map keeps what single variables have set before.
+/// Sets one key. A map is merged into an existing map, which keeps what single variables have set before.
 fn set(settings: &mut Map<String, Value>, key: &str, value: Value) {
     let (map, last) = match key.rsplit_once('.') {
         Some((parent, last)) => (at(settings, parent), last),
@@ -672,7 +672,7 @@ fn unknown(name: &str, reading: &mut Reading) {
     reading.ignored.push(Fault::new(name, reason));
 }
 
-/// What Kubernetes and old Docker links export for a service called `patroni…`; `PATRONI_ETCD_PORT=tcp://…` among it.
+/// Whether Kubernetes or an old Docker link exported this variable for a service called `patroni…`, such as `PATRONI_ETCD_PORT=tcp://…`.
 fn is_service_link(name: &str, text: &str) -> bool {
     let has_numbered_port = ["_TCP", "_UDP"].iter().any(|protocol| {
         name.find(protocol).is_some_and(|end| {
@@ -810,7 +810,7 @@ mod tests {
             ("PATRONI_SUPERUSER_PASSWORD_FILE", "/run/secrets/absent"),
             ("PATRONI_RAFT_PASSWORD_FILE", "/run/secrets/r"),
             ("PATRONI_RAFT_PASSWORD", "x"),
-            // A URL may hold one.
+            // A URL may contain a secret.
             ("PATRONI_ETCD3_URL_FILE", "/run/secrets/url"),
         ]);
         environment
@@ -851,7 +851,7 @@ mod tests {
             ("PATRONI_SUPERUSER_PASSWORD", "'secret'"),
             ("PATRONI_ETCD3_HOSTS", "\"h1:2379,h2:2379\""),
             ("PATRONI_KUBERNETES_LABELS", "'{app: orders}'"),
-            // Items in quotes of YAML, and quotes that are no pair.
+            // No warning for list items in YAML quotes, or for an unpaired quote.
             ("PATRONI_RAFT_PARTNER_ADDRS", "'h1:2222','h2:2222'"),
             ("PATRONI_CONSUL_CHECKS", "'a'"),
             ("PATRONI_REPLICATION_PASSWORD", "'tis"),
@@ -930,7 +930,7 @@ mod tests {
         );
     }
 
-    /// A host may have several versions, and says by its `PATH` which one is meant, as to Patroni.
+    /// A host may have several versions installed. As with Patroni, `PATH` selects one.
     #[test]
     fn the_path_chooses_the_version_before_its_number() {
         let root = tempfile::tempdir().unwrap();
@@ -948,7 +948,7 @@ mod tests {
         assert_eq!(found(&["18"]), directory("17"));
     }
 
-    /// A volume that the image `postgres` has filled, or a mount where it has its data.
+    /// The data directory of the image `postgres` is found in a volume that the image has filled, or in a mount at that path.
     #[test]
     fn the_official_data_directory_is_found() {
         let variables = [

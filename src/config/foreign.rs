@@ -1,4 +1,4 @@
-//! Variables by which other images are configured, and what stands for them here.
+//! The variables that configure other images, and their equivalents in Howdah.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use super::Fault;
 
 const SPILO: &str = "Spilo";
 
-/// Their name, whose it is, ours.
+/// Each row has the foreign variable, the image that uses it, and Howdah's equivalent.
 const NAMES: [(&str, &str, &str); 15] = [
     ("SCOPE", SPILO, "PATRONI_SCOPE"),
     ("SPILO_CONFIGURATION", SPILO, "PATRONI_CONFIGURATION"),
@@ -25,7 +25,7 @@ const NAMES: [(&str, &str, &str); 15] = [
     ("KUBERNETES_LABELS", SPILO, "PATRONI_KUBERNETES_LABELS"),
 ];
 
-/// What is said in another image's words alone.
+/// Finds the variables of other images that are set while Howdah's equivalent is not.
 pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
     let is_set = |name: &str| variables.get(name).is_some_and(|text| !text.is_empty());
     let told = NAMES.iter().filter(|(theirs, _, ours)| {

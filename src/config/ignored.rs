@@ -1,8 +1,8 @@
-//! Keys that have no effect where they stand, and would be ignored without a word: `synchronus_mode: true` leaves the mode off, and so
-//! does `synchronous_mode: true` in the section `postgresql`.
+//! Finds keys that have no effect where they are, and would otherwise be ignored silently. For example, `synchronus_mode: true` leaves the mode off,
+//! and so does `synchronous_mode: true` in the section `postgresql`.
 //!
-//! Told is a name that is made of the words of a known one, and a known one in another place. Sections may hold names of the user's own
-//! choosing, and maps of such names (labels) are not looked into.
+//! Two things are reported: a name that is made of the words of a known name, and a known name in the wrong place. Sections may also hold names that
+//! the user chose, and maps of such names (labels) are not searched.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -13,7 +13,7 @@ use super::dynamic::{CONTROLLED_PARAMETERS, LOCAL_ONLY};
 use super::layers::Layers;
 use super::{names, variables};
 
-/// Where the dynamic configuration stands in a file.
+/// The key of the dynamic configuration in a configuration file.
 const DYNAMIC: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
@@ -41,10 +41,10 @@ const OTHERS: [&str; 21] = [
     "postgresql.create_replica_method",
 ];
 
-/// Keys whose value names sections beside them.
+/// Keys whose value names sibling sections.
 const NAMING: [&str; 3] = ["create_replica_methods", "create_replica_method", "method"];
 
-/// What of the local configuration has no effect, by file or variable.
+/// Warnings about keys of the local configuration that have no effect. Each names the file or variable that set the key.
 pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
     let mut found = Vec::new();
     search(&layers.local, "", &mut found);
@@ -55,7 +55,7 @@ pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
     found.into_iter().map(tell).collect()
 }
 
-/// What of the store's `/config` has no effect.
+/// Warnings about keys of the store's `/config` that have no effect.
 #[must_use]
 pub fn of_dynamic(document: &Map<String, Value>) -> Vec<String> {
     let mut found = Vec::new();
@@ -64,7 +64,7 @@ pub fn of_dynamic(document: &Map<String, Value>) -> Vec<String> {
     found.into_iter().map(tell).collect()
 }
 
-/// Every key that there is, with its sections.
+/// All known dotted keys, and the sections that contain them.
 fn known() -> &'static BTreeSet<String> {
     static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         let by_role = ["parameters", "pg_hba", "pg_ident"]
@@ -93,7 +93,7 @@ fn known() -> &'static BTreeSet<String> {
     &KNOWN
 }
 
-/// The names of a section; empty for a map of free names, and for what is no section.
+/// The known names in a section. Empty for a map of free names, and for a key that is not a section.
 fn names_in(section: &str) -> Vec<&'static str> {
     let inside = |key: &'static String| match section {
         "" => Some(key.as_str()),
@@ -105,7 +105,7 @@ fn names_in(section: &str) -> Vec<&'static str> {
         .collect()
 }
 
-/// Finds (dotted key, why it has no effect).
+/// Adds each key below `section` that has no effect to `found`, as (dotted key, reason).
 fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, String)>) {
     let names = names_in(section);
     let is_parameters = section.ends_with("postgresql.parameters");
@@ -152,12 +152,13 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
     }
 }
 
-/// All members must agree on some parameters, and others follow from settings.
+/// Why this PostgreSQL parameter has no effect here, if it has none. Some parameters must be the same on all members, and others are derived from
+/// Howdah's settings.
 fn parameter(name: &str, is_dynamic: bool) -> Option<String> {
     let place = match name.to_ascii_lowercase().as_str() {
         "port" | "listen_addresses" => "`postgresql.listen`",
         "cluster_name" => "`scope`",
-        // It is always on.
+        // `hot_standby` is always on.
         "hot_standby" => return None,
         other if !is_dynamic && CONTROLLED_PARAMETERS.contains(&other) => CLUSTER,
         _ => return None,
@@ -169,7 +170,7 @@ const CLUSTER: &str = "the cluster's configuration (`bootstrap.dcs` for a new cl
 const OUTSIDE: &str = "the cluster's configuration itself, outside of its section `postgresql`";
 const NODE: &str = "each node's own configuration";
 
-/// Where a name belongs that its section does not know.
+/// Where a name belongs, if it is known elsewhere but not in this section.
 fn elsewhere(section: &str, name: &str) -> Option<String> {
     let dynamic = |section: &str| names_in(&format!("{DYNAMIC}{section}")).contains(&name);
     let place = match section {

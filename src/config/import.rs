@@ -1,4 +1,4 @@
-//! The section `import`: of which running server a new cluster is made.
+//! The section `import`: the running server from which a new cluster is copied.
 
 use std::fmt;
 
@@ -6,31 +6,31 @@ use super::Secret;
 use super::reader::Reader;
 use crate::percent;
 
-/// Most connections at once that a copy may take: one for a table each.
+/// The maximum number of parallel connections for an import. Each copies one table.
 const MOST_JOBS: i64 = 64;
 
-/// Whose databases a new cluster begins with.
+/// The source of the databases with which a new cluster begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import {
     /// The server to import from.
     pub from: Address,
-    /// These databases of it; none: all.
+    /// The databases to import, or empty for all.
     pub databases: Vec<String>,
-    /// So many connections at once; `None`: as many as there are processors.
+    /// The number of parallel connections, or `None` for one per processor.
     pub jobs: Option<u16>,
 }
 
-/// A server as libpq's URI names it. `Display` shows where it is, without anybody's name.
+/// A server, given as a libpq URI. `Display` shows only the host and port, without the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     /// The connection URI without its password.
     uri: String,
-    /// The password in it.
+    /// The password from the URI.
     pub password: Option<Secret>,
 }
 
 impl Address {
-    /// The scheme, `user[:password]@` if it is there, and the rest.
+    /// Splits a URI into the scheme, `user[:password]` if present, and the rest.
     fn parts(uri: &str) -> Option<(&str, Option<&str>, &str)> {
         let start = uri.find("://")? + 3;
         let (scheme, rest) = uri.split_at(start);
@@ -70,7 +70,7 @@ impl Address {
         })
     }
 
-    /// The database that it names.
+    /// The database that the URI names.
     #[must_use]
     pub fn database(&self) -> Option<String> {
         let (_, _, rest) = Address::parts(&self.uri)?;
@@ -78,7 +78,7 @@ impl Address {
         (!path.is_empty()).then(|| percent::decoded(path))
     }
 
-    /// What a session asks the server for when it begins: `options` among those of libpq.
+    /// The URI's libpq parameter `options`, which holds the settings that a session requests when it begins.
     #[must_use]
     pub fn session_options(&self) -> Option<String> {
         let (_, query) = self.uri.split_once('?')?;
@@ -107,7 +107,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Reads the section; `None`: a new cluster is made in another way.
+/// Reads the section `import`. Returns `None` if a new cluster is made in another way.
 pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
     let databases = reader.texts("import.databases").unwrap_or_default();
     let jobs = reader.integer("import.jobs", 1, MOST_JOBS);

@@ -1,7 +1,7 @@
 //! The layers of the local configuration, lowest first: defaults, files (or `PATRONI_CONFIGURATION`), environment variables
 //! (spec/configuration.md §2). figment holds them, so that every value knows which layer it came from.
 //!
-//! Maps merge, of everything else the later layer's counts, and its null takes away what is below. Dynamic configuration is no layer
+//! Maps are merged. For any other value the later layer wins, and a null there removes the value below. The dynamic configuration is not a layer
 //! here: `effective` lays local settings over it.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use super::{Fault, env, text, yaml};
 /// One source of settings.
 #[derive(Clone)]
 struct Layer {
-    /// How messages call it: a file's path, `PATRONI_CONFIGURATION`, `environment`.
+    /// The layer's name in messages: a file's path, `PATRONI_CONFIGURATION` or `environment`.
     name: String,
     settings: Map<String, Value>,
 }
@@ -41,14 +41,14 @@ const ENVIRONMENT: &str = "environment";
 /// What was read before any merging, kept so that a reload reads only the files again.
 #[derive(Clone)]
 pub(crate) struct Sources {
-    /// The file or directory of the command line.
+    /// The file or directory that was given on the command line.
     pub path: Option<PathBuf>,
     /// The environment, read once.
     pub environment: env::Reading,
 }
 
 pub(crate) struct Layers {
-    /// Without defaults: what files and environment say, in the order in which they say it.
+    /// The settings from files and the environment, in their written order and without defaults.
     pub local: Map<String, Value>,
     /// The defaults from the table of variables.
     pub defaults: Map<String, Value>,
@@ -59,7 +59,7 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// How a fault calls a key: the variable that set it, else the key and its file.
+    /// A key's name in a fault: the variable that set it, or else the key and its file.
     pub(crate) fn name_of(&self, key: &str) -> String {
         if let Some(variable) = self.variable_of(key) {
             return variable.to_owned();
@@ -72,7 +72,7 @@ impl Layers {
         }
     }
 
-    /// The variable that set a key or a part of it.
+    /// The variable that set this key or a section that contains it.
     pub(crate) fn variable_of(&self, key: &str) -> Option<&str> {
         let mut key = key;
         loop {
@@ -165,7 +165,7 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
     if let Some(path) = &sources.path {
         stack.extend(files(path, faults));
     }
-    // Patroni: a file on the command line hides the variable. With a warning here.
+    // As in Patroni, a file on the command line hides the variable. Howdah also warns about it.
     if let (None, Some(document)) = (&sources.path, &sources.environment.document) {
         stack.push(Layer {
             name: "PATRONI_CONFIGURATION".to_owned(),
@@ -200,7 +200,8 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
     }
 }
 
-/// Puts the keys, which figment sorts, back into the order of the layers, lowest first. What a later layer's null has taken away goes.
+/// Restores the order in which the layers, lowest first, wrote the keys, because figment sorts them. Drops the keys that a later layer's null
+/// removed.
 fn as_written(
     mut merged: Map<String, Value>,
     layers: &[&Map<String, Value>],
@@ -236,7 +237,7 @@ fn in_order(value: Value, given: &[&Value]) -> Value {
     }
 }
 
-/// Defaults of the table; store sections only where the section is in use.
+/// The defaults from the table of variables. A store's defaults are included only if its section is in use.
 fn defaults(local: &Map<String, Value>) -> Map<String, Value> {
     let mut defaults = Map::new();
     for row in variables::table() {

@@ -1,9 +1,9 @@
-//! Which known name an unknown one was meant to be: the one that is made of the same words.
+//! Suggests the known name that an unknown one was meant to be: the one that is made of the same words.
 //!
-//! Letters alone mislead: `PATRONI_ETCD_SERVERS` is as near to a name of another section as to its own. Nothing is better than a wrong
-//! suggestion.
+//! Comparing letters alone misleads: `PATRONI_ETCD_SERVERS` is as close to a name of another section as to one of its own. No suggestion is better
+//! than a wrong one.
 
-/// The one known name whose words are those of `name`: in any order, split elsewhere, abbreviated, or with a slip.
+/// The single closest known name that has the words of `name`. They may be reordered, split differently, abbreviated or mistyped.
 pub(super) fn meant<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let words = words(name);
     let mut found: Vec<(usize, &str)> = known
@@ -18,7 +18,7 @@ pub(super) fn meant<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) ->
     }
 }
 
-/// Whether two words may be one: a slip in it, or an abbreviation.
+/// Whether two words may be the same apart from a typo or an abbreviation.
 pub(super) fn alike(left: &str, right: &str) -> bool {
     slip(&left.to_lowercase(), &right.to_lowercase()).is_some()
 }
@@ -29,7 +29,7 @@ fn words(name: &str) -> Vec<String> {
     words.map(str::to_lowercase).collect()
 }
 
-/// How far apart two names of the same words are.
+/// The distance between two names, or `None` if they do not have the same words.
 fn difference(left: &[String], right: &[String]) -> Option<usize> {
     if left.concat() == right.concat() {
         return Some(0);
@@ -64,7 +64,7 @@ fn slip(left: &str, right: &str) -> Option<usize> {
     }
 }
 
-/// Edits between two words: insert, delete, replace, swap of neighbours.
+/// The edit distance between two words, counting insertions, deletions, replacements and swaps of neighbours.
 fn edits(left: &str, right: &str) -> usize {
     let (left, right) = (left.as_bytes(), right.as_bytes());
     let mut before: Vec<usize> = Vec::new();
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
     use crate::config::variables;
 
-    /// Names that people have given to variables.
+    /// The cases are variable names that users have actually written.
     #[test]
     fn the_same_words_or_nothing() {
         let known: Vec<&str> = variables::table()

@@ -1,7 +1,7 @@
-//! The variables of the official image `postgres`: few, flat and plain text. They say what a new cluster is like.
+//! The variables of the official image `postgres`. They are few, flat and plain text, and they describe a new cluster.
 //!
-//! `PATRONI_*` wins where both name one thing, which `sections` sees to. For data that is there already they are no more than a hint: who
-//! the superuser is.
+//! `PATRONI_*` wins where both set the same thing; `sections` implements that. For existing data these variables are only a hint about who the
+//! superuser is.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use super::env::{self, Environment};
 use super::words::shell_split;
 use super::{Fault, Listen, Secret, server_files};
 
-/// What the names of all of them begin with.
+/// The prefix of the image's variables.
 const PREFIX: &str = "POSTGRES_";
 
 /// The variables whose value can come from a file that `<name>_FILE` names.
@@ -22,7 +22,7 @@ pub(super) const WITH_FILES: [&str; 4] = [
     "POSTGRES_INITDB_ARGS",
 ];
 
-/// As they are set.
+/// The raw values of the variables.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Variables {
@@ -38,35 +38,35 @@ struct Variables {
     host_auth_method: Option<String>,
 }
 
-/// What they say; an empty one says nothing.
+/// The settings from the variables of the image `postgres`. An empty variable counts as not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Official {
     /// `POSTGRES_PASSWORD`.
     pub password: Option<Secret>,
-    /// It is set, and empty: a forgotten one, as a rule.
+    /// Whether `POSTGRES_PASSWORD` is set but empty, which usually means that the user forgot it.
     pub has_empty_password: bool,
     /// `POSTGRES_USER`.
     pub user: Option<String>,
     /// `POSTGRES_DB`.
     pub database: Option<String>,
-    /// The words of `POSTGRES_INITDB_ARGS`, and `POSTGRES_INITDB_WALDIR` as one.
+    /// The arguments in `POSTGRES_INITDB_ARGS`, followed by `POSTGRES_INITDB_WALDIR` as `--waldir`.
     pub initdb: Vec<String>,
     /// `POSTGRES_HOST_AUTH_METHOD`.
     pub host_auth_method: Option<String>,
-    /// Nothing is said, neither like that nor in our words, and there are data: that image starts them.
+    /// Whether the image was started on existing data without any configuration. The image `postgres` starts such data.
     pub has_data: bool,
 }
 
-/// Who may connect to a new cluster where nothing is said about `pg_hba`: as in the official image, everybody with a password, and whoever
-/// is on this machine without one.
+/// The access rules of a new cluster for which no `pg_hba` is configured. As in the official image, remote clients need a password and local ones do
+/// not.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Access {
-    /// The method for everybody else; `None`: the one that the server encrypts passwords for.
+    /// The authentication method for remote clients, or `None` for the one that matches `password_encryption`.
     pub method: Option<String>,
 }
 
 impl Access {
-    /// The lines after those of initdb. `encryption`: the server's `password_encryption`.
+    /// The `pg_hba.conf` lines that follow those of initdb. `encryption` is the server's `password_encryption`.
     #[must_use]
     pub fn lines(&self, replication_user: &str, encryption: &str) -> Vec<String> {
         let method = self.method.as_deref().unwrap_or(encryption);
@@ -78,18 +78,18 @@ impl Access {
 }
 
 impl Official {
-    /// Whether anything is said in these words.
+    /// Whether the member is configured like the image `postgres`: by any of its variables, or by existing data alone.
     pub(crate) fn is_given(&self) -> bool {
         *self != Official::default()
     }
 
-    /// Whether nobody needs a password.
+    /// Whether all clients may connect without a password.
     pub(crate) fn trusts_everybody(&self) -> bool {
         self.host_auth_method.as_deref() == Some("trust")
     }
 }
 
-/// Where the server of that image listens: as PostgreSQL's own files say, else everywhere, on the port of `PGPORT`.
+/// Where the server of the image `postgres` would listen. PostgreSQL's own files decide; the defaults are all addresses and the port in `PGPORT`.
 pub(super) fn listen(data_dir: &Path, custom_conf: Option<&str>, port: Option<u16>) -> Listen {
     let statements = server_files::of_member(data_dir, data_dir, "postgresql", custom_conf);
     let last = |name: &str| {
@@ -108,7 +108,7 @@ pub(super) fn listen(data_dir: &Path, custom_conf: Option<&str>, port: Option<u1
 pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Official {
     let given: Variables = match envy::prefixed(PREFIX).from_iter(environment.variables()) {
         Ok(given) => given,
-        // Two that differ in case only.
+        // This happens if two variables differ only in case.
         Err(error) => {
             faults.push(Fault::new("POSTGRES_*", error.to_string()));
             return Official::default();

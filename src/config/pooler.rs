@@ -1,4 +1,4 @@
-//! The section `pooler`: PgBouncer beside a router. In which words it is told is `crate::pooler`'s.
+//! The section `pooler`: PgBouncer beside a router. `crate::pooler` translates this into PgBouncer's configuration.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use super::{HostPort, Secret, value};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pooler {
-    /// Where clients come in; `None`: there is no pooler.
+    /// The address for clients, or `None` if there is no pooler.
     pub listen: Option<HostPort>,
-    /// That of the role which looks users up; `None`: it follows from the replication user's.
+    /// The password of the role that looks up users. With `None`, it is derived from the replication password.
     pub password: Option<Secret>,
     /// Connections to the server for each pair of user and database.
     pub size: u32,
@@ -22,7 +22,7 @@ pub struct Pooler {
     pub parameters: BTreeMap<String, String>,
 }
 
-/// What of PgBouncer's settings others depend on, and what says the same here, if anything does.
+/// The PgBouncer settings that users may not set because Howdah depends on them. Each has the equivalent key of this section, or an empty text.
 const OWN: [(&str, &str); 12] = [
     ("listen_addr", "listen"),
     ("listen_port", "listen"),
@@ -39,8 +39,8 @@ const OWN: [(&str, &str); 12] = [
 ];
 
 impl Pooler {
-    /// The password of the role that looks users up. All members know the same one of the replication user, who may copy every user's
-    /// password as it is, so that theirs needs no setting.
+    /// The password of the role that looks up users. By default it is derived from the replication password, so it needs no setting. All members know
+    /// that password, and the replication user can already copy every user's stored password.
     #[must_use]
     pub fn password(&self, replication: Option<&Secret>) -> Option<Secret> {
         let derived = |secret: &Secret| {
@@ -58,7 +58,7 @@ impl Pooler {
 pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
     let listen = reader.address("pooler.listen");
     let password = reader.secret("pooler.password");
-    // PgBouncer reads a file of lines.
+    // PgBouncer reads the password from a line-based file.
     let is_line = |text: &str| !text.contains(['\n', '\r', '\0']);
     if (password.as_ref()).is_some_and(|password| !is_line(password.expose())) {
         reader.fault("pooler.password", "has a line break");

@@ -15,7 +15,7 @@ use super::{Fault, Secret, value};
 
 pub(crate) struct Reader<'a> {
     pub layers: &'a Layers,
-    /// Keys that were set to something that cannot be understood; that was a fault already.
+    /// The keys whose values are invalid and already reported as faults.
     broken: &'a BTreeSet<String>,
     pub faults: Vec<Fault>,
     pub warnings: Vec<String>,
@@ -38,7 +38,7 @@ impl<'a> Reader<'a> {
         self.faults.push(Fault::new(&name, reason));
     }
 
-    /// A fault about something that is not there. `name`: the variable to set, or the key.
+    /// Reports a missing setting, unless its value was already reported as invalid. `name` is the variable to set, or the key.
     pub(crate) fn missing(&mut self, key: &str, name: &str, reason: impl Into<String>) {
         if !self.broken.contains(key) {
             self.fault(name, reason);
@@ -53,12 +53,12 @@ impl<'a> Reader<'a> {
         value::at(local, key).or_else(|| value::at(defaults, key))
     }
 
-    /// Whether files or environment say anything non-null about a key.
+    /// Whether the files or the environment give this key a value other than null.
     pub(crate) fn is_given(&self, key: &str) -> bool {
         value::at(&self.layers.local, key).is_some()
     }
 
-    /// Whether nothing of ours says what a variable of another image does; what does wins, with a word.
+    /// Whether `key` is unset, so that another image's variable `theirs` applies. If `key` is set, it wins and a warning is added.
     pub(crate) fn leaves_open(&mut self, theirs: &str, key: &str) -> bool {
         if !self.is_given(key) {
             return true;
@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A word of a closed list, any case.
+    /// Reads one of the given words, ignoring case.
     pub(crate) fn word<T: Copy>(&mut self, key: &str, words: &[(&str, T)]) -> Option<T> {
         let given = self.get(key)?;
         let text = value::text(given).to_lowercase();
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Lines of a file.
+    /// Reads the lines for a file, given as a list or as one text.
     pub(crate) fn lines(&mut self, key: &str) -> Option<Vec<String>> {
         let given = self.get(key)?;
         value::lines(given).or_else(|| self.wrong(key, "a list of lines"))

@@ -1,4 +1,4 @@
-//! The section `restore`: of which backup a new cluster is made, and of which moment.
+//! The section `restore`: the backup from which a new cluster is made, and the moment to which it is recovered.
 
 use std::fmt;
 
@@ -10,31 +10,31 @@ use super::reader::Reader;
 use crate::timestamps::{self, Parsed};
 use crate::types::Lsn;
 
-/// Which state of which cluster a new one begins with.
+/// The source cluster and the point in its history with which a new cluster begins.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Restore {
-    /// Where its backups are.
+    /// The repository of the source cluster's backups.
     pub from: Repository,
     /// The source cluster's name in the repository.
     pub stanza: Stanza,
-    /// How far it is followed.
+    /// The recovery target.
     pub target: Target,
-    /// The target itself is part of it.
+    /// Whether recovery stops just after the target rather than just before it.
     pub inclusive: bool,
-    /// Along which timeline: a number, `latest` or `current`.
+    /// The timeline to follow: a number, `latest` or `current`.
     pub timeline: String,
-    /// The new cluster is a standby cluster, which goes on following the archive.
+    /// Whether the new cluster is a standby cluster that keeps following the archive.
     pub follow: bool,
-    /// It takes the place of the other one, and does what that did to the world around it.
+    /// Whether the new cluster replaces its source, so that subscriptions and `pg_cron` jobs stay enabled.
     pub replaces: bool,
-    /// The backup to begin with; `None`: the one that suits the target.
+    /// The backup to begin with, or `None` for the one that suits the target.
     pub backup: Option<String>,
 }
 
 /// A point in the history of a cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Target {
-    /// As far as the archive goes.
+    /// The end of the archive.
     End,
     Time(DateTime<FixedOffset>),
     /// A name given with `pg_create_restore_point`.
@@ -45,9 +45,9 @@ pub enum Target {
     Transaction(u64),
 }
 
-/// The timeline on which the cluster was last, or at the target's time.
+/// Selects the cluster's last timeline, or the one that it was on at the target's time.
 pub const LATEST: &str = "latest";
-/// That of the backup.
+/// Selects the timeline of the backup.
 pub const CURRENT: &str = "current";
 
 /// Whether this names a timeline.
@@ -56,14 +56,14 @@ pub fn is_timeline(text: &str) -> bool {
     [LATEST, CURRENT].contains(&text) || text.parse::<u32>().is_ok()
 }
 
-/// What names a target, in the configuration and in requests.
+/// The keys that give a target, in the configuration and in requests.
 pub const TARGETS: [&str; 4] = ["target_time", "target_name", "target_lsn", "target_xid"];
 
 impl Target {
-    /// Reads the one that is given under this name, one of [`TARGETS`].
+    /// Parses the target that is given under `name`, one of [`TARGETS`].
     ///
     /// # Errors
-    /// What the text is not; the name stands before it.
+    /// Fails if the text is invalid for this kind of target. The message is worded to follow the key's name.
     pub fn read(name: &str, text: &str) -> Result<Target, &'static str> {
         match name {
             "target_time" => match timestamps::parse(text) {
@@ -95,7 +95,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// Reads the section; `None`: a new cluster is an empty one. `own`: where this cluster's backups go.
+/// Reads the section `restore`. Returns `None` if a new cluster is not restored from a backup. `own` is this cluster's own backup configuration.
 pub(super) fn section(
     reader: &mut Reader<'_>,
     cluster: (&str, Option<u32>),

@@ -1,11 +1,11 @@
-//! Secrets for root alone. A container that starts as root reads them before it steps down, as the image `postgres` does.
+//! Secrets that only root can read. A container that starts as root reads them before it drops its privileges, as the image `postgres` does.
 
 use std::path::Path;
 
 use super::env::{self, Environment};
 use super::{official, variables};
 
-/// Variables whose files this process may read and its successor may not, with their texts.
+/// The secret variables whose `_FILE` this process can read but the unprivileged user cannot, with their values.
 #[must_use]
 pub fn secrets_to_hand_on(
     environment: &dyn Environment,

@@ -1,6 +1,6 @@
 //! `--generate-sample-config`: a commented configuration to start from (spec/configuration.md §8.2).
 //!
-//! Values come from the environment where it has them; what only the user can know is `#FIXME`.
+//! Values come from the environment where it has them. Values that only the user can know are `#FIXME`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{Environment, Faults, env, value, variables, yaml};
 use crate::types::PgVersion;
 
-/// What stands where only the user knows the value.
+/// The placeholder for a value that only the user knows.
 pub(crate) const FIXME: &str = "#FIXME";
 
 /// Sections in the order of the output; other top-level keys are not printed.
@@ -28,10 +28,10 @@ const ORDER: [&[&str]; 3] = [
     &["bootstrap", "postgresql", "watchdog", "tags"],
 ];
 
-/// Why there is no sample.
+/// Why the sample could not be generated.
 #[derive(Debug, thiserror::Error)]
 pub enum SampleError {
-    /// PostgreSQL's version decides some settings.
+    /// PostgreSQL's version, on which some settings depend, could not be determined.
     #[error("Failed to get postgres version: {0}")]
     Version(String),
     /// The environment has faults.
@@ -42,7 +42,7 @@ pub enum SampleError {
 /// Makes the sample; asks the configured `postgres` program for its version.
 ///
 /// # Errors
-/// Faults in the environment, or no usable `postgres`.
+/// Fails if the environment has faults or `postgres --version` gives no version.
 pub fn generate(environment: &dyn Environment) -> Result<String, SampleError> {
     let given = given(environment)?;
     let text = |path: [&str; 2]| {
@@ -78,7 +78,7 @@ fn version_of(program: &Path) -> Result<PgVersion, String> {
         .ok_or_else(|| format!("{} --version printed {:?}", program.display(), text.trim()))
 }
 
-/// Everything the environment says, as a configuration.
+/// All settings from the environment, as one configuration.
 pub(crate) fn given(environment: &dyn Environment) -> Result<Map<String, Value>, Faults> {
     let mut faults = Vec::new();
     let reading = env::read(environment, &mut faults);
@@ -93,7 +93,7 @@ pub(crate) fn given(environment: &dyn Environment) -> Result<Map<String, Value>,
 /// The sample for a version of PostgreSQL; no trailing newline.
 ///
 /// # Errors
-/// Faults in the environment.
+/// Fails if the environment has faults.
 pub fn render(environment: &dyn Environment, version: PgVersion) -> Result<String, SampleError> {
     let mut config = template(environment, version);
     value::patch(&mut config, &given(environment)?);
@@ -205,7 +205,7 @@ fn encryption(version: PgVersion) -> &'static str {
     }
 }
 
-/// What follows from values that the environment may have set.
+/// Fills in the defaults that depend on values which the environment may have set.
 fn fill_dependent(config: &mut Map<String, Value>, version: PgVersion) {
     let look = |path: &str| {
         let mut parts = path.split('.');

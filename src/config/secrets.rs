@@ -1,7 +1,8 @@
-//! Passwords nobody gave: made once, kept in a file beside the data directory, so that a node needs no configuration to be safe.
+//! Generates the passwords that are not configured, once, and keeps them in a file beside the data directory. A node is then secure without any
+//! configuration.
 //!
-//! Only a node without other members does this (`Config::may_have_other_members`); members of a larger cluster must be told the
-//! same passwords, and `Config::load` insists on it. Passwords in the file are never changed, only added, and never logged.
+//! Only a node without other members does this (`Config::may_have_other_members`). Members of a larger cluster must be given the same passwords,
+//! which `Config::load` enforces. Passwords in the file are never changed, only added, and never logged.
 
 use std::fmt;
 use std::fs::{self, Metadata, OpenOptions};
@@ -19,26 +20,26 @@ use super::{Config, Environment, Secret, parent_of};
 /// Name of the file beside the data directory.
 pub const FILE_NAME: &str = "howdah-secrets.json";
 
-/// Where a copy lies in the data directory, which may be a volume of its own. What this directory has is in no base backup, and the server
-/// looks only at directories in it.
+/// The subdirectory of the data directory that holds a copy of the file, because the data directory may be a volume of its own. Base backups leave
+/// out this subdirectory's contents, and the server ignores plain files in it.
 const COPY_PLACE: &str = "pg_replslot";
 
-/// The key that says what the data is for.
+/// The key that marks the data as created in throwaway mode.
 const THROWAWAY: &str = "throwaway";
 
-/// The key of this member's name, where it has none but its container's.
+/// The key of this member's name, which is recorded if the member is named after its container.
 const NAME: &str = "name";
 
 /// The key of the superuser's password.
 const SUPERUSER: &str = "superuser";
 
-/// The key of the superuser's name; those of passwords are the users' own.
+/// The key of the superuser's name. The keys of passwords are just the kind of user, such as `superuser`.
 const SUPERUSER_NAME: &str = "superuser_name";
 
-/// The file cannot be used.
+/// Why the file of generated secrets cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     #[error(
         "cannot {doing} the generated passwords in {path}: {source}; give PATRONI_SUPERUSER_PASSWORD and PATRONI_REPLICATION_PASSWORD instead, or make the directory writable"
     )]
@@ -48,30 +49,30 @@ pub enum SecretsError {
         path: PathBuf,
         source: io::Error,
     },
-    /// Somebody else may have planted it.
+    /// Another user may have written the file.
     #[error(
         "{path} is not used: {why}. If its content is yours, run chown {me} and chmod 600 on it; otherwise remove it"
     )]
     Foreign {
         path: PathBuf,
-        /// Who could have written it.
+        /// Which other users could have written the file.
         why: String,
-        /// Whom it should belong to.
+        /// The user ID that should own the file.
         me: u32,
     },
-    /// It is not what was written.
+    /// The file does not have the format that Howdah writes.
     #[error(
         "{0} does not hold passwords as this program writes them; restore it, or give the passwords by environment"
     )]
     Malformed(PathBuf),
-    /// Somebody may want to keep the data.
+    /// Throwaway mode is set for data that was not created in it, and that the user may want to keep.
     #[error(
         "the data in {0} was made to be kept, and PATRONI_THROWAWAY would not flush what is written there; take the variable away, or give the member another data directory"
     )]
     NotThrowaway(PathBuf),
 }
 
-/// Where the missing passwords came from; log it once.
+/// Where the missing passwords came from. The caller logs this once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     /// Nothing was missing.
@@ -102,11 +103,12 @@ impl fmt::Display for Origin {
 
 /// Fills in the passwords that are missing and may be generated: of superuser, replication and application.
 ///
-/// Variables that count for new clusters only say nothing about the superuser of existing data. `superusers`: who those of the data directory
-/// are, as far as it tells. The name is kept as well, for data that do not.
+/// Variables that apply only to new clusters do not determine the superuser of existing data. `superusers` lists the superusers of the data
+/// directory, if they are known. The superuser's name is also recorded in the file, for when they are not.
 ///
 /// # Errors
-/// The file cannot be read, written or understood.
+/// Fails if the file cannot be read, written or parsed, or if another user may have written it. Also fails if throwaway mode is set for data that was
+/// not created in it.
 pub fn complete(
     config: &mut Config,
     superusers: Option<&Superusers>,
@@ -183,8 +185,8 @@ pub fn complete(
     })
 }
 
-/// Gives the superuser its name, where no setting of ours does, and returns it: one that the data have, as far as they tell. `kept`: the name
-/// that was written down for them. A name in `bootstrap.superuser` that is only a default counts as long as such a superuser is there.
+/// Sets and returns the superuser's name, unless one of Howdah's settings gives it. If the data's superusers are known, the name is one of them.
+/// `kept` is the name that was recorded for the data. If `bootstrap.superuser` is only a default, it counts as long as such a superuser exists.
 fn name_superuser(
     config: &mut Config,
     kept: Option<&str>,
@@ -201,8 +203,8 @@ fn name_superuser(
     Some(name)
 }
 
-/// A password for new clusters counts for existing data only if it happens to be theirs, or if there is no other. `kept`: the one that was
-/// generated for them.
+/// Chooses the superuser's password for existing data. A password meant for new clusters is used only if it matches the data, or if there is no
+/// other. `kept` is the password that was generated for the data.
 fn take_password_of_data(config: &mut Config, kept: Option<&str>, superusers: Option<&Superusers>) {
     let superuser = &mut config.postgresql.authentication.superuser;
     let fits = || {
@@ -224,10 +226,10 @@ fn places(data_dir: &Path) -> [PathBuf; 2] {
     ]
 }
 
-/// Refuses what others may have written: passwords in it would open the server to them, and a name would lock the agent out.
+/// Refuses a file that other users may have written. Their passwords would give them access to the server, and a wrong name would lock the agent out.
 ///
-/// Root reads on behalf of whoever has the directory, because it goes on as that user. On a Kubernetes volume with `fsGroup` each file is
-/// writable by that group, of which this process is a member.
+/// Root reads on behalf of the directory's owner, because it continues as that user. A group-writable file is accepted if this process is in the
+/// group, because `fsGroup` makes every file on a Kubernetes volume group-writable.
 fn check_author(path: &Path, file: &Metadata) -> Result<(), SecretsError> {
     let me = rustix::process::geteuid().as_raw();
     let directory = path.parent().and_then(|place| fs::metadata(place).ok());
@@ -250,9 +252,9 @@ fn check_author(path: &Path, file: &Metadata) -> Result<(), SecretsError> {
     Err(SecretsError::Foreign { path, why, me })
 }
 
-/// `None`: there is no such file.
+/// Reads the file of generated secrets. Returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Map<String, Value>>, SecretsError> {
-    // One that may not be read is named as such.
+    // Check the owner first, so that another user's unreadable file is reported as such.
     if let Ok(found) = fs::metadata(path) {
         check_author(path, &found)?;
     }
@@ -270,7 +272,7 @@ fn read(path: &Path) -> Result<Option<Map<String, Value>>, SecretsError> {
     }
 }
 
-/// The replication user's password, where this member has made it itself.
+/// The replication user's password, if this member generated it.
 pub(crate) fn kept_replication(data_dir: &Path) -> Option<Secret> {
     let kept = places(data_dir)
         .iter()
@@ -278,7 +280,7 @@ pub(crate) fn kept_replication(data_dir: &Path) -> Option<Secret> {
     Some(Secret::new(kept.get("replication")?.as_str()?))
 }
 
-/// The name that this member was given when it was made, if its container's was all it had.
+/// The name that was recorded for this member when it was first named after its container.
 pub(super) fn first_name(data_dir: &Path, environment: &dyn Environment) -> Option<String> {
     let is_foreign = |path: &Path| {
         let found = fs::metadata(path);
@@ -292,10 +294,10 @@ pub(super) fn first_name(data_dir: &Path, environment: &dyn Environment) -> Opti
     Some(kept.get(NAME)?.as_str()?.to_owned())
 }
 
-/// Puts a copy of the file, if there is one, into the data directory: with that alone as a volume, the rest goes with the container.
+/// Copies the file, if it exists, into the data directory. If only the data directory is a volume, the original is lost with the container.
 ///
 /// # Errors
-/// It cannot be read or written.
+/// Fails if the file cannot be read or the copy cannot be written.
 pub fn keep_with_data(data_dir: &Path) -> io::Result<()> {
     let [path, copy] = places(data_dir);
     let text = match fs::read(&path) {
@@ -327,7 +329,7 @@ fn write(path: &Path, passwords: &Map<String, Value>) -> io::Result<()> {
     )
 }
 
-/// Written beside and moved into place: a crash leaves no half file. Whoever starts here has the data directory for itself.
+/// Writes a temporary file and renames it, so that a crash leaves no partial file. Assumes that no other process uses the data directory.
 pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("json.{}", std::process::id()));
     let mut file = OpenOptions::new()
@@ -410,14 +412,14 @@ mod tests {
             superuser.username.unwrap()
         };
         assert_eq!(name_with("first"), "first");
-        // Nothing has come of it.
+        // The first start created no data.
         assert_eq!(name_with("second"), "second");
         fs::create_dir(&data_dir).unwrap();
         fs::write(data_dir.join("PG_VERSION"), "17").unwrap();
         assert_eq!(name_with("third"), "second");
     }
 
-    /// A file with a name that no superuser has: the variable was believed for data that a program had made which did not know it.
+    /// The file names a superuser that does not exist, because `POSTGRES_USER` was trusted for data made by a program that ignored that variable.
     #[test]
     fn existing_data_say_who_their_superuser_is() {
         let dir = tempfile::tempdir().unwrap();
@@ -449,10 +451,10 @@ mod tests {
         for variables in [&variables[..], &variables[..1], &variables[1..], &[]] {
             assert_eq!(found(variables, &["postgres"]), pair("postgres", password));
         }
-        // The user has changed it, and says so.
+        // The user has changed the password and gives the new one.
         let changed = [("POSTGRES_PASSWORD", "given")];
         assert_eq!(found(&changed, &["postgres"]), pair("postgres", "given"));
-        // Whoever is there is believed, and whoever is chosen.
+        // A recorded name is used if that superuser exists, and a configured name is always used.
         assert_eq!(found(&[], &["me", "app"]).0, "app");
         assert_eq!(found(&[], &["me", "postgres"]).0, "postgres");
         let chosen = [("PATRONI_SUPERUSER_USERNAME", "other")];
@@ -486,12 +488,12 @@ mod tests {
         open(0o600).unwrap();
         let found = fs::metadata(&file).unwrap();
         check_author(&file, &found).unwrap();
-        // A file of another user's: root can make one, anybody else finds one in each system.
+        // Only root can create a file that belongs to another user.
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&file, Some(12345), None).unwrap();
             let why = refusal().unwrap();
             assert!(why.contains("it belongs to user 12345"), "{why}");
-            // It goes on as the one who has the directory.
+            // Root continues as the directory's owner, so that user's file is accepted.
             std::os::unix::fs::chown(dir.path(), Some(12345), None).unwrap();
             assert_eq!(refusal(), None);
         }
@@ -513,7 +515,7 @@ mod tests {
         assert_eq!(application.password.unwrap().expose().len(), 32);
     }
 
-    /// `docker run -v x:/var/lib/postgresql/data`: what lies beside it is the container's, and gone with it.
+    /// With `docker run -v x:/var/lib/postgresql/data`, the files beside the data directory are lost with the container.
     #[test]
     fn the_data_alone_is_enough_to_find_its_passwords_and_its_members_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -543,7 +545,7 @@ mod tests {
         let second = of_container("ba9876543210");
         assert_eq!(second.name, first.name);
         assert_eq!(passwords(&second), passwords(&first));
-        // A name that somebody has chosen.
+        // A host name that the user chose takes precedence.
         assert_eq!(of_container("pg1").name.as_str(), "pg1");
     }
 

@@ -25,12 +25,12 @@ use crate::types::MemberName;
 pub enum Guard {
     /// When the program is PID 1.
     Auto,
-    /// Always: an init process is put before the agent.
+    /// Always. An init process is started in front of the agent.
     On,
     Off,
 }
 
-/// Severity of log lines; Patroni's FATAL and CRITICAL are one.
+/// The severity of a log line. Patroni's FATAL and CRITICAL are the same level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     Debug,
@@ -45,7 +45,7 @@ pub enum LogLevel {
 pub enum LogFormat {
     /// printf-style, `%(asctime)s …`.
     Plain(String),
-    /// JSON records: (field, name it is shown under).
+    /// JSON records, with each field as (field, name in the output).
     Json(Vec<(String, String)>),
 }
 
@@ -55,21 +55,21 @@ pub struct Log {
     pub format: LogFormat,
     /// Least severe level logged.
     pub level: LogLevel,
-    /// Details of errors at every level (`false`: only at level DEBUG).
+    /// Whether `log.traceback_level` is `ERROR` rather than `DEBUG`. It is accepted for compatibility and has no effect.
     pub traceback_at_error: bool,
-    /// strftime; `None` = `YYYY-MM-DD HH:MM:SS,mmm`.
+    /// The strftime format of the time, or `None` for `YYYY-MM-DD HH:MM:SS,mmm`.
     pub dateformat: Option<String>,
     /// Fields added to JSON records.
     pub static_fields: Map<String, Value>,
     /// How many log records may wait to be written.
     pub max_queue_size: usize,
-    /// Directory of `patroni.log`; `None` = standard error.
+    /// The directory of `patroni.log`, or `None` for standard error.
     pub dir: Option<PathBuf>,
     /// Rotated files kept.
     pub file_num: u32,
     /// Bytes per file.
     pub file_size: u64,
-    /// Mode of the file; `None` = by umask.
+    /// The mode of the log file, or `None` to follow the umask.
     pub mode: Option<u32>,
     pub loggers: BTreeMap<String, LogLevel>,
     /// Leave out repeated heartbeat lines.
@@ -105,7 +105,7 @@ pub enum VerifyClient {
     Required,
 }
 
-/// How much the `Server` header tells.
+/// The level of detail in the `Server` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerTokens {
     Original,
@@ -116,71 +116,71 @@ pub enum ServerTokens {
 /// Section `restapi`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RestApi {
-    /// Host (`*` or empty = all) and port.
+    /// The host and port to listen on. An empty host or `*` means all addresses.
     pub listen: HostPort,
-    /// Where others reach it; has a port.
+    /// The address at which others reach the API. It always has a port.
     pub connect_address: HostPort,
-    /// Credentials of unsafe requests.
+    /// The credentials that unsafe (state-changing) requests must carry.
     pub authentication: Option<BasicAuth>,
-    /// Server certificate; `Some` = HTTPS.
+    /// The server certificate, which turns HTTPS on.
     pub certfile: Option<PathBuf>,
     /// Server key.
     pub keyfile: Option<PathBuf>,
     /// Password of the key.
     pub keyfile_password: Option<Secret>,
-    /// Authorities of client certificates.
+    /// The CA certificates for verifying client certificates.
     pub cafile: Option<PathBuf>,
     /// OpenSSL cipher list.
     pub ciphers: Option<String>,
     pub verify_client: VerifyClient,
-    /// Who may send unsafe requests; empty = all.
+    /// The hosts and networks that may send unsafe requests. If empty, all may.
     pub allowlist: Vec<String>,
     /// Members of the cluster count as being on the allowlist.
     pub allowlist_include_members: bool,
-    /// Headers of every answer.
+    /// Headers that are added to every response.
     pub http_extra_headers: BTreeMap<String, String>,
-    /// Headers of answers over TLS, besides the former.
+    /// Headers that are added to responses over TLS, in addition to `http_extra_headers`.
     pub https_extra_headers: BTreeMap<String, String>,
     /// The backlog of the listening socket.
     pub request_queue_size: u32,
     /// `Server` header.
     pub server_tokens: ServerTokens,
-    /// `/primary` needs PostgreSQL that takes writes; else the lock is enough, as in Patroni.
+    /// Whether `/primary` requires a PostgreSQL that takes writes. Otherwise the leader key is enough, as in Patroni.
     pub primary_when_writable: bool,
 }
 
-/// Where HAProxy's statistics are in Patroni's examples.
+/// The default port of a router's status listener. Patroni's examples use it for HAProxy's statistics.
 const STATUS_PORT: u16 = 7000;
 
 /// Section `router`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Router {
-    /// Where connections to the primary come in.
+    /// The address that accepts connections for the primary.
     pub listen: Option<HostPort>,
-    /// Where those to a replica do.
+    /// The address that accepts connections for replicas.
     pub replica_listen: Option<HostPort>,
     /// How long a connection waits for a server.
     pub wait: Duration,
-    /// Bytes that a replica may be behind; `None`: any number.
+    /// The bytes that a replica may lag and still get connections, or `None` for no limit.
     pub maximum_lag: Option<u64>,
-    /// The primary takes the place of replicas that are not there.
+    /// Whether connections for replicas go to the primary when no replica is available.
     pub read_from_primary: bool,
     /// The most clients that may be connected at once.
     pub max_connections: usize,
-    /// REST addresses of members, for a router beside no member.
+    /// The REST addresses of members, for a router that runs without a member.
     pub members: Vec<String>,
-    /// Where such a router says how it is.
+    /// The address at which a router without a member reports its status.
     pub status_listen: Option<HostPort>,
 }
 
 impl Router {
-    /// Whether it is to listen anywhere.
+    /// Whether the router has any address to listen on.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.listen.is_some() || self.replica_listen.is_some()
     }
 
-    /// Where a router beside no member says how it is: to this machine alone, unless there is a setting.
+    /// The address at which a router without a member reports its status. The default is reachable only from this machine.
     #[must_use]
     pub fn status_address(&self) -> HostPort {
         let own = HostPort {
@@ -191,7 +191,7 @@ impl Router {
     }
 }
 
-/// Section `ctl`; credentials and authorities fall back to `restapi`'s.
+/// Section `ctl`. Its credentials and CA certificates default to those of `restapi`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Ctl {
     pub authentication: Option<BasicAuth>,
@@ -210,10 +210,10 @@ pub struct Ctl {
 /// One user of PostgreSQL (§3.3).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Credentials {
-    /// User; `None` = libpq's default.
+    /// The user name, or `None` for libpq's default.
     pub username: Option<String>,
     pub password: Option<Secret>,
-    /// Other connection options by libpq's name: `sslmode`, `sslcert`, …; versions are filtered by the writer.
+    /// Other connection options by libpq's name: `sslmode`, `sslcert`, …. The code that writes them leaves out those that a version does not support.
     pub options: BTreeMap<String, String>,
     pub sslpassword: Option<Secret>,
 }
@@ -222,7 +222,7 @@ pub struct Credentials {
 pub struct Authentication {
     pub superuser: Credentials,
     pub replication: Credentials,
-    /// pg_rewind; `None` = superuser.
+    /// The user for pg_rewind, or `None` to use the superuser.
     pub rewind: Option<Credentials>,
 }
 
@@ -241,9 +241,9 @@ pub struct Callbacks {
 pub struct LocalPostgres {
     /// Where PostgreSQL listens.
     pub listen: Listen,
-    /// Where others reach it.
+    /// The address at which others reach PostgreSQL.
     pub connect_address: HostPort,
-    /// A proxy in front of it.
+    /// The address of a proxy in front of PostgreSQL.
     pub proxy_address: Option<HostPort>,
     pub data_dir: PathBuf,
     /// Directory of the configuration files.
@@ -254,7 +254,7 @@ pub struct LocalPostgres {
     pub programs: Option<PathBuf>,
     pub pgpass: PathBuf,
     pub authentication: Authentication,
-    /// Passwords of superuser and replication that are missing shall be generated (`secrets`).
+    /// Whether `secrets` should generate the passwords that are missing.
     pub generate_passwords: bool,
 }
 
@@ -266,12 +266,12 @@ impl LocalPostgres {
     }
 }
 
-/// Independent of a later change of the working directory.
+/// Makes a path absolute, so that a later change of the working directory does not affect it.
 fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// A new cluster is made in one way. Who names one says with it that this member may.
+/// Checks that only one way of creating a new cluster is configured. Configuring a restore or an import also allows this member to create it.
 fn one_way(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
     let imports = bootstrap.import.is_some();
     let ways = [
@@ -301,21 +301,20 @@ fn one_way(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
     }
 }
 
-/// An ordinary role with a database of its own, for those who use the cluster: a superuser could take the connections that are kept for the
-/// agent.
+/// An ordinary role with its own database, for applications. As a superuser they could use up the connections that are reserved for the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Application {
     pub username: String,
     pub password: Option<Secret>,
-    /// The database that it owns, with the schema `public` in it.
+    /// The database that the role owns, together with its schema `public`.
     pub database: String,
 }
 
 /// Section `bootstrap` (§3.4).
 #[derive(Debug, Clone, PartialEq)]
 pub struct Bootstrap {
-    /// This node may create the cluster: a configuration file has to have the section for that, or one for Citus; variables alone need
-    /// not say it.
+    /// Whether this node may create the cluster. A configuration file needs a section `bootstrap` or `citus` for that. With variables alone, it
+    /// always may.
     pub allowed: bool,
     /// The whole initial dynamic configuration; always with explicit `ttl`, `loop_wait`, `retry_timeout`.
     pub dcs: Map<String, Value>,
@@ -325,9 +324,9 @@ pub struct Bootstrap {
     pub method: String,
     /// The custom section of `method`; `None` for initdb.
     pub custom: Option<Map<String, Value>>,
-    /// The backup of which it is made.
+    /// The backup from which a new cluster is restored.
     pub restore: Option<super::restore::Restore>,
-    /// The running server whose databases it begins with.
+    /// The running server from which a new cluster's databases are imported.
     pub import: Option<super::import::Import>,
     /// initdb's options as given: strings and one-key maps.
     pub initdb: Vec<Value>,
@@ -335,34 +334,37 @@ pub struct Bootstrap {
     pub initdb_words: Vec<String>,
     /// Lines appended to pg_hba.conf.
     pub pg_hba: Vec<String>,
-    /// Nobody else is on this machine, so whoever reaches the Unix socket is trusted: true in the image.
+    /// Whether every connection over the Unix socket is trusted. This is true in the image, where there are no other users.
     pub trusts_socket: bool,
-    /// Who may connect instead, where the image `postgres` is to be replaced.
+    /// The access rules that are used instead of `pg_hba` when Howdah replaces the image `postgres`.
     pub access: Option<Access>,
-    /// The superuser of a new cluster, where no setting of ours names one: existing data have one already.
+    /// The superuser of a new cluster, if none of Howdah's settings names one. Existing data keeps the superuser that it has.
     pub superuser: Option<String>,
-    /// The superuser's password is for a new cluster, too: that image's variable gives it.
+    /// Whether the superuser's password comes from `POSTGRES_PASSWORD`, and so is meant only for a new cluster.
     pub is_password_for_new: bool,
-    /// A database of the superuser's, created unless it is there.
+    /// A database to create for the superuser, unless it exists.
     pub database: Option<String>,
-    /// Who uses the cluster.
+    /// The role and database to create for applications.
     pub application: Option<Application>,
     /// Directory of scripts that are run once.
     pub scripts: Option<PathBuf>,
-    /// The cluster is asked for in the words of the image `postgres`, and waited for like that.
+    /// Whether the member is configured like the image `postgres`. A new cluster then starts as in that image, because clients wait for it in the
+    /// same way.
     pub official: bool,
-    /// What stands behind the image's name and is the cluster's: a lone member starts with it, whatever the cluster's configuration says.
+    /// The cluster-wide PostgreSQL settings that were given as arguments after the image's name. A lone member starts with them, whatever the
+    /// cluster's configuration says.
     pub server_options: BTreeMap<String, Value>,
-    /// In those words, and there is no other member: it does as that image does where a cluster has rules of its own.
+    /// Whether the member is configured like the image `postgres` and has no other members. It then behaves like that image where a cluster would
+    /// apply its own rules.
     pub is_alone: bool,
     /// A command that runs once, after the cluster is created.
     pub post_bootstrap: Option<String>,
-    /// To be logged when a cluster is made.
+    /// Warnings to log when a cluster is created.
     pub warnings: Vec<String>,
 }
 
 impl Bootstrap {
-    /// What the environment says of the cluster's configuration, without what a lone member takes from there at each start.
+    /// The dynamic configuration from the environment, without the `server_options` that a lone member applies at each start.
     #[must_use]
     pub fn left_to_cluster(&self) -> Map<String, Value> {
         let mut settings = self.from_environment.clone();
@@ -388,7 +390,7 @@ pub enum WatchdogMode {
 pub struct Watchdog {
     pub mode: WatchdogMode,
     pub device: PathBuf,
-    /// Seconds before the end of the ttl; -1: half of it.
+    /// How many seconds before the end of the `ttl` the watchdog fires, or -1 for half of the `ttl`.
     pub safety_margin: i64,
     pub driver: String,
 }
@@ -401,15 +403,15 @@ pub struct Citus {
     pub database: String,
 }
 
-/// The name of a cluster of one that was asked for in the words of the image `postgres`, which knows no such name.
+/// The default name of a one-member cluster that is configured like the image `postgres`, which has no cluster names.
 const SCOPE_ALONE: &str = "postgres";
 
-/// What Docker calls a container's host unless somebody names it.
+/// Whether this looks like the host name that Docker gives a container by default.
 fn is_container_id(name: &str) -> bool {
     name.len() == 12 && name.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// Whether no store is named that others could share.
+/// Whether the configuration has no store that other members could share.
 fn stands_alone(reader: &Reader<'_>) -> bool {
     let mut stores = super::store_table::STORE_SECTIONS.iter();
     !stores.any(|store| *store != "raft" && reader.is_given(store))
@@ -418,8 +420,8 @@ fn stands_alone(reader: &Reader<'_>) -> bool {
             .is_some_and(value::is_truthy)
 }
 
-/// The superuser as the image `postgres` is told of it, where we are not. Returns its name where that is what a new cluster gets, and one that
-/// exists may have another; and whether that holds for the password.
+/// Applies `POSTGRES_USER` and `POSTGRES_PASSWORD` to the superuser, unless Howdah's own settings give those. Returns the name if it is meant only
+/// for a new cluster, since existing data may have another, and whether the password is meant only for a new cluster.
 fn official_superuser(
     reader: &mut Reader<'_>,
     official: &Official,
@@ -444,20 +446,21 @@ fn official_superuser(
         Some(user) if reader.leaves_open("POSTGRES_USER", &key) => {
             superuser.username = Some(user.clone());
         }
-        // In a file Patroni's own default counts.
+        // With a configuration file, Patroni's own default applies.
         None if !reader.layers.from_file && !reader.is_given(&key) => {}
         _ => return (None, is_password_for_new),
     }
     (superuser.username.clone(), is_password_for_new)
 }
 
-/// A section that is no map would seem not to be there, with all that it was to protect. Anything empty is a section without settings.
+/// Reports each section that is not a map. It would otherwise be taken as absent, including its security settings. An empty value counts as a section
+/// without settings.
 fn shapes(reader: &mut Reader<'_>, is_client: bool) {
     let above = |key: &&'static str| key.rsplit_once('.').map(|(section, _)| section);
     let sections: BTreeSet<&str> = variables::table()
         .iter()
         .flat_map(|row| std::iter::successors(Some(row.key.as_str()), above).skip(1))
-        // What lies in the cluster's first configuration is judged like every later one.
+        // The initial dynamic configuration is checked by the same rules as every later one.
         .filter(|section| !section.starts_with("bootstrap.dcs."))
         .filter(|section| !is_client || ["restapi", "ctl"].contains(section))
         .collect();
@@ -562,7 +565,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         _ => Guard::Auto,
     };
     let mut local = reader.layers.local.clone();
-    // The section of old was also what switched pg_rewind on (§2.4).
+    // The legacy section `postgresql.pg_rewind` also turned pg_rewind on (§2.4).
     if !reader.is_given("postgresql.authentication")
         && reader.is_given("postgresql.pg_rewind")
         && !reader.is_given("postgresql.use_pg_rewind")
@@ -581,7 +584,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         tune(reader, host, &mut local, &mut bootstrap.dcs);
     }
     let mut config = Config {
-        // A missing one is a fault already; going on finds the others.
+        // A missing scope or name is already a fault. Continue in order to find the other faults.
         scope: scope.unwrap_or_default(),
         name: MemberName::new(name.unwrap_or_else(|| "unnamed".to_owned())).ok()?,
         is_named_by_container,
@@ -626,7 +629,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     Some(config)
 }
 
-/// Sets parameters that a configuration leaves open.
+/// Sets those of the parameters that the configuration does not set.
 fn set_where_open<const N: usize>(
     configuration: &mut Map<String, Value>,
     parameters: [(&'static str, String); N],
@@ -639,7 +642,8 @@ fn set_where_open<const N: usize>(
     }
 }
 
-/// Sizes the server by its memory. Connections must agree in the cluster, so they are the first configuration's.
+/// Derives the server's settings from its memory. `max_connections` must be the same on all members, so it goes into the initial dynamic
+/// configuration.
 fn tune(
     reader: &mut Reader<'_>,
     host: &super::Host,
@@ -669,7 +673,8 @@ fn tune(
     set_where_open(dcs, [connections]);
 }
 
-/// Passwords are generated only where no other member needs to know them. Who configures users in a file decides alone.
+/// Decides whether missing passwords are generated, which they are only if no other member needs to know them. With a configuration file, passwords
+/// are neither generated nor required.
 fn passwords(reader: &mut Reader<'_>, config: &mut Config) {
     if reader.layers.from_file {
         return;
@@ -839,8 +844,8 @@ fn log_format(reader: &mut Reader<'_>, json: bool) -> LogFormat {
     }
 }
 
-/// User and password of the REST API, in the present form or the one of old: `auth: user:password`. Whatever is written there and cannot
-/// be understood is a fault: without credentials everybody may command the node.
+/// Reads the REST API's user and password, in the current form or the legacy `auth: user:password`. Any value that cannot be understood is a fault,
+/// because without credentials anyone could control the node.
 fn basic_auth(reader: &mut Reader<'_>, section: &str) -> Option<BasicAuth> {
     let key = format!("{section}.authentication");
     if !reader.is_given(&key) {
@@ -879,7 +884,7 @@ fn basic_auth(reader: &mut Reader<'_>, section: &str) -> Option<BasicAuth> {
     }
 }
 
-/// An address that others can connect to, where the configuration names none.
+/// The address that others connect to: the configured one, or else one derived from the listen address or the host.
 fn connect_address(
     reader: &mut Reader<'_>,
     key: &str,
@@ -1051,7 +1056,7 @@ fn credentials(reader: &mut Reader<'_>, key: &str) -> Credentials {
     }
 }
 
-/// Users, in the present form or the one of old (§2.4): `postgresql.{superuser,replication,pg_rewind}`.
+/// Reads the users, in the current form or the legacy one (§2.4): `postgresql.{superuser,replication,pg_rewind}`.
 fn authentication(reader: &mut Reader<'_>) -> Authentication {
     let old = !reader.is_given("postgresql.authentication")
         && ["superuser", "replication", "pg_rewind"]
@@ -1087,7 +1092,7 @@ fn authentication(reader: &mut Reader<'_>) -> Authentication {
     }
 }
 
-/// The password file where nobody has named one. Each data directory has its own: members of several clusters may share a user's home, and each
+/// The default path of the password file. Each data directory has its own, because members of several clusters may share a user's home, and each
 /// replaces the whole file.
 fn own_password_file(home: Option<&str>, data_dir: &Path) -> PathBuf {
     let digest: [u8; 32] = Sha256::digest(data_dir.as_os_str().as_encoded_bytes()).into();
@@ -1195,7 +1200,7 @@ fn bootstrap(
             map.entry("use_pg_rewind").or_insert(Value::Bool(true));
         }
         if source.official.is_given() {
-            // There nobody removes what a user has made.
+            // The image `postgres` never drops a slot that a user has made.
             dcs.entry("keep_user_slots").or_insert(Value::Bool(true));
         }
     }
@@ -1230,7 +1235,7 @@ fn bootstrap(
     let access = official_access(reader, official);
     let mut initdb_words = Vec::new();
     if official.is_given() && source.host.is_image && source.host.has_own_locale {
-        // Texts sort as they do there.
+        // Sort text as the image `postgres` does.
         initdb_words.push("--locale=en_US.UTF-8".to_owned());
     }
     if access.is_some() {
@@ -1293,7 +1298,7 @@ fn bootstrap(
     }
 }
 
-/// Who may connect, where the image `postgres` is asked for and nothing of ours says it.
+/// The access rules of the image `postgres`, if the member is configured like that image and no `pg_hba` setting is given.
 fn official_access(reader: &mut Reader<'_>, official: &Official) -> Option<Access> {
     if !official.is_given() {
         return None;
@@ -1338,7 +1343,7 @@ fn watchdog(reader: &mut Reader<'_>) -> Watchdog {
         .unwrap_or_default();
     let mode = match word.as_str() {
         "off" | "disable" | "disabled" | "false" => WatchdogMode::Off,
-        // Patroni takes `on` for off, with a warning. Whoever writes it wants to be guarded.
+        // Patroni treats `on` as off, with a warning. But a user who writes `on` wants the watchdog.
         "auto" | "automatic" | "true" => WatchdogMode::Automatic,
         "require" | "required" => WatchdogMode::Required,
         other => {

@@ -1,6 +1,6 @@
-//! What PostgreSQL's own configuration files say, as people and ALTER SYSTEM have written them: names, values, and where each stands.
+//! Reads the settings that users and ALTER SYSTEM have written into PostgreSQL's own configuration files: names, values and locations.
 //!
-//! PostgreSQL reads these files itself. This is for the settings that it is given on its command line besides, where a file does not count.
+//! PostgreSQL reads these files itself. This module is needed for the settings that are also passed on its command line, which overrides the files.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// How deep files may include each other, as in PostgreSQL.
 const DEPTH: usize = 10;
 
-/// How the last generated line of a postgresql.conf begins; what people add stands below it.
+/// The start of the last generated line of `postgresql.conf`. Users add their settings below it.
 pub const END: &str = "# End of the generated part";
 
 /// One setting in a file.
@@ -20,12 +20,12 @@ pub struct Statement {
     /// Its value, without quotes.
     pub value: String,
     pub file: PathBuf,
-    /// The line, from 1 on.
+    /// The line number, counted from 1.
     pub line: usize,
 }
 
-/// Reads a file with all that it includes, in order: of two settings of one name the later one counts. What cannot be read says nothing;
-/// PostgreSQL itself complains of it.
+/// Reads a file and everything that it includes, in order; of two settings with one name, the later one counts. Anything unreadable is skipped,
+/// because PostgreSQL reports it itself.
 #[must_use]
 pub fn read(file: &Path) -> Vec<Statement> {
     let mut found = Vec::new();
@@ -33,7 +33,7 @@ pub fn read(file: &Path) -> Vec<Statement> {
     found
 }
 
-/// Like [`read`], for a text that stands in this file from the line after `before` on. It includes nothing.
+/// Like [`read`], for a text that begins in `file` after line `before`. Does not follow includes.
 #[must_use]
 pub fn of_text(text: &str, file: &Path, before: usize) -> Vec<Statement> {
     let lines = text.lines().enumerate();
@@ -49,8 +49,8 @@ pub fn of_text(text: &str, file: &Path, before: usize) -> Vec<Statement> {
     statements.collect()
 }
 
-/// What the server of a member reads beside the generated settings, in its order. `config_dir` and `base`: where its configuration files are,
-/// and how their names begin.
+/// The settings that a member's server reads besides the generated ones, in the order in which it reads them. `config_dir` is the directory of its
+/// configuration files, and `base` is their base name.
 #[must_use]
 pub fn of_member(
     data_dir: &Path,
@@ -63,7 +63,7 @@ pub fn of_member(
     let custom = custom_conf.filter(|path| !path.is_empty());
     let mut found = match custom {
         Some(custom) => read(&config_dir.join(custom)),
-        // Nobody has generated one yet.
+        // No configuration has been generated yet, so the file is still the user's.
         None if !included.exists() => read(&generated),
         None => read(&included),
     };
@@ -111,7 +111,7 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Name, in lower case, and value of `name = value`, `name value` or `name 'value'`, with a comment or not.
+/// Parses `name = value`, `name value` or `name 'value'`, with an optional comment. Returns the name in lower case, and the value.
 #[must_use]
 pub fn setting(line: &str) -> Option<(String, String)> {
     let line = line.trim();
@@ -130,7 +130,7 @@ pub fn setting(line: &str) -> Option<(String, String)> {
     (!name.is_empty()).then(|| (name.to_lowercase(), value))
 }
 
-/// Up to the quote that ends it; two quotes are one, and so is one after a backslash.
+/// Reads a quoted value up to its closing quote. A doubled quote, or a quote after a backslash, stands for one quote.
 fn unquoted(text: &str) -> String {
     let mut value = String::new();
     let mut rest = text.chars().peekable();
@@ -184,7 +184,7 @@ mod tests {
                 "more.conf:1 search_path=\"$user\", it's"
             ]
         );
-        // Files that include each other end somewhere.
+        // Files that include each other do not loop for ever.
         assert_eq!(
             shown[shown.len() - 3..],
             [

@@ -41,7 +41,7 @@ impl DcsSection {
         kind.row().section
     }
 
-    /// The servers that are known by address, `host:port` each; the other nodes of the embedded store.
+    /// The store's servers whose addresses are configured, each as `host:port`. For the embedded store, these are the other nodes.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         let bare = |url: &String| {
@@ -92,9 +92,9 @@ pub struct Etcd {
     pub srv: Option<String>,
     /// Suffix of the SRV service name.
     pub srv_suffix: Option<String>,
-    /// `https` rather than `http`.
+    /// Whether to use `https` rather than `http`.
     pub https: bool,
-    /// Use `endpoints` only, discover nothing.
+    /// Whether to use only `endpoints`, without discovering other servers.
     pub use_proxies: bool,
     pub username: Option<String>,
     pub password: Option<Secret>,
@@ -123,15 +123,15 @@ pub struct Consul {
     pub dc: Option<String>,
     /// `default`, `consistent` or `stale`.
     pub consistency: String,
-    /// Checks of the session.
+    /// The health checks that are tied to the session.
     pub checks: Vec<String>,
-    /// Register the members.
+    /// Whether to register the members as a Consul service.
     pub register_service: bool,
     /// Tags of the service.
     pub service_tags: Vec<String>,
-    /// Interval of the check.
+    /// The interval of the service's health check.
     pub service_check_interval: String,
-    /// TLS server name of the check.
+    /// The TLS server name for the service's health check.
     pub service_check_tls_server_name: Option<String>,
 }
 
@@ -142,7 +142,7 @@ pub struct Zookeeper {
     pub use_ssl: bool,
     /// Verify the certificate.
     pub verify: bool,
-    /// Verify the name in it, too.
+    /// Whether to also verify the host name in the certificate.
     pub check_hostname: bool,
     pub tls: TlsFiles,
     /// Password of the key.
@@ -160,7 +160,7 @@ pub struct Exhibitor {
     pub port: u16,
     /// The time between polls.
     pub poll_interval: Duration,
-    /// ZooKeeper's keys; `hosts` is empty.
+    /// The settings for ZooKeeper. Their `hosts` is empty.
     pub zookeeper: Zookeeper,
 }
 
@@ -179,24 +179,24 @@ pub struct Kubernetes {
     pub context: String,
     pub use_endpoints: bool,
     pub pod_ip: Option<String>,
-    /// `{name, port, protocol}` each.
+    /// The ports of the leader's Endpoints, each as `{name, port, protocol}`.
     pub ports: Vec<Map<String, Value>>,
     pub bypass_api_service: bool,
     pub cacert: Option<PathBuf>,
-    /// Besides 500, 503 and 504.
+    /// The status codes that are retried in addition to 500, 503 and 504.
     pub retriable_http_codes: Vec<u16>,
 }
 
 /// Section `raft`: the embedded store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Raft {
-    /// `host:port` of this node as the others see it; `None`: this member is no node of the store, only its client.
+    /// This node's `host:port` as the others see it, or `None` if this member is only a client of the store.
     pub self_addr: Option<String>,
     /// `host:port` on which a node listens.
     pub bind_addr: String,
-    /// The other members; empty = alone.
+    /// The other nodes of the store. Empty if this node is the only one.
     pub partner_addrs: Vec<String>,
-    /// Where the log lives.
+    /// The directory of the Raft log.
     pub data_dir: PathBuf,
     /// Shared password.
     pub password: Option<Secret>,
@@ -204,17 +204,17 @@ pub struct Raft {
     pub min_timeout: Duration,
     /// Longest election timeout.
     pub max_timeout: Duration,
-    /// A silent connection is lost after this.
+    /// How long a connection may be silent before it counts as lost.
     pub connection_timeout: Duration,
     /// The time between heartbeats.
     pub append_entries_period: Duration,
-    /// Between attempts to connect.
+    /// Accepted for compatibility with Patroni, where it is the time between attempts to connect.
     pub connection_retry_time: Duration,
-    /// A leader without a majority steps down after this.
+    /// Accepted for compatibility with Patroni, where a Raft leader without a majority steps down after this time.
     pub leader_fallback_timeout: Duration,
 }
 
-/// Reads the section in use. Without any, the environment alone gets an embedded store of one member.
+/// Reads the section of the store in use. Without any store section or configuration file, the default is an embedded store of one node.
 pub(crate) fn section(
     reader: &mut Reader<'_>,
     source: &Source,
@@ -232,7 +232,7 @@ pub(crate) fn section(
     if let [used, others @ ..] = present.as_slice()
         && !others.is_empty()
     {
-        // A member that is told of one store only would make a cluster of its own there.
+        // A member that was given only one of the stores would form a separate cluster there.
         if reader.layers.from_file {
             reader.warnings.push(format!(
                 "several stores are configured: {used} is used, {} is not; remove what is not meant",
@@ -265,7 +265,7 @@ pub(crate) fn section(
             zookeeper(reader, "zookeeper", true).map(DcsSection::Zookeeper)
         }
         Some(StoreKind::Raft) => raft(reader, source, parent_dir).map(DcsSection::Raft),
-        // A variable that holds a configuration is part of the environment, which needs no word on the store.
+        // Only a file must name a store. `PATRONI_CONFIGURATION` counts as part of the environment, which need not.
         None if source.sources.path.is_some() => {
             reader.fault(
                 "configuration",
@@ -289,7 +289,7 @@ pub(crate) fn section(
 
 fn tls(reader: &mut Reader<'_>, section: &str) -> TlsFiles {
     TlsFiles {
-        // Patroni's clients of etcd and Consul also take their library's own word.
+        // Patroni's etcd and Consul clients also accept `ca_cert`, the name that their libraries use.
         cacert: ["cacert", "ca_cert"]
             .iter()
             .find_map(|name| reader.path(&format!("{section}.{name}"))),
@@ -298,16 +298,16 @@ fn tls(reader: &mut Reader<'_>, section: &str) -> TlsFiles {
     }
 }
 
-/// Which port a server has.
+/// How a server's port is chosen.
 #[derive(Clone, Copy)]
 enum Port {
-    /// This one, where its address has none.
+    /// The default for an address that has no port.
     Preset(u16),
-    /// This one, whatever its address says.
+    /// A port that overrides the one in the address.
     Given(u16),
 }
 
-/// The base URL of a server that is written as `host[:port]` or as a URL, whose own scheme counts.
+/// The base URL of a server that is written as `host[:port]` or as a URL. A URL's own scheme overrides `scheme`.
 fn endpoint(
     reader: &mut Reader<'_>,
     key: &str,
@@ -374,7 +374,7 @@ fn etcd(reader: &mut Reader<'_>, section: &str) -> Option<Etcd> {
     let scheme = if https { "https" } else { "http" };
     let (from, servers, port) = if let Some(url) = proxy.or_else(|| reader.text(&key("url"))) {
         let (url, credentials) = take_credentials(&url);
-        // The user of the URL wins over the keys; without one in it the keys stay (§10 calls upstream's loss a defect).
+        // The URL's user overrides the keys. If the URL has none, the keys stay; Patroni loses them, which §10 calls a defect.
         if let Some((name, secret)) = credentials {
             username = Some(name);
             password = secret;
@@ -384,7 +384,7 @@ fn etcd(reader: &mut Reader<'_>, section: &str) -> Option<Etcd> {
     } else if let Some(hosts) = reader.texts(&key("hosts")) {
         (key("hosts"), hosts, Port::Preset(port))
     } else {
-        // Several are as good here as in `hosts`.
+        // `host` may list several servers, like `hosts`.
         let port = if own_port {
             Port::Given(port)
         } else {
@@ -566,7 +566,7 @@ fn kubernetes(reader: &mut Reader<'_>) -> Option<Kubernetes> {
             ),
         }
     }
-    // A top-level namespace that somebody gave wins (§2.4); its default must not.
+    // An explicit top-level `namespace` wins (§2.4), but its default must not.
     let own = if reader.is_given("namespace") {
         reader.text("namespace")
     } else {
@@ -637,7 +637,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
     let bind_addr = reader
         .address("raft.bind_addr")
         .map(|address| address.or_port(RAFT_PORT).to_string());
-    // One list for all members is convenient, so one's own address in it does no harm.
+    // All members may be given the same list, so drop this node's own address from it.
     partner_addrs.retain(|partner| Some(partner) != self_addr.as_ref());
     let mut seconds = |name: &str, preset: f64| {
         let given = reader.seconds(&format!("raft.{name}"));
@@ -657,7 +657,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         leader_fallback_timeout: seconds("leader_fallback_timeout", 30.0),
     };
     raft.password = reader.secret("raft.password");
-    // A store that outlives the data would wait for ever for somebody who has it.
+    // Keep the store in memory if the data is. A store that outlived the data would wait for ever for a member that has it.
     let in_memory = source.host.loses_data && raft.partner_addrs.is_empty();
     let parent_dir = match in_memory {
         true => Some(PathBuf::from("/dev/shm/howdah")),
@@ -671,8 +671,8 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
     Some(raft)
 }
 
-/// Where this host's node is when nobody says so: alone at its own address, or at the one of all nodes that is this host's. Among
-/// none but others there is no node here.
+/// The default address of this host's node. Without other nodes, it is the host's own address. Otherwise it is the entry of `nodes` that names this
+/// host, or `None` if there is no such entry.
 fn computed_address(host: &super::Host, nodes: &[String]) -> Option<HostPort> {
     let mut own = [&host.address, &host.name].into_iter().flatten();
     if nodes.is_empty() {
@@ -685,10 +685,10 @@ fn computed_address(host: &super::Host, nodes: &[String]) -> Option<HostPort> {
     nodes.find(|node: &HostPort| own.contains(&&node.host))
 }
 
-/// No node sends heartbeats more often.
+/// The minimum time between a node's heartbeats.
 const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 
-/// The relations that the timeouts must keep (§3.7).
+/// Checks the relations that the Raft timeouts must satisfy (§3.7).
 fn raft_timeouts(reader: &mut Reader<'_>, raft: &Raft) {
     let shown = |reader: &Reader<'_>, name: &str, value: Duration| {
         let given = reader.is_given(&format!("raft.{name}"));

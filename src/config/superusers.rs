@@ -1,4 +1,4 @@
-//! The superusers of existing data, and which of them the agent is.
+//! The superusers of existing data, and which of them the agent uses.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,39 +10,39 @@ use super::Secret;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Superusers {
     first: String,
-    /// With `rolpassword`.
+    /// Each superuser's name and `rolpassword`.
     all: Vec<(String, Option<Secret>)>,
 }
 
 impl Superusers {
-    /// Names with what the server has stored of their passwords; `None` without any.
+    /// Takes each superuser's name and stored password. Returns `None` if the list is empty.
     #[must_use]
     pub fn new(all: Vec<(String, Option<Secret>)>) -> Option<Superusers> {
         let first = all.first()?.0.clone();
         Some(Superusers { first, all })
     }
 
-    /// The first of these names that is one of theirs, or else the bootstrap superuser.
+    /// The first of `names` that is a superuser, or else the bootstrap superuser.
     pub(super) fn choose<'a>(&'a self, mut names: impl Iterator<Item = &'a str>) -> &'a str {
         let is_there = |name: &&str| self.all.iter().any(|(there, _)| there == name);
         names.find(is_there).unwrap_or(&self.first)
     }
 
-    /// Whether this is somebody's password; `None`: what is stored does not tell.
+    /// Whether this is the password of the superuser `name`, or `None` if that cannot be determined from what is stored.
     pub(super) fn is_password(&self, name: &str, password: &str) -> Option<bool> {
         let (_, stored) = self.all.iter().find(|(there, _)| there == name)?;
         is_password(stored.as_ref()?.expose(), password)
     }
 }
 
-/// Whether this is the password that a role has. `stored`: `rolpassword`. `None`: that cannot be told from it.
+/// Whether `password` matches `stored`, a role's `rolpassword`. Returns `None` if that cannot be determined.
 pub(crate) fn is_password(stored: &str, password: &str) -> Option<bool> {
     // SCRAM-SHA-256$<iterations>:<salt>$<StoredKey>:<ServerKey>
     let (parameters, keys) = stored.strip_prefix("SCRAM-SHA-256$")?.split_once('$')?;
     let (iterations, salt) = parameters.split_once(':')?;
     let salt = STANDARD.decode(salt).ok()?;
     let stored_key = STANDARD.decode(keys.split_once(':')?.0).ok()?;
-    // Others are normalised first.
+    // SCRAM normalises a non-ASCII password first, which this function does not do.
     if !password.is_ascii() {
         return None;
     }

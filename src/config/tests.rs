@@ -354,7 +354,7 @@ fn members_of_one_cluster_need_given_passwords() {
     assert!(!config.postgresql.generate_passwords);
 }
 
-/// Where nobody says which node of the embedded store this host is (spec/dcs.md §5.8: none, then).
+/// Without `self_addr`, a host that is not in the list is not a node of the embedded store (spec/dcs.md §5.8).
 #[test]
 fn a_host_that_is_none_of_the_nodes_is_their_client() {
     let node = |partners: &str| {
@@ -590,7 +590,7 @@ fn a_file_means_the_same_however_it_was_saved() {
     }
 }
 
-/// What it was to protect would be open, and what it was to keep be lost.
+/// If such a section were ignored, what it protects would be open and what it keeps would be lost.
 #[test]
 fn a_section_that_is_no_map_is_not_taken_for_none() {
     for section in [
@@ -648,7 +648,7 @@ fn users_in_the_old_form() {
     );
 }
 
-/// Whoever wrote credentials in any form must not get an API that asks for none.
+/// Credentials written in any form must never result in an API that requires none.
 #[test]
 fn credentials_of_the_api_are_never_dropped() {
     let both = |text: &str, variables: &[(&str, &str)]| {
@@ -682,7 +682,7 @@ fn credentials_of_the_api_are_never_dropped() {
     for (wrong, fault) in [
         ("restapi: {auth: secret}", "is not `user:password`"),
         ("restapi: {auth: 'secret:'}", "is not `user:password`"),
-        // Two numbers without quotes are one number of minutes and seconds.
+        // Without quotes, YAML reads `12:34` as one base-60 number.
         ("ctl: {auth: 12:34}", "is not `user:password`"),
         ("restapi: {auth: {secret: x}}", "is not a string"),
         (
@@ -768,7 +768,7 @@ fn a_client_needs_less() {
     );
 }
 
-/// A way to make a cluster cannot be said in single variables, and is no reason to run a store.
+/// A custom bootstrap method cannot be given in single variables, and that should not force the user to run a store.
 #[test]
 fn a_configuration_in_a_variable_needs_no_store() {
     let text = "scope: s\nbootstrap: {method: mine, mine: {command: x}}";
@@ -814,7 +814,7 @@ fn a_watchdog_that_is_on_guards() {
     }
 }
 
-/// Each member replaces the whole file.
+/// Members must not share a password file, because each replaces the whole file.
 #[test]
 fn members_of_one_user_have_a_password_file_each() {
     let file = |data_dir: &str, home: &str| {
@@ -829,7 +829,7 @@ fn members_of_one_user_have_a_password_file_each() {
     assert_ne!(first, second);
     assert_eq!(first, file("/data/a", "/home/pg"));
     assert!(first.starts_with("/home/pg"));
-    // Nobody has this home.
+    // The user has no home directory.
     assert_ne!(file("/data/a", ""), file("/data/b", ""));
     assert!(file("/data/a", "").starts_with("/data"));
     let named = [
@@ -866,7 +866,7 @@ fn the_official_images_variables_are_enough_for_a_single_member() {
         ["--auth-local=trust", "--auth-host=trust", "-k"]
     );
 
-    // Others could be in the same cluster.
+    // With a shared store, other members could be in the same cluster.
     let shared = [
         ("POSTGRES_PASSWORD", "x"),
         ("PATRONI_ETCD3_HOSTS", "h"),
@@ -874,7 +874,7 @@ fn the_official_images_variables_are_enough_for_a_single_member() {
     ];
     let faults = load(&shared).unwrap_err().to_string();
     assert!(faults.starts_with("PATRONI_SCOPE: is required"), "{faults}");
-    // Nothing at all is no wish for a database.
+    // An empty environment does not ask for a database.
     assert!(load(&[]).is_err());
 }
 
@@ -908,7 +908,7 @@ fn our_variables_win_over_the_official_images_with_a_word() {
     let expected =
         pairs.map(|(theirs, ours)| format!("{theirs} is not used: {ours} says the same thing"));
     assert_eq!(loaded.warnings, expected);
-    // Entry scripts make files of them, and export them all the same.
+    // Entry scripts turn these variables into a configuration file, but still export them.
     let written = load_yaml(FILE, &[("POSTGRES_USER", "me"), ("POSTGRES_PASSWORD", "")]).unwrap();
     assert_eq!(written.config, load_yaml(FILE, &[]).unwrap().config);
 }

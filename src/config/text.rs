@@ -6,7 +6,7 @@ use std::path::Path;
 /// The text of a file that a person has written, without its byte-order mark.
 ///
 /// # Errors
-/// The file cannot be read, or is no text; then the place is named.
+/// Fails if the file cannot be read or is not text. For invalid UTF-8 the error names the line.
 pub fn read(path: &Path) -> std::io::Result<String> {
     decode(std::fs::read(path)?)
 }
@@ -14,7 +14,7 @@ pub fn read(path: &Path) -> std::io::Result<String> {
 /// Like [`read`], for bytes that have been read already.
 ///
 /// # Errors
-/// It is no text; then the place is named.
+/// Fails if the bytes are not text. For invalid UTF-8 the error names the line.
 pub fn decode(bytes: Vec<u8>) -> std::io::Result<String> {
     into_text(bytes).map_err(|reason| Error::new(ErrorKind::InvalidData, reason))
 }

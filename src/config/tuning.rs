@@ -1,10 +1,10 @@
-//! Settings of PostgreSQL that follow from something else: from what the data is for, and from the memory there is.
+//! PostgreSQL settings that are derived from the purpose of the data and from the available memory.
 
 use std::path::Path;
 
 use super::env::Environment;
 
-/// For a database that need not outlive a crash of the machine. The server restarts from its own crash all the same.
+/// The settings for a database that need not survive a crash of the machine. It still recovers from a crash of the server.
 pub(super) const THROWAWAY: [(&str, &str); 5] = [
     ("fsync", "off"),
     ("synchronous_commit", "off"),
@@ -13,13 +13,13 @@ pub(super) const THROWAWAY: [(&str, &str); 5] = [
     ("max_wal_size", "256MB"),
 ];
 
-/// Where the kernel says how much memory this process's group may use.
+/// The files with the memory limit of this process's cgroup.
 const LIMITS: [&str; 2] = [
     "/sys/fs/cgroup/memory.max",
     "/sys/fs/cgroup/memory/memory.limit_in_bytes",
 ];
 
-/// The megabytes that a server here may use: the container's limit, or all there is.
+/// The megabytes that the server may use: the container's limit, or else the machine's memory.
 pub(super) fn memory(environment: &dyn Environment) -> Option<u64> {
     let limits = LIMITS.iter().filter_map(|path| {
         let text = environment.read(Path::new(path)).ok()?;
@@ -33,12 +33,12 @@ pub(super) fn memory(environment: &dyn Environment) -> Option<u64> {
         let kilobytes: u64 = line.split_whitespace().next()?.parse().ok()?;
         Some(kilobytes << 10)
     });
-    // Without a limit the older file has a number that no machine has.
+    // Without a limit, the cgroup v1 file holds a number larger than any machine's memory.
     limits.chain(all).min().map(|bytes| bytes >> 20)
 }
 
-/// What suits a server that has this much memory for itself, in megabytes: the usual quarter and three quarters, and connections that still
-/// leave each some room to work.
+/// The settings for a server that has this many megabytes to itself. `shared_buffers` and `effective_cache_size` get the usual quarter and three
+/// quarters, and `max_connections` leaves each connection some working memory.
 pub(super) fn by_memory(megabytes: u64) -> [(&'static str, String); 3] {
     [
         ("shared_buffers", format!("{}MB", (megabytes / 4).max(16))),

@@ -1,4 +1,4 @@
-//! The slots of users among the permanent ones of a dynamic configuration: how they are written there.
+//! Records the slots that users have made among the permanent slots of a dynamic configuration.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use super::dynamic::{MADE_BY, SLOTS, USER};
 use super::value;
 use crate::slots::LogicalSlot;
 
-/// The document with exactly these as the slots that users have made; `None`: it has them already. What an administrator has written stays.
+/// The document with exactly `slots` as its user-made slots, or `None` if it needs no change or its slots are not a map. Entries that an
+/// administrator wrote are kept.
 #[must_use]
 pub fn record(
     document: &Map<String, Value>,
@@ -62,7 +63,7 @@ mod tests {
         assert_eq!(one, document(json!({"cdc": entry("pgoutput")})));
         assert_eq!(record(&one, &cdc), None);
 
-        // Another slot of the same name, and one that an administrator has written.
+        // A user's slot replaces the recorded one of the same name, but not one that an administrator wrote.
         let both = document(
             json!({"cdc": entry("pgoutput"), "backup": {"type": "physical"}, "mine": null}),
         );

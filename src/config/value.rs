@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-/// Patroni's boolean words, any case; `None` = unparsable (§1.2).
+/// Parses Patroni's boolean words, ignoring case (§1.2). Returns `None` for any other value.
 #[must_use]
 pub fn parse_bool(value: &Value) -> Option<bool> {
     match value {
@@ -31,7 +31,7 @@ pub fn parse_bool_text(text: &str) -> Option<bool> {
     }
 }
 
-/// The plain text form that ends in PostgreSQL's files: booleans `True`/`False`, null `None`, lists and maps as JSON (§1.1).
+/// The plain text form that is written to PostgreSQL's files: booleans `True`/`False`, null `None`, lists and maps as JSON (§1.1).
 #[must_use]
 pub fn text(value: &Value) -> String {
     match value {
@@ -43,7 +43,7 @@ pub fn text(value: &Value) -> String {
     }
 }
 
-/// The value at a dotted key; a null is none.
+/// The value at a dotted key, or `None` if it is missing or null.
 #[must_use]
 pub fn at<'a>(map: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
     let value = match key.split_once('.') {
@@ -53,7 +53,7 @@ pub fn at<'a>(map: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
     (!value.is_null()).then_some(value)
 }
 
-/// The lines of a file: a list, of which what is not text is skipped (§6.2), or one text. `None`: neither.
+/// The lines for a file, given as a list or as one text. List items that are not text are skipped (§6.2). Returns `None` for any other value.
 #[must_use]
 pub fn lines(value: &Value) -> Option<Vec<String>> {
     match value {
@@ -66,7 +66,7 @@ pub fn lines(value: &Value) -> Option<Vec<String>> {
     }
 }
 
-/// Python's truth: null, false, 0, "", [] and {} are false.
+/// Python's truthiness: null, false, 0, "", [] and {} are false.
 #[must_use]
 pub fn is_truthy(value: &Value) -> bool {
     match value {
@@ -79,7 +79,7 @@ pub fn is_truthy(value: &Value) -> bool {
     }
 }
 
-/// A whole number without unit from a number or a numeric text; floats are truncated (§2.4 for `ttl` and friends).
+/// A whole number without a unit, from a number or a numeric text. Floats are truncated (§2.4, for `ttl` and the other timings).
 #[must_use]
 pub fn to_integer(value: &Value) -> Option<i64> {
     match value {
@@ -98,8 +98,8 @@ fn truncate(number: f64) -> Option<i64> {
     (number.is_finite() && number.abs() < 9.0e18).then_some(number.trunc() as i64)
 }
 
-/// An integer as PostgreSQL reads a setting: hex, octal, decimal or float text, an optional unit of `base_unit`'s family;
-/// the result counts `base_unit`s, rounded half to even (§1.3). `None` = invalid.
+/// Parses an integer as PostgreSQL reads a setting: hex, octal, decimal or float text, with an optional unit of `base_unit`'s family. The result is
+/// in `base_unit`s, rounded half to even (§1.3). Returns `None` if the value is invalid.
 #[must_use]
 pub fn parse_int(value: &Value, base_unit: Option<&str>) -> Option<i64> {
     let number = match value {
@@ -184,7 +184,7 @@ fn float_prefix(text: &str) -> Option<(f64, &str)> {
     Some((text[..end].parse().ok()?, &text[end..]))
 }
 
-/// Units of one family, largest first, in its smallest unit.
+/// The memory units, largest first, with their sizes in bytes.
 const MEMORY: &[(&str, f64)] = &[
     ("TB", 1_099_511_627_776.0),
     ("GB", 1_073_741_824.0),

@@ -1,6 +1,6 @@
 //! The one table of environment variables: name, configuration key, type, default and one sentence each.
 //!
-//! `env` reads the environment by it, `layers` takes the defaults from it, `reference` prints the table of docs/settings.md from it.
+//! `env` reads the environment according to this table, `layers` takes the defaults from it, and `reference` generates the table in docs/settings.md.
 //! A key below `bootstrap.dcs` is dynamic configuration: it counts only when this node bootstraps a new cluster.
 
 mod stores;
@@ -37,7 +37,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The word for the reference.
+    /// The name of this type in the reference.
     #[must_use]
     pub fn describe(self) -> String {
         match self {
@@ -64,7 +64,7 @@ pub enum Preset {
     None,
     /// This text, as if the variable had been set to it.
     Is(&'static str),
-    /// Computed; these words say how.
+    /// A computed default, with its description.
     Computed(&'static str),
 }
 
@@ -72,29 +72,29 @@ pub enum Preset {
 pub struct Variable {
     /// `PATRONI_…`.
     pub name: String,
-    /// Dotted key of the configuration it sets.
+    /// The dotted configuration key that the variable sets.
     pub key: String,
-    /// How it is read.
+    /// How the variable's text is parsed.
     pub kind: Kind,
-    /// What holds without it.
+    /// The default.
     pub preset: Preset,
-    /// Never printed; has a `…_FILE` form.
+    /// Whether the value is a secret, which is never printed and has a `…_FILE` form.
     pub secret: bool,
-    /// An older or misspelt name of this variable, which is used when the right one is not set.
+    /// If this row is an older or misspelt name, the proper variable's name. The alias is used only when the proper variable is not set.
     pub alias: Option<&'static str>,
     /// The description in the manual.
     pub about: String,
 }
 
 impl Variable {
-    /// Sets something that counts only when the cluster is bootstrapped.
+    /// Whether the variable sets dynamic configuration, which counts only when the cluster is bootstrapped.
     #[must_use]
     pub fn is_dynamic(&self) -> bool {
         self.key.starts_with("bootstrap.dcs")
     }
 }
 
-/// Every setting of a PostgreSQL parameter for the first bootstrap: this prefix and the parameter's name; `__` stands for a dot.
+/// The prefix of variables that set a PostgreSQL parameter at the first bootstrap. The parameter's name follows, with `__` for a dot.
 pub const PARAMETER_PREFIX: &str = "PATRONI_POSTGRESQL_PARAMETERS_";
 
 /// The table, in the order of the reference.
@@ -110,7 +110,7 @@ pub fn by_key(key: &str) -> Option<&'static Variable> {
     table().iter().find(|row| row.key == key)
 }
 
-/// Names of connection options of `postgresql.authentication.<user>` (§3.3), with what they are.
+/// The connection options of `postgresql.authentication.<user>` (§3.3), with their descriptions.
 const CONNECTION_OPTIONS: [(&str, &str); 10] = [
     ("SSLMODE", "libpq `sslmode`"),
     ("SSLCERT", "client certificate file"),
@@ -142,7 +142,7 @@ use Kind::{
 use Preset::{Computed, Is};
 const NONE: Preset = Preset::None;
 
-/// Adds rows; the name is made from the prefix and a suffix.
+/// Builds the table. Each variable's name is `PATRONI_` and a suffix.
 struct Rows(Vec<Variable>);
 
 impl Rows {
@@ -174,7 +174,7 @@ impl Rows {
             self.add(&name, &format!("{section}.{key}"), *kind, *preset, about)
                 .secret = key.contains("password")
                 || ["token", "auth_data", "passphrase", "s3_secret_key", "azure_key"].contains(key)
-                // May hold a user with a password.
+                // A URL may contain a user and a password.
                 || section.starts_with("etcd") && ["url", "proxy"].contains(key);
         }
     }

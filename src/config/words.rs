@@ -1,11 +1,11 @@
-//! A command line in one text, as people write it into a setting.
+//! Splits a command line that a setting gives as one text.
 
 use crate::types::Malformed;
 
 /// Splits a configured command as a POSIX shell would: blanks, single and double quotes, backslash. No expansion.
 ///
 /// # Errors
-/// An unclosed quote, or a backslash at the end.
+/// Fails on an unclosed quote, or a backslash at the end.
 pub fn shell_split(command: &str) -> Result<Vec<String>, Malformed> {
     let err = || Malformed {
         kind: "command",

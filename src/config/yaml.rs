@@ -9,7 +9,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 use serde_json::{Map, Number, Value};
 
 const MAX_DEPTH: usize = 100;
-/// Most nodes accepted, aliases expanded.
+/// The maximum number of nodes, counted with aliases expanded.
 const MAX_NODES: usize = 200_000;
 
 /// Why a text is not YAML, and where.
@@ -26,9 +26,9 @@ pub struct YamlError {
 /// Parses one document; an empty text is null.
 ///
 /// # Errors
-/// Anything PyYAML's `safe_load` refuses, with line and column, but for tabs between words.
+/// Fails, with line and column, on anything that PyYAML's `safe_load` refuses, except for tabs between words.
 pub fn parse(text: &str) -> Result<Value, YamlError> {
-    // Of a file that a shell has put into a variable.
+    // The text may have a byte-order mark if a shell copied a file into a variable.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut builder = Builder {
         parser: Parser::new_from_str(text),
@@ -308,7 +308,7 @@ fn float(text: &str) -> Option<Value> {
         Some(position) => (&digits[..position], Some(&digits[position + 1..])),
         None => (digits, None),
     };
-    // PyYAML wants a point always, and a sign in the exponent: `1e5` and `1.5e5` are text.
+    // PyYAML requires a decimal point, and a sign in the exponent: `1e5` and `1.5e5` are text.
     let (whole, fraction) = mantissa.split_once('.')?;
     let is_digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit() || b == b'_');
     let starts_with_digit = |part: &str| part.bytes().next().is_some_and(|b| b.is_ascii_digit());
@@ -411,7 +411,7 @@ fn emit_scalar(value: &Value) -> String {
     }
 }
 
-/// Plain where it comes back as the same text, else in quotes.
+/// Writes a text without quotes if it would be parsed back unchanged, and in quotes otherwise.
 fn emit_text(text: &str) -> String {
     let control = text.chars().any(char::is_control);
     let safe_start = text.starts_with(|c: char| c.is_alphanumeric() || "/._".contains(c));
@@ -433,7 +433,7 @@ fn emit_text(text: &str) -> String {
     }
 }
 
-/// Other YAML 1.1 readers would take it for a timestamp.
+/// Whether other YAML 1.1 readers could take the text for a timestamp.
 fn looks_like_date(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && bytes[4] == b'-'

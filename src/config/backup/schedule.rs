@@ -1,4 +1,4 @@
-//! When something is due, in cron's words and by the clocks of a zone.
+//! Cron schedules, evaluated in a time zone.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,12 +7,12 @@ use chrono::{DateTime, MappedLocalTime, NaiveDate, NaiveDateTime, Offset, TimeZo
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 
-/// Points in time, by the five fields of cron.
+/// A schedule given by the five fields of cron.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule(Cron);
 
 impl Schedule {
-    /// The first one after `at`, by the clocks of its zone.
+    /// The first scheduled time after `at`, in the time zone of `at`.
     #[must_use]
     pub fn next_after<Z: TimeZone>(&self, at: &DateTime<Z>) -> Option<DateTime<Z>> {
         let zone = at.timezone();
@@ -21,8 +21,8 @@ impl Schedule {
     }
 }
 
-/// A zone that names the earlier one first of two moments that its clocks call the same, when they are put back. chrono's own zone of the system
-/// does not, and a search for the next moment then leaves the earlier one out.
+/// Wraps a time zone so that an ambiguous local time, when the clocks go back, lists the earlier moment first. chrono's `Local` does not, which makes
+/// a search for the next scheduled time skip the earlier moment.
 #[derive(Debug, Clone)]
 struct InOrder<Z>(Z);
 
@@ -50,7 +50,7 @@ impl<Z: TimeZone> TimeZone for InOrder<Z> {
     }
 }
 
-/// The further ahead of UTC, the earlier.
+/// Puts the offset of the earlier moment first, which is the one further ahead of UTC.
 fn in_order<O: Offset>(offsets: MappedLocalTime<O>) -> MappedLocalTime<O> {
     match offsets {
         MappedLocalTime::Ambiguous(first, second)
@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// Clocks that are put back from 3 to 2 on 25 October 2026, 01:00 UTC, and tell of it as chrono's own zone of the system does.
+    /// A zone whose clocks go back from 3 to 2 on 25 October 2026, 01:00 UTC. It orders ambiguous times as chrono's `Local` does.
     #[derive(Debug, Clone)]
     struct Autumn;
 
@@ -133,7 +133,7 @@ mod tests {
         }
     }
 
-    /// Each begins some seconds after it was due.
+    /// The next four due times, in hours from the change of the clocks. Each run begins a few seconds after it was due.
     fn hours(schedule: &str) -> Vec<i64> {
         let schedule: Schedule = schedule.parse().unwrap();
         let mut at = Autumn.timestamp_opt(BACK - 2 * 3600 + 5, 0).unwrap();

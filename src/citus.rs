@@ -1,11 +1,11 @@
-//! Citus: what the coordinator's table of nodes should say, and the statements that make it so (spec/ha.md §20). Pure: no I/O, no clock.
+//! Plans the contents of the Citus coordinator's `pg_dist_node`, and the statements that produce them (spec/ha.md §20). Pure: no I/O, no clock.
 //!
-//! A group is one PostgreSQL cluster of its own; group 0 is the coordinator's. The row of a group's primary keeps its `nodeid` for ever,
-//! because shards refer to it: a change of the primary moves addresses between rows. `host:port` is unique in the table, so two rows
-//! swap theirs by way of a host that does not exist (`-demoted`); while a transaction has moved a primary, Citus lets queries to that
-//! group wait, which is what pauses the traffic.
+//! A group is a PostgreSQL cluster of its own; group 0 is the coordinator's. The row of a group's primary always keeps its `nodeid`, because shards
+//! refer to it. So a change of primary moves addresses between rows. `host:port` is unique in the table, so two rows swap addresses by way of a host
+//! that does not exist (`-demoted`). While an open transaction has changed a primary's address, Citus makes queries to that group wait. This is how
+//! traffic is paused.
 //!
-//! [`agenda`] says what is done when; `agent::tasks::citus` does it.
+//! [`agenda`] decides the order of events, and `agent::tasks::citus` applies the changes.
 
 pub mod agenda;
 
@@ -17,14 +17,14 @@ use crate::types::{MemberName, PgState, Role};
 
 pub const COORDINATOR: u32 = 0;
 
-/// What the name of a primary that is about to stop ends in.
+/// The suffix for the host name of a primary that is about to stop.
 const DEMOTED: &str = "-demoted";
 
 /// Reads the table: `nodeid`, `groupid`, `nodename`, `nodeport`, whether it is the primary's row.
 pub const READ: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg_catalog.text = 'primary' \
      FROM pg_catalog.pg_dist_node WHERE nodecluster = 'default' ORDER BY nodeid";
 
-/// Where a server is reached; unique in the table.
+/// A server's address, which is unique in `pg_dist_node`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     /// Host name or address, without brackets.
@@ -33,7 +33,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// The address in a member's `conn_url`; `None`: it has none, or several.
+    /// The address in a member's `conn_url`, or `None` if it has none or several.
     #[must_use]
     pub fn of(member: &Member) -> Option<Address> {
         let url = crate::postgres::files::conninfo::Upstream::from_url(member.conn_url.as_deref()?)
@@ -84,7 +84,7 @@ pub struct Row {
     pub primary: bool,
 }
 
-/// What a group's rows should say.
+/// The addresses that a group's rows should have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
     /// Where writes go.
@@ -93,7 +93,8 @@ pub struct Wanted {
     pub secondaries: BTreeSet<Address>,
 }
 
-/// What the group's part of the store asks for: its leader, if that runs as a primary, and every running standby that may serve reads.
+/// The rows that a group should have according to the store: its leader, and every running standby that may serve reads. Returns `None` unless the
+/// leader runs as a primary.
 #[must_use]
 pub fn wanted(cluster: &Cluster) -> Option<Wanted> {
     let leader = cluster.leader_member()?;
@@ -115,7 +116,7 @@ pub fn wanted(cluster: &Cluster) -> Option<Wanted> {
     })
 }
 
-/// Where the group's leader is, if it is this one.
+/// The address of the group's leader, or `None` if that is not the member named `leader`.
 #[must_use]
 pub fn leader_address(cluster: &Cluster, leader: &MemberName) -> Option<Address> {
     let member = cluster.leader_member()?;
@@ -130,7 +131,7 @@ pub enum Change {
         group: u32,
         primary: bool,
     },
-    /// Another address for a row.
+    /// Gives a row another address.
     Move {
         id: i32,
         to: Address,
@@ -141,7 +142,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The statement. `cooldown_ms`: how long a change of a primary waits for queries that are running before it ends them.
+    /// The SQL statement for this change. `cooldown_ms` is how long a change of a primary waits for running queries before it ends them.
     #[must_use]
     pub fn sql(&self, cooldown_ms: u32) -> String {
         let place = |address: &Address| format!("{}, {}", literal(&address.host), address.port);
@@ -166,7 +167,7 @@ impl Change {
     }
 }
 
-/// A text as SQL, whatever `standard_conforming_strings` says.
+/// Quotes a text as an SQL literal that is valid with either value of `standard_conforming_strings`.
 fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
     if quoted.contains('\\') {
@@ -176,7 +177,8 @@ fn literal(text: &str) -> String {
     }
 }
 
-/// Before a primary stops: its row leads nowhere, queries to the group wait as long as the transaction is open.
+/// The changes that pause a group's traffic before its primary stops. The primary's row gets an address that does not exist, and queries to the group
+/// wait for as long as the transaction is open.
 #[must_use]
 pub fn pause(rows: &[Row]) -> Vec<Change> {
     let holder = rows.iter().find(|row| row.primary);
@@ -188,7 +190,8 @@ pub fn pause(rows: &[Row]) -> Vec<Change> {
         .collect()
 }
 
-/// The primary's row gets this address, and whoever had it is a secondary now. Nothing if that is so already.
+/// The changes that give the primary's row this address. If a secondary's row had it, that row gets the former primary's address. Empty if the
+/// primary's row already has the address.
 #[must_use]
 pub fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
     let candidate = rows
@@ -222,7 +225,7 @@ pub fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
         None => taken(rows, &former),
     };
     if in_the_way {
-        // Rows that no sequence of events here leaves behind: the one that must go is the candidate's, which no shard refers to.
+        // No sequence of this module's changes leaves such rows. Remove the candidate's row, because no shard refers to it.
         return vec![remove(candidate), promote];
     }
     let park = parked.map(|to| Change::Move { id: holder.id, to });
@@ -233,8 +236,8 @@ pub fn swap(rows: &[Row], group: u32, primary: &Address) -> Vec<Change> {
     park.into_iter().chain([demote, promote]).collect()
 }
 
-/// Everything as wanted. A step that changes the primary leaves the rest for the next one: rows are added and removed only while the
-/// table tells the truth about the primary. Rows of secondaries that are gone are used again for new ones.
+/// The changes that bring a group's rows in line with `wanted`. If the primary changes, the rest is left for the next call, because secondaries are
+/// added and removed only while the primary's row is correct. Rows of secondaries that are gone are reused for new ones.
 #[must_use]
 pub fn settle(rows: &[Row], group: u32, wanted: &Wanted) -> Vec<Change> {
     let changes = swap(rows, group, &wanted.primary);
@@ -274,7 +277,7 @@ fn taken(rows: &[Row], address: &Address) -> bool {
     rows.iter().any(|row| row.address == *address)
 }
 
-/// Citus makes slots of its own while it moves or splits shards; nobody else drops them (spec/postgres-management.md §11.5).
+/// Whether Citus made this slot to move or split a shard. Only Citus may drop such a slot (spec/postgres-management.md §11.5).
 #[must_use]
 pub fn is_own_slot(name: &str, plugin: Option<&str>) -> bool {
     match plugin {

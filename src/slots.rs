@@ -1,7 +1,7 @@
-//! Replication slots: which ones a node should have, and the steps that make it so (spec/postgres-management.md §11.2 to §11.5).
+//! Plans replication slots: which ones a node should have, and the steps that get it there (spec/postgres-management.md §11.2 to §11.5).
 //!
-//! The plan is pure and safe by construction: it never drops an active slot, one that an operator told to ignore, or anything in pause.
-//! `postgres::wal::slots` reads what there is and carries the steps out; how a standby comes by a logical slot is told in `postgres::wal::logical`.
+//! The plan is pure. It never drops an active slot, a slot in `ignore_slots`, or any slot while the cluster is paused. `postgres::wal::slots` reads
+//! the existing slots and carries out the steps. `postgres::wal::logical` describes how a standby gets a logical slot.
 
 pub mod users;
 
@@ -14,23 +14,23 @@ use crate::types::{Lsn, MemberName, PgVersion, Timeline};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotMember {
     pub name: MemberName,
-    /// The slot through which it streams, wherever it does.
+    /// The name of the slot through which the member streams, on whichever node it streams from.
     pub slot: String,
     /// Tag `replicatefrom`.
     pub replicatefrom: Option<MemberName>,
     /// Tag `nostream`.
     pub nostream: bool,
-    /// Its own `xlog_location`.
+    /// The member's `xlog_location`.
     pub position: Option<Lsn>,
-    /// Tag `nofailover`, or whatever else keeps it from leading.
+    /// Whether the tag `nofailover`, or anything else, keeps the member from leading.
     pub nofailover: bool,
 }
 
-/// All that decides which member slots this node has.
+/// The inputs that decide which member slots this node has.
 #[derive(Debug, Clone)]
 pub struct SlotInputs<'a> {
     pub me: &'a MemberName,
-    /// Its own slot on other nodes.
+    /// The name of this node's slot on other nodes.
     pub own_slot: &'a str,
     /// This node holds the leader key.
     pub is_leader: bool,
@@ -41,7 +41,7 @@ pub struct SlotInputs<'a> {
     /// All members of the cluster.
     pub members: &'a [SlotMember],
     pub use_slots: bool,
-    /// `member_slots_ttl` is above zero: slots of all members are on every node (11+), and survive their member for a while.
+    /// Whether `member_slots_ttl` is above zero. Every node then has the slots of all members (11+), and a slot outlives its member for a while.
     pub retain: bool,
     /// `/status.retain_slots`.
     pub retained: &'a [String],
@@ -56,9 +56,9 @@ pub struct SlotInputs<'a> {
 /// A slot this node should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DesiredSlot {
-    /// A member streams (or is about to stream) from this node with it.
+    /// Whether a member streams, or is about to stream, from this node through the slot.
     pub expected_active: bool,
-    /// Where an unused copy of the slot should be.
+    /// The position to which an unused copy of the slot should be advanced.
     pub advance_to: Option<Lsn>,
 }
 
@@ -67,7 +67,7 @@ pub struct DesiredSlot {
 pub struct DesiredSlots {
     /// By slot name.
     pub slots: BTreeMap<String, DesiredSlot>,
-    /// For the log: `Following cluster members share a replication slot name`.
+    /// The slot names that several members map to, for the log line `Following cluster members share a replication slot name`.
     pub shared: Vec<(String, Vec<MemberName>)>,
 }
 
@@ -93,7 +93,7 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
             expected_active
         };
         let slot = member.slot.clone();
-        // Slots of the other nodes of this name would be this node's own.
+        // Skip a member whose slot has the name of this node's own slot.
         if !wanted || slot == inputs.own_slot {
             continue;
         }
@@ -127,9 +127,9 @@ pub fn desired(inputs: &SlotInputs<'_>) -> DesiredSlots {
     desired
 }
 
-/// Adds the permanent physical slots this node should have (§11.3): on all nodes from 11 on, below on the leader only; never on a
-/// `nofailover` node, never the node's own. `names`: those of the configuration that count here (in a standby cluster without the ones for
-/// the primary cluster). Those that were added must not be listed as `permanent` in the plan.
+/// Adds the permanent physical slots that this node should have (§11.3). From PostgreSQL 11 on they are on all nodes, and before that only on the
+/// leader. A `nofailover` node gets none, and no node gets its own slot. `names` are the configured slots that apply here; in a standby cluster they
+/// exclude those for the primary cluster.
 pub fn add_permanent_physical(
     desired: &mut DesiredSlots,
     inputs: &SlotInputs<'_>,
@@ -161,8 +161,7 @@ pub struct LogicalSlot {
     pub plugin: String,
 }
 
-/// The members from this one up to the one that streams from the leader: by `replicatefrom`, as far as members exist. Bounded, whatever
-/// the tags say.
+/// The chain of members from `of` upwards, following `replicatefrom` as far as those members exist. It ends even if the tags form a cycle.
 fn upstreams<'a>(members: &'a [SlotMember], of: &'a SlotMember) -> Vec<&'a SlotMember> {
     let mut chain = vec![of];
     while let Some(from) = chain.last().and_then(|last| last.replicatefrom.as_ref())
@@ -174,14 +173,13 @@ fn upstreams<'a>(members: &'a [SlotMember], of: &'a SlotMember) -> Vec<&'a SlotM
     chain
 }
 
-/// Whether this member has the permanent logical slots: it may lead, and receives WAL like everything above it.
+/// Whether this member keeps the permanent logical slots: it may lead, and neither it nor any member upstream of it has `nostream`.
 #[must_use]
 pub fn keeps_logical(members: &[SlotMember], member: &SlotMember) -> bool {
     !member.nofailover && !upstreams(members, member).iter().any(|up| up.nostream)
 }
 
-/// Whether this node must tell its upstream what it still needs (`hot_standby_feedback`): it, or one that streams through it, has logical
-/// slots.
+/// Whether this node needs `hot_standby_feedback`, because it or a member that streams through it keeps logical slots.
 #[must_use]
 pub fn needs_feedback(members: &[SlotMember], me: &MemberName) -> bool {
     members.iter().any(|member| {
@@ -189,7 +187,8 @@ pub fn needs_feedback(members: &[SlotMember], me: &MemberName) -> bool {
     })
 }
 
-/// The physical slot on the leader that keeps what this node's logical slots need: its own, or that of the first hop.
+/// The physical slot on the leader that retains what this node's logical slots need. That is this node's own slot or, in a cascade, the slot of the
+/// member that streams directly from the leader.
 #[must_use]
 pub fn first_hop<'a>(
     members: &'a [SlotMember],
@@ -206,9 +205,9 @@ pub fn first_hop<'a>(
     below_leader.last().map_or(own_slot, |up| &up.slot)
 }
 
-/// The slot of its own that a member takes because the one that its name makes is another one's: names that are long, or differ in a dot or
-/// in upper case only, make the same. Who was there first keeps it, and of two that find each other later the first by name. `None`: its
-/// name's.
+/// The alternative slot name for a member whose usual one is taken, or `None` if it uses the usual one. Member names that are long, or differ only in
+/// a dot or in case, map to the same slot name. The member that came first keeps it. If two members find the conflict only later, the first by name
+/// keeps it.
 #[must_use]
 pub fn other_slot(
     me: &MemberName,
@@ -219,12 +218,12 @@ pub fn other_slot(
     let is_taken = members.values().any(|other| {
         other.name != *me && other.slot_name() == by_name && (has_just_come || other.name < *me)
     });
-    // The process before this one had it.
+    // Keep the slot that this member's previous agent used.
     let before = members.get(me).and_then(|member| member.slot.clone());
     before.or_else(|| is_taken.then(|| me.slot_of_its_own()))
 }
 
-/// The permanent logical slots this node should have (§11.3), and those whose name a member needs for itself.
+/// The permanent logical slots that this node should have (§11.3), and the names that were left out because a member's slot uses them.
 #[must_use]
 pub fn permanent_logical(
     inputs: &SlotInputs<'_>,
@@ -271,7 +270,7 @@ pub struct PresentSlot {
     pub restart_lsn: Option<Lsn>,
     pub confirmed_flush: Option<Lsn>,
     pub catalog_xmin: Option<u32>,
-    /// It has an `xmin` or a `catalog_xmin`.
+    /// Whether the slot has an `xmin` or a `catalog_xmin`.
     pub xmin: bool,
     /// `wal_status` is `lost` (13+).
     pub lost: bool,
@@ -305,24 +304,26 @@ impl IgnoreSlot {
     }
 }
 
-/// What else the reconciliation depends on.
+/// The inputs of [`plan`].
 #[derive(Debug, Clone)]
 pub struct PlanInputs<'a> {
-    /// Slots that are there.
+    /// The slots that exist.
     pub present: &'a [PresentSlot],
-    /// Member slots that should be.
+    /// The physical slots that should exist.
     pub desired: &'a BTreeMap<String, DesiredSlot>,
-    /// Permanent logical slots that should be.
+    /// The permanent logical slots that should exist.
     pub logical: &'a BTreeMap<String, LogicalSlot>,
-    /// This node is a standby of another leader: its failover slots are PostgreSQL's own business (17+), and its logical slots are copies.
+    /// Whether this node is a standby of another leader. Its failover slots are then PostgreSQL's to synchronise (17+), and its logical slots are
+    /// copies.
     pub follows: bool,
-    /// Missing logical slots are created: this node leads and accepts writes.
+    /// Whether missing logical slots are created, which requires that this node leads and accepts writes.
     pub creates_logical: bool,
     /// `ignore_slots`.
     pub ignored: &'a [IgnoreSlot],
     /// The cluster is paused: nothing is dropped.
     pub paused: bool,
-    /// There is a leader and this node is either not the leader or a real primary: a stale `xmin` may be cured by dropping.
+    /// Whether an unused slot with a stale `xmin` may be dropped. That requires a known leader, and that this node is either not the leader or a
+    /// writable primary.
     pub may_drop_xmin: bool,
     /// The data directory's major version.
     pub version: PgVersion,
@@ -343,12 +344,12 @@ pub enum SlotAction {
     CreateLogical { name: String, slot: LogicalSlot },
     /// `pg_replication_slot_advance` (11+).
     Advance { name: String, to: Lsn },
-    /// Nothing can be done: the slot should go, but is in use (`Unable to drop replication slot '<n>', slot is active`).
+    /// The slot should be dropped but is in use, so nothing can be done (`Unable to drop replication slot '<n>', slot is active`).
     Busy { name: String },
 }
 
 impl SlotAction {
-    /// The slot that it is about.
+    /// The name of the slot that this action concerns.
     #[must_use]
     pub fn slot(&self) -> &str {
         match self {
@@ -370,8 +371,8 @@ pub fn awaited(setting: &str) -> impl Iterator<Item = &str> {
     names.filter(|name| !name.is_empty())
 }
 
-/// [`AWAITED_SLOTS`] for the member that has this slot on others. The cluster's configuration names the slots of all members, and whoever is
-/// the primary has none of its own: it would wait for ever.
+/// The value of [`AWAITED_SLOTS`] without this member's slot `own`. The cluster's configuration names the slots of all members, but a primary has no
+/// slot for itself and would wait for it for ever.
 #[must_use]
 pub fn awaited_by(own: &str, setting: &str) -> String {
     let others = awaited(setting).filter(|name| !name.eq_ignore_ascii_case(own));
@@ -435,7 +436,7 @@ pub fn plan(inputs: &PlanInputs<'_>) -> Vec<SlotAction> {
     actions
 }
 
-/// The reason, and whether the slot is created again at once.
+/// Why a slot should be dropped, and whether it is created again at once. Returns `None` if it can stay.
 fn reason_to_drop(
     slot: &PresentSlot,
     wanted: Option<&DesiredSlot>,
@@ -475,20 +476,20 @@ fn is_it(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
 /// What a standby has to do for its copies of the leader's logical slots (§11.6).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Copies {
-    /// Present ones that are behind: name, database, where to.
+    /// The existing copies that are behind, as (name, database, target position).
     pub behind: Vec<(String, String, Lsn)>,
     /// The slots that are to be copied from the leader.
     pub missing: Vec<String>,
 }
 
-/// Whether positions on the timeline `of` tell anything about the WAL of a server on `mine`. A standby that has left the leader's history
-/// would move its slots past WAL that their owners still need (upstream moves them).
+/// Whether positions on the timeline `of` are meaningful for a server on the timeline `mine`. A standby that has left the leader's history would
+/// otherwise advance its slots past WAL that their consumers still need, as Patroni does.
 #[must_use]
 pub fn is_comparable(mine: Option<Timeline>, of: Option<Timeline>) -> bool {
     mine.is_some() && mine == of
 }
 
-/// What the leader has published, as far as it tells this server anything. `leaders`: its timeline.
+/// The slot positions that the leader published, or none if they are not meaningful on this server's timeline. `leaders` is the leader's timeline.
 #[must_use]
 pub fn applicable(
     published: &BTreeMap<String, Lsn>,
@@ -504,7 +505,8 @@ pub fn applicable(
     }
 }
 
-/// Compares the copies with what the leader has published. `replayed`: where this standby is. Slots in `broken` have lost their WAL here.
+/// Compares the copies with the positions that the leader published. `replayed` is this standby's replay position. Slots in `broken` have lost their
+/// WAL here.
 #[must_use]
 pub fn copies(
     present: &[PresentSlot],
@@ -521,7 +523,7 @@ pub fn copies(
         match present.iter().find(|present| present.name == *name) {
             None => copies.missing.push(name.clone()),
             Some(_) if broken.contains(name) => copies.missing.push(name.clone()),
-            // Dropped by the plan; copied once it is gone.
+            // The plan drops this slot, and it is copied once it is gone.
             Some(present) if present.lost || !is_it(present, slot) => {}
             Some(present) => {
                 let to = (*leader_is_at).min(replayed);
@@ -549,8 +551,8 @@ fn advance(slot: &PresentSlot, wanted: &DesiredSlot, version: PgVersion) -> Opti
     })
 }
 
-/// The member slots that are to outlive their member's key, as a leader sees them now: those that it has, and its own, which all others
-/// keep for it. Without that one a leader that is gone for long finds no WAL to go on from (spec/dcs.md §2.5: `slots` has the leader's own).
+/// The member slots that should outlive their member's key, as the leader sees them now: those that it has, and its own, which all others keep for
+/// it. Without its own slot, a leader that is away for long would find no WAL to resume from (spec/dcs.md §2.5: `slots` has the leader's own).
 #[must_use]
 pub fn backed(
     members: &[SlotMember],
@@ -569,8 +571,8 @@ pub fn backed(
 pub struct Retention(BTreeMap<String, crate::types::Moment>);
 
 impl Retention {
-    /// Notes which member slots are backed by a member key now, forgets what is unseen for longer than `ttl`, and returns the names for
-    /// `/status.retain_slots` with those that expired just now. `known`: names found in `/status` (timers of unknown ones start now).
+    /// Restarts the timers of the slots in `backed`, whose member keys exist, and forgets slots that have not been seen for `ttl`. `known` holds the
+    /// names found in `/status`; those without a timer get one now. Returns the names for `/status.retain_slots`, and the names that just expired.
     pub fn update(
         &mut self,
         backed: &BTreeSet<String>,
@@ -596,7 +598,7 @@ impl Retention {
         (self.0.keys().cloned().collect(), expired)
     }
 
-    /// Another node became leader: its timers count.
+    /// Drops all timers, because another node has become the leader and its timers count.
     pub fn forget(&mut self) {
         self.0.clear();
     }
@@ -789,10 +791,10 @@ mod tests {
         let settled = cluster(&[(&first, None), (&second, Some(other.clone()))]);
         assert_eq!(other_slot(&first, false, &settled), None);
         assert_eq!(other_slot(&first, true, &settled), None);
-        // It keeps what it had, also when the other one is gone.
+        // A member keeps its alternative slot even when the other member is gone.
         let later = cluster(&[(&second, Some(other.clone()))]);
         assert_eq!(other_slot(&second, true, &later), Some(other));
-        // Both have come at the same time.
+        // Both members joined at the same time.
         let both = cluster(&[(&first, None), (&second, None)]);
         assert_eq!(other_slot(&first, false, &both), None);
         assert!(other_slot(&second, false, &both).is_some());
@@ -1082,7 +1084,7 @@ mod tests {
         assert_eq!(names(&case, |i| i.use_slots = false), " ");
         assert_eq!(names(&case, |i| i.version = PgVersion(100_000)), " ");
         assert!(needs_feedback(&case.members, &name("b")));
-        // c streams from b; b receives nothing: neither has any.
+        // c streams from b, and b does not stream, so neither has logical slots.
         case.members[1].nostream = true;
         assert_eq!(names(&case, |_| {}), " ");
         let cascaded = Case {
@@ -1111,7 +1113,7 @@ mod tests {
         let (a, d) = (name("a"), name("d"));
         assert_eq!(first_hop(&members, &d, "own", &a), "b");
         assert_eq!(first_hop(&members, &d, "own", &name("c")), "d");
-        // Tags that go in a circle.
+        // The tags form a cycle.
         members[1].replicatefrom = Some(name("d"));
         assert!(!needs_feedback(&members, &name("b")));
     }
@@ -1133,7 +1135,7 @@ mod tests {
                 .collect();
             format!("{} {}", behind.join(","), copies.missing.join(","))
         };
-        // Nobody knows where q is: there is nothing to copy.
+        // The leader has published no position for q, so q is not copied.
         assert_eq!(compare(&[], &[], 40), " p");
         let slot = present_logical("p");
         assert_eq!(compare(std::slice::from_ref(&slot), &[], 40), "p@app>40 ");

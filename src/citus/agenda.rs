@@ -1,6 +1,6 @@
 //! The order in which the coordinator serves events (spec/ha.md §20). Pure; the time comes as an argument.
 //!
-//! There is one transaction at a time, and while it is open only its own group is served: changes of the table exclude each other.
+//! There is one transaction at a time, because changes of `pg_dist_node` exclude each other. While it is open, only its own group is served.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::COORDINATOR;
 use crate::types::{MemberName, Moment};
 
-/// What happens in a worker's group.
+/// The stage that a worker group has reached in a change of its primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Its primary is about to stop.
+    /// The group's primary is about to stop.
     BeforeDemote,
     /// A standby is about to be promoted.
     BeforePromote,
-    /// Its primary accepts writes.
+    /// The group's primary accepts writes.
     AfterPromote,
 }
 
@@ -30,7 +30,7 @@ impl Phase {
         }
     }
 
-    /// By its name; `None`: an event of a kind that nothing is done about.
+    /// The phase with this name, or `None` for a kind of event that is ignored.
     #[must_use]
     pub fn by_name(name: &str) -> Option<Phase> {
         [
@@ -43,12 +43,12 @@ impl Phase {
     }
 }
 
-/// What a worker's leader says.
+/// A notification from the leader of a worker group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub phase: Phase,
     pub group: u32,
-    /// Who says so; counts only while it is the group's leader.
+    /// The sender. The event counts only while this member is the group's leader.
     pub leader: MemberName,
     /// How long traffic may be held.
     pub timeout: Duration,
@@ -59,20 +59,20 @@ pub struct Event {
 /// What is to be done now.
 #[derive(Debug, PartialEq)]
 pub enum Next<T> {
-    /// The open transaction has had its time: traffic goes on as before.
+    /// The open transaction has timed out. Roll it back, so that traffic continues as before.
     RollBack,
-    /// Serve this event, until then at the latest.
+    /// Serve this event by the given deadline.
     Serve(Event, Moment, T),
-    /// Nothing before that moment.
+    /// There is nothing to do until the given moment, if any, or the next event.
     Nothing(Option<Moment>),
 }
 
-/// Events that wait, and the transaction that is open. `T` goes with an event and is dropped with it when its time is over.
+/// The queued events and the open transaction. A `T` accompanies each event, and is dropped with it when the event times out.
 #[derive(Debug)]
 pub struct Agenda<T> {
     waiting: Vec<(Event, Moment, T)>,
     open: Option<(u32, Moment)>,
-    /// Groups in which something is going on, until then.
+    /// The groups with an event in progress, and when it times out.
     busy: BTreeMap<u32, Moment>,
 }
 
@@ -87,14 +87,15 @@ impl<T> Default for Agenda<T> {
 }
 
 impl<T> Agenda<T> {
-    /// Takes an event in.
+    /// Queues an event.
     pub fn add(&mut self, event: Event, ticket: T, now: Moment) {
         let until = now + event.timeout;
         self.busy.insert(event.group, until);
         self.waiting.push((event, until, ticket));
     }
 
-    /// What comes next: the end of a transaction that has had its time, then events of its group, of the coordinator's, the oldest.
+    /// The next action. In order of priority: roll back a timed-out transaction, or serve an event of the open transaction's group. If none is open,
+    /// serve an event of the coordinator's group, or else the oldest event.
     pub fn next(&mut self, now: Moment) -> Next<T> {
         if self.open.is_some_and(|(_, until)| until <= now) {
             return Next::RollBack;
@@ -120,7 +121,7 @@ impl<T> Agenda<T> {
             .position(|(event, _, _)| event.group == group)
     }
 
-    /// A transaction holds the traffic to this group until then.
+    /// Records that a transaction holds this group's traffic, until `until` at the latest.
     pub fn opened(&mut self, group: u32, until: Moment) {
         self.open = Some((group, until));
     }
@@ -131,14 +132,14 @@ impl<T> Agenda<T> {
         self.open.map(|(group, _)| group)
     }
 
-    /// No transaction is open any more. What goes on in its group is over.
+    /// Records that no transaction is open, which also ends the event in progress for the transaction's group.
     pub fn closed(&mut self) {
         if let Some((group, _)) = self.open.take() {
             self.over(group);
         }
     }
 
-    /// Nothing goes on in this group any more, unless an event of it waits.
+    /// Marks this group as idle, unless one of its events is queued.
     pub fn over(&mut self, group: u32) {
         if self.position(group).is_none() {
             self.busy.remove(&group);

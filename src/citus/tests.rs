@@ -1,4 +1,4 @@
-//! The table is a small world here: changes are applied to it under the rules that PostgreSQL and Citus enforce.
+//! Tests on a model of `pg_dist_node`, to which changes are applied under the rules that PostgreSQL and Citus enforce.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -37,7 +37,7 @@ fn show(rows: &[Row]) -> String {
     rows.iter().map(row).collect::<Vec<_>>().join(" ")
 }
 
-/// What Citus makes of a change: no two rows have one address, a row that is changed is there, a group has one primary.
+/// Applies a change and asserts Citus' rules: addresses are unique, a changed row exists, and a group has one primary.
 fn apply(rows: &mut Vec<Row>, change: &Change) {
     match change {
         Change::Add {
@@ -131,10 +131,10 @@ fn what_each_picture_leads_to() {
         ("1:a*", want("a", "b c"), "1:a* 2:b 3:c"),
         ("1:a* 2:b", want("b", ""), "1:b* 2:a"),
         ("1:a* 2:b", want("c", "b"), "1:c* 2:b"),
-        // Gone, and replaced.
+        // A secondary is gone, and another replaces it.
         ("1:a* 2:b 3:c", want("a", "c d"), "1:a* 2:d 3:c"),
         ("1:a* 2:b 3:c", want("a", "d"), "1:a* 2:d"),
-        // Left behind by somebody else.
+        // Rows that another program left behind.
         ("1:a-demoted* 2:b", want("b", ""), "1:b* 2:a"),
         ("1:a-demoted* 2:a 3:b", want("b", "a"), "1:b* 2:a"),
         ("1:a-demoted* 2:a", want("a", ""), "1:a*"),
@@ -167,9 +167,9 @@ fn whatever_happens_the_table_comes_to_say_what_is_wanted() {
                     let holder = rows.iter().find(|row| row.primary).unwrap();
                     assert_eq!(holder.address, promoted, "seed {seed}");
                 }
-                // The transaction has had its time.
+                // The transaction times out and is rolled back.
                 2 => rows = committed.clone(),
-                // What was moved is committed only with the final state.
+                // Moved rows are committed only together with the final state.
                 _ => {
                     let primary = pick(&mut random);
                     let secondaries = (0..random.random_range(0..4))
@@ -243,7 +243,7 @@ fn who_is_in_the_table() {
     let found = wanted(&group).unwrap();
     assert_eq!(found.primary, at("10.0.0.1"));
     assert_eq!(found.secondaries, BTreeSet::from([at("fe80::1")]));
-    // Not promoted yet: nobody is told to write there, but it is known where it is.
+    // The leader is not promoted yet, so no writes are sent to it, but its address is known.
     let group = cluster(&documents("replica"));
     assert_eq!(wanted(&group), None);
     let name = |name: &str| MemberName::new(name).unwrap();

@@ -1,20 +1,20 @@
-//! Replication slots that users make on the primary, where the cluster keeps them: which ones they are, and which of them the cluster makes
-//! permanent, so that they survive a failover.
+//! Recognises the replication slots that users make on the primary, in a cluster that keeps them. Also decides which of them become permanent, so
+//! that they survive a failover.
 //!
-//! The primary is the authority on these slots. One that is missing there was dropped by its user, or did not survive a failover; it is never
-//! made anew, because its consumer would miss changes without noticing.
+//! The primary is the authority on these slots. One that is missing there was dropped by its user, or did not survive a failover. It is never
+//! recreated, because its consumer would miss changes without noticing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{IgnoreSlot, LogicalSlot, PresentSlot};
 
-/// The slots of this server that the cluster has wanted at some time: those of its members, and the permanent ones. When it wants one no
-/// longer, it is the cluster's to remove.
+/// The slots on this server that the cluster has wanted at some time: member slots and permanent ones. The cluster may drop such a slot once it does
+/// not want it any more.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OwnSlots(BTreeSet<String>);
 
 impl OwnSlots {
-    /// Takes note of what is wanted and there, and forgets what is gone: whoever makes a slot of that name then is a user.
+    /// Records the wanted slots that exist, and forgets those that are gone. If a slot with a forgotten name appears later, a user made it.
     pub fn note<'a>(
         &mut self,
         wanted: impl IntoIterator<Item = &'a String>,
@@ -25,7 +25,7 @@ impl OwnSlots {
             .retain(|name| present.iter().any(|slot| slot.name == *name));
     }
 
-    /// The primary has this slot of a user: only who made it removes it there.
+    /// Forgets a slot because it is a user's slot on the primary, where only that user may drop it.
     pub fn leave(&mut self, name: &str) {
         self.0.remove(name);
     }
@@ -37,8 +37,8 @@ impl OwnSlots {
     }
 }
 
-/// The slots among these that are to be permanent: logical ones. PostgreSQL takes care of its failover slots itself (17+), and the slots with
-/// which a subscription copies its tables are gone in a moment.
+/// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out. So are failover slots, which PostgreSQL
+/// synchronises itself (17+), and the short-lived slots with which a subscription copies its tables.
 #[must_use]
 pub fn lasting(of_users: &[PresentSlot], ignored: &[IgnoreSlot]) -> BTreeMap<String, LogicalSlot> {
     let lasting = of_users.iter().filter(|slot| {
@@ -56,7 +56,7 @@ pub fn lasting(of_users: &[PresentSlot], ignored: &[IgnoreSlot]) -> BTreeMap<Str
     pairs.collect()
 }
 
-/// PostgreSQL calls them `pg_<subscription>_sync_<table>_<system identifier>`.
+/// Whether this is a subscription's table synchronisation slot, which PostgreSQL names `pg_<subscription>_sync_<table>_<system identifier>`.
 fn copies_a_table(slot: &str) -> bool {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let numbers = slot

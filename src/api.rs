@@ -1,8 +1,9 @@
 //! The REST API (spec/rest-api.md). GET answers come from the agent's published view alone; nothing here decides anything
 //! about the cluster. Health checks touch no store, no PostgreSQL, and no lock that is held across an await.
 //!
-//! The way of a request: `listener` (accept, TLS; `connections` has deadlines and the cap) → [`Api::answer`] (health checks, liveness) → the route table below
-//! (`access` in front of everything that changes something) → `actions`, `dynamic`, or the snapshot.
+//! A request passes through `listener` (accept and TLS, with the deadlines and the limit of `connections`), then [`Api::answer`] (health checks
+//! and liveness), then the route table below. There, `access` guards every route that changes something. It ends in `actions`, in `dynamic`, or
+//! with an answer from the snapshot.
 
 #![expect(
     clippy::result_large_err,
@@ -72,22 +73,22 @@ use listener::{Listener, Room};
 use permits::{Permits, Waiting};
 use tls::Tls;
 
-/// Connections on which something has been said. Each holds up to 20 kB, so that all of them stay below 25 MB.
+/// The limit on connections that have sent data. Each holds up to 20 kB, so together they stay below 25 MB.
 const MAX_CONNECTIONS: usize = 1024;
 const BODY_LIMIT: usize = 1 << 20;
 /// Time for a request body to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for an answer, long calls excepted; less than the connection has for it.
+/// The timeout for answering a request that is not a long call. It is shorter than the connection's own deadline.
 const PATIENCE: Duration = Duration::from_secs(25);
-/// Restarts, switchovers and their like that may wait at once.
+/// The limit on concurrent long calls, such as restarts and switchovers.
 const LONG_CALLS: usize = 32;
-/// Requests that may ask all other members at once.
+/// The limit on concurrent requests that poll all other members.
 const POLLS: usize = 8;
-/// Time PostgreSQL has to show its status to a peer, which itself waits two seconds.
+/// The timeout for PostgreSQL's status when a peer asks for it. The peer itself waits two seconds.
 const LIVE_DEADLINE: Duration = Duration::from_millis(1500);
-/// Time the store has to tell a coordinator who its workers are; they wait two seconds for most answers.
+/// The timeout for a coordinator to read its worker groups from the store. Workers wait two seconds for most answers.
 const GROUPS_DEADLINE: Duration = Duration::from_secs(1);
-/// Time a peer has to show its status before a switchover.
+/// The timeout for a peer's status before a switchover.
 const PEER_DEADLINE: Duration = Duration::from_secs(2);
 
 /// `restapi.*` (spec §16).
@@ -95,7 +96,7 @@ const PEER_DEADLINE: Duration = Duration::from_secs(2);
 pub struct Settings {
     /// `host:port`; empty host or `*` = all addresses.
     pub listen: String,
-    /// Where `listen` is in use, any port will do: nobody else has to find it.
+    /// If `listen` is in use, any port will do, because no other member has to find this one.
     pub may_listen_elsewhere: bool,
     /// `host:port` that others use; `None` = `listen`.
     pub connect_address: Option<String>,
@@ -109,15 +110,15 @@ pub struct Settings {
     pub allowlist_include_members: bool,
     /// Added to every normal answer.
     pub http_extra_headers: Vec<(String, String)>,
-    /// Added over TLS; wins over the former.
+    /// Added to answers over TLS. These override `http_extra_headers`.
     pub https_extra_headers: Vec<(String, String)>,
     /// Backlog of the listening socket; at least 1024 is used.
     pub request_queue_size: u32,
     /// `original`, `productonly` or `minimal`, in any case.
     pub server_tokens: String,
-    /// Cap on connections that have said something; fewer where the process may not have that many files.
+    /// The limit on connections that have sent data. It is lowered if the process may not open that many files.
     pub max_connections: usize,
-    /// How long a request may wait for the agent or the store before it is answered that they are silent.
+    /// How long a request may wait for the agent or the store before it is answered with 503.
     pub patience: Duration,
     /// How this node calls its peers (precheck of a switchover).
     pub client: peers::ClientSettings,
@@ -145,7 +146,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The settings a node's configuration asks for.
+    /// Builds the settings from a node's configuration.
     #[must_use]
     pub fn from_config(config: &config::Config) -> Settings {
         let rest = &config.restapi;
@@ -228,16 +229,16 @@ impl TlsSettings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VerifyClient {
-    /// Not asked for.
+    /// No client certificate is requested.
     #[default]
     None,
-    /// Asked for; needed by guarded calls only.
+    /// A client certificate is requested, but only guarded calls need one.
     Optional,
-    /// Needed by everyone, health checks included.
+    /// Every call needs a client certificate, including health checks.
     Required,
 }
 
-/// Where the store is put as soon as it is open; the port opens before that (D12).
+/// Holds the store once it is open. The API's port opens before that (D12).
 pub type StoreSlot = Arc<OnceLock<Store>>;
 
 /// A bound, not yet serving API.
@@ -247,10 +248,10 @@ pub struct Bound {
     settings: watch::Receiver<Arc<Settings>>,
 }
 
-/// Whether the certificates that the settings name can be loaded.
+/// Checks that the certificates named in the settings can be loaded.
 ///
 /// # Errors
-/// The first one that cannot, and its section.
+/// Fails for the first certificate that cannot be loaded, and names its configuration section.
 pub fn check_certificates(settings: &Settings) -> anyhow::Result<()> {
     Tls::load(settings.tls.as_ref()).context(OWN_CERTIFICATES)?;
     peers::Client::new(&settings.client).context(CLIENT_CERTIFICATES)?;
@@ -260,10 +261,10 @@ pub fn check_certificates(settings: &Settings) -> anyhow::Result<()> {
 const OWN_CERTIFICATES: &str = "load the certificates of the REST API (restapi)";
 const CLIENT_CERTIFICATES: &str = "load the certificates of the REST client (ctl, restapi.cafile)";
 
-/// Binds the port and loads certificates: everything that can be wrong in the settings is found here. Needs a runtime.
+/// Binds the port and loads the certificates, which finds every error in the settings. Must be called on a runtime.
 ///
 /// # Errors
-/// A port that is taken or not ours, a certificate that cannot be loaded.
+/// Fails if the port is in use or cannot be bound, or if a certificate cannot be loaded.
 pub async fn bind(
     settings: watch::Receiver<Arc<Settings>>,
     view: ViewReceiver,
@@ -285,7 +286,7 @@ pub async fn bind(
         rendered: Mutex::new(None),
         long_calls: Semaphore::new(LONG_CALLS),
         polls: Semaphore::new(POLLS),
-        // Together with the long calls they leave a share of the connections to what is answered at once.
+        // Together with the long calls, these limits leave some connections for requests that are answered at once.
         requests: Permits::new(room / 4),
         peers: Permits::new(room / 8),
         heartbeats: Permits::new(room / 4),
@@ -303,13 +304,13 @@ pub async fn bind(
 }
 
 impl Bound {
-    /// The bound address; another one after a reload that moves the API.
+    /// Returns the bound address, which changes when a reload moves the API.
     #[must_use]
     pub fn address(&self) -> watch::Receiver<SocketAddr> {
         self.listener.address()
     }
 
-    /// The way to the other members, by the API's settings.
+    /// Returns the client for calls to other members. It follows the API's settings.
     #[must_use]
     pub fn client(&self) -> peers::Client {
         self.api.client.clone()
@@ -319,7 +320,7 @@ impl Bound {
     pub async fn serve(self) {
         let mut changes = self.settings.clone();
         let api = self.api.clone();
-        // Beside the accept loop, because an allowlist may hold names that take a while to resolve.
+        // This runs beside the accept loop, because an allowlist may hold names that take a while to resolve.
         let applying = async move {
             while changes.changed().await.is_ok() {
                 let settings = changes.borrow_and_update().clone();
@@ -334,7 +335,7 @@ impl Bound {
     }
 }
 
-/// What follows from the settings.
+/// The access rules and response headers derived from the current settings.
 struct Live {
     rules: Rules,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -402,20 +403,20 @@ pub(crate) struct Api {
     rendered: Mutex<Option<Rendered>>,
     long_calls: Semaphore,
     polls: Semaphore,
-    /// Whatever may wait for the store or the agent.
+    /// Permits for requests that may wait for the store or the agent.
     requests: Permits,
-    /// What members ask each other.
+    /// Permits for requests between members.
     peers: Permits,
-    /// Members that listen to this one.
+    /// Permits for members that listen to this one's heartbeat.
     heartbeats: Permits,
     pages: Permits,
     routers: Permits,
-    /// What the router beside this node said last.
+    /// The counters that this node's router last reported, and when.
     router_counters: Mutex<Option<(Moment, RouterCounters)>>,
     router: OnceLock<Router>,
 }
 
-/// The request target as the client sent it; the router sees only the first segment.
+/// The caller and the connection of a request. It is passed to handlers as an extension.
 #[derive(Clone)]
 struct Context {
     caller: Caller,
@@ -482,7 +483,7 @@ const GET_ROUTES: [&str; 11] = [
     "upgrade", "ui", "router",
 ];
 
-/// What members ask each other, in an election and in failsafe mode most of all.
+/// The routes that members call on each other, mainly in an election and in failsafe mode.
 const PEER_ROUTES: [&str; 5] = ["patroni", "failsafe", "lease", "citus", "mpp"];
 
 impl Api {
@@ -493,7 +494,7 @@ impl Api {
             .clone()
     }
 
-    /// New settings, applied in place.
+    /// Applies new settings in place.
     async fn apply(&self, settings: &Settings) {
         self.client.follow(&settings.client);
         let live = Arc::new(Live::new(settings).await);
@@ -504,7 +505,7 @@ impl Api {
         self.view.borrow().clone()
     }
 
-    /// The way to the members of this cluster.
+    /// Returns a client for the members of this cluster.
     fn peers(&self, cluster: &Cluster) -> peers::Members {
         let scope = &self.view().scope;
         peers::Members::new(self.client.clone(), scope, cluster.system_ids())
@@ -516,8 +517,8 @@ impl Api {
             .ok_or_else(|| self.text(503, "The distributed configuration store is not open yet"))
     }
 
-    /// A fresh snapshot, or the 503 that says why there is none (D7). A store that has lost the configuration has not changed what the
-    /// members act on: that is what requests are judged by, and what they change.
+    /// Reads a fresh snapshot, or returns a 503 response that explains the failure (D7). If the store has lost the configuration, the snapshot
+    /// gets the one that the members still act on. Requests are checked against that one and change it.
     async fn fresh_cluster(&self) -> Result<Cluster, Response<Body>> {
         let loaded = self.store()?.load(Freshness::Latest).await;
         let mut cluster = loaded.map_err(|error| {
@@ -534,7 +535,8 @@ impl Api {
         Ok(cluster)
     }
 
-    /// The groups of a Citus cluster, on its coordinator; its workers tell it of their changes. Nobody is known while the store is silent.
+    /// Returns the Citus groups if this node belongs to the coordinator, which workers notify of their changes. The result is empty while the
+    /// store does not answer.
     async fn workers(&self) -> BTreeMap<u32, Cluster> {
         let store = self.store.get();
         let Some(store) = store.filter(|_| self.view().group == Some(COORDINATOR)) else {
@@ -587,7 +589,7 @@ impl Api {
         if safe && matches!(segment, "liveness" | "readiness") {
             let query = Query::parse(request.uri().query());
             let probed = self.probe(segment, &query, now);
-            // Who finds no place to listen goes on asking.
+            // If no heartbeat permit is free, the caller gets a plain answer and keeps polling.
             return if segment == "liveness"
                 && heartbeat::is_wanted(&request)
                 && let Some(permit) = self.heartbeats.take_free()
@@ -665,7 +667,7 @@ impl Api {
                 "The node or its store did not answer in time; what was asked for may still happen",
             ),
             () = pushed_out(&mark, &permit) => crowded(),
-            // Nobody reads it.
+            // The client has gone, so this response is never read.
             () = abandoned(&mark, safe) => status_only(StatusCode::SERVICE_UNAVAILABLE),
         }
     }
@@ -746,7 +748,7 @@ impl Api {
         response
     }
 
-    /// A plain message. Statuses are literals of this module, so an invalid one cannot occur.
+    /// Builds a plain-text response. Statuses are literals of this module, so an invalid one cannot occur.
     fn text(&self, status: u16, message: &str) -> Response<Body> {
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         self.reply(status, "text/html", message.to_owned())
@@ -757,7 +759,7 @@ impl Api {
     }
 }
 
-/// Resolves when a request that is no long call has been answered for so long.
+/// Resolves when a request has been in progress for `patience`, unless it is a long call.
 async fn overdue(mark: &Mark, patience: Duration) {
     loop {
         let waited = mark
@@ -770,7 +772,7 @@ async fn overdue(mark: &Mark, patience: Duration) {
     }
 }
 
-/// Resolves when somebody else has the place of a request that is no long call.
+/// Resolves when another request has taken this one's permit, unless this one is a long call.
 async fn pushed_out(mark: &Mark, permit: &Waiting) {
     permit.lost().await;
     // Long calls have a limit of their own.
@@ -779,8 +781,8 @@ async fn pushed_out(mark: &Mark, permit: &Waiting) {
     }
 }
 
-/// Resolves when nobody waits for the answer, and it is all that is still to be done. A request that changes something is carried out as far
-/// as it is not a long call: what that waits for goes on without it.
+/// Resolves when the client has gone and only the response remains to be produced. A request that changes something is first carried out until
+/// it becomes a long call. The work that a long call waits for continues without it.
 async fn abandoned(mark: &Mark, is_safe: bool) {
     mark.abandoned().await;
     while !is_safe && mark.answering_since().is_some() {
@@ -788,7 +790,7 @@ async fn abandoned(mark: &Mark, is_safe: bool) {
     }
 }
 
-/// `HTTP/1.x 200 OK` and nothing else: what HEAD, OPTIONS and the probes get.
+/// Builds a response with only a status, for HEAD, OPTIONS and the probes.
 fn status_only(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
@@ -867,7 +869,7 @@ async fn unsupported(request: Request) -> Response<Body> {
     )
 }
 
-/// What peers read in an election: the position must be of this moment, or not be there at all (spec/ha.md §6.2).
+/// `GET /patroni`, which peers read in an election. The position must be current, or else be left out (spec/ha.md §6.2).
 async fn patroni(State(api): State<Arc<Api>>) -> Response<Body> {
     let mut view = api.view();
     if view.postgres.is_some()
@@ -939,7 +941,7 @@ enum Need {
 /// Reads a JSON object (spec §10, last paragraph).
 async fn read_object(request: Request, need: Need) -> Result<Map<String, Value>, Response<Body>> {
     let (head, body) = request.into_parts();
-    // Upstream knows bodies of a given length only; others are read as well, for an ignored body could mean another request.
+    // Patroni reads only bodies with a `Content-Length`. Chunked ones are read here too, because ignoring a body could change the request's meaning.
     let tells_of_body = |header| head.headers.contains_key(header);
     if !tells_of_body(CONTENT_LENGTH) && !tells_of_body(TRANSFER_ENCODING) {
         return match need {

@@ -1,7 +1,7 @@
-//! The cluster as one snapshot of the store says it is. Plain values: no I/O, no text formats.
+//! The cluster according to one snapshot of the store. These are plain values, without I/O or text formats.
 //!
-//! `wire` (beside this file) alone knows how each part is spelled in the store; spec/dcs.md §2 is the source.
-//! A part that could not be read has its empty value, never an error (spec/dcs.md §1.3).
+//! Only the submodule `wire` knows how each part is formatted in the store, following spec/dcs.md §2.
+//! A part that cannot be parsed has its empty value, and is never an error (spec/dcs.md §1.3).
 
 pub mod lag;
 #[cfg(feature = "node")]
@@ -20,46 +20,47 @@ pub struct Cluster {
     /// The `initialize` document.
     pub initialize: Initialize,
     pub initialize_revision: Option<Revision>,
-    /// The dynamic configuration; `None` when absent or unreadable: the last known one stays in force.
+    /// The dynamic configuration, or `None` if it is absent or unreadable. In that case the last known one stays in force.
     pub config: Option<ConfigDocument>,
     /// Revision of `config` even when it is unreadable, so that a repair can be compare-and-set.
     pub config_revision: Option<Revision>,
-    /// Who holds the leader key; `None` = unlocked.
+    /// The holder of the leader key, or `None` if the key is free.
     pub leader: Option<Leader>,
-    /// Members by name; only those whose key is alive.
+    /// The members whose key exists in the store, by name.
     pub members: BTreeMap<MemberName, Member>,
     /// What the leader last published.
     pub status: Status,
-    /// The synchronous state; `SyncState::default()` = inactive.
+    /// The synchronous state. `SyncState::default()` means that it is inactive.
     pub sync: SyncState,
     /// A requested switchover or failover.
     pub failover: Option<FailoverRequest>,
     /// Revision of the failover document even when it holds no request.
     pub failover_revision: Option<Revision>,
-    /// The timeline history; `None` = absent or unreadable.
+    /// The timeline history, or `None` if it is absent or unreadable.
     pub history: Option<History>,
-    /// Its revision, even when it is unreadable.
+    /// The revision of `history`, even when it is unreadable.
     pub history_revision: Option<Revision>,
-    /// The failsafe topology: name → api_url; `None` = absent or unreadable.
+    /// The failsafe topology (name → `api_url`), or `None` if it is absent or unreadable.
     pub failsafe: Option<BTreeMap<MemberName, String>>,
-    /// Its revision, even when it is unreadable.
+    /// The revision of `failsafe`, even when it is unreadable.
     pub failsafe_revision: Option<Revision>,
-    /// The terms of the members' lease; `None` = absent or unreadable.
+    /// The terms of the members' lease, or `None` if they are absent or unreadable.
     pub tenure: Option<Tenure>,
     /// The revision of `tenure`, even when it is unreadable.
     pub tenure_revision: Option<Revision>,
-    /// Documents that have their empty value because they cannot be understood; for the log, nothing is decided by them.
+    /// The documents that could not be parsed and so have their empty value. This list is only for the log, and no decision depends on it.
     pub unreadable: Vec<Unreadable>,
 }
 
 impl Cluster {
-    /// Nobody holds the leader key.
+    /// Whether the leader key is free.
     #[must_use]
     pub fn is_unlocked(&self) -> bool {
         self.leader.is_none()
     }
 
-    /// Fills in the configuration that members act on where the store has none that can be read. Its revision tells of nothing in the store.
+    /// Fills in the configuration that the members act on, when the store has no readable one. Its revision does not identify this content in
+    /// the store.
     pub fn suppose_config(&mut self, data: serde_json::Map<String, serde_json::Value>) {
         let revision = self.config_revision.unwrap_or(Revision(0));
         self.config = Some(ConfigDocument { data, revision });
@@ -81,8 +82,8 @@ impl Cluster {
             .and_then(|leader| self.members.get(&leader.name))
     }
 
-    /// Whom a member with these tags is to stream from, unless that one says that it cannot serve: it may have left the cluster's history,
-    /// and whoever follows it would stay behind with it.
+    /// Returns the member named by the tag `replicatefrom`, unless that member reports that it cannot serve. Such a member may have diverged
+    /// from the cluster's history, and its standbys would fall behind with it.
     #[must_use]
     pub fn named_upstream<'a>(&self, tags: &'a Tags) -> Option<&'a MemberName> {
         let is_able = |name: &&MemberName| {
@@ -92,7 +93,7 @@ impl Cluster {
         tags.replicatefrom.as_ref().filter(is_able)
     }
 
-    /// Derived timeline of the cluster (spec/dcs.md §2.8): last entry + 1; empty history → 1; unknown → `None`.
+    /// Derives the cluster's timeline from the history (spec/dcs.md §2.8): the last entry + 1, or 1 if it is empty. Returns `None` without a history.
     #[must_use]
     pub fn timeline(&self) -> Option<Timeline> {
         let history = self.history.as_ref()?;
@@ -113,12 +114,13 @@ impl Cluster {
         }
     }
 
-    /// Every identifier that data of this cluster's members can have: before an upgrade has reached them they have the earlier one. Empty: any.
+    /// Returns every system identifier that a member's data can have. A member that has not been upgraded yet has an earlier one. An empty list
+    /// means that any identifier is possible.
     #[must_use]
     pub fn system_ids(&self) -> Vec<SystemId> {
         let (now, mut ids) = (self.system_id(), self.predecessors().collect::<Vec<_>>());
         match now {
-            // While an upgrade takes effect its leader alone knows the new one.
+            // While an upgrade takes effect, only the leader knows the new identifier.
             Some(now) if ids.last() != Some(now) => {
                 ids.push(now.clone());
                 ids
@@ -127,14 +129,14 @@ impl Cluster {
         }
     }
 
-    /// The system identifiers that the cluster's data had before they were upgraded to other major versions, the last one at the end.
+    /// Returns the system identifiers that the cluster had before its major upgrades, oldest first.
     pub fn predecessors(&self) -> impl Iterator<Item = SystemId> {
         let entries = self.history.iter().flat_map(|history| &history.entries);
         entries.filter_map(HistoryEntry::predecessor)
     }
 }
 
-/// A document that somebody has to look at.
+/// A document that could not be parsed and needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unreadable {
     /// The key relative to the cluster's path.
@@ -146,14 +148,14 @@ pub struct Unreadable {
 /// The `initialize` document (spec/dcs.md §2.1).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Initialize {
-    /// Nobody has bootstrapped.
+    /// The cluster has not been bootstrapped.
     #[default]
     Absent,
-    /// Somebody runs bootstrap now.
+    /// A member is bootstrapping the cluster.
     InProgress,
     /// The cluster's system identifier.
     Done(SystemId),
-    /// Present and unreadable: counts as invalid, the leader repairs it.
+    /// The document is present but unreadable. The leader repairs it.
     Invalid(String),
 }
 
@@ -161,7 +163,7 @@ pub enum Initialize {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConfigDocument {
     pub data: serde_json::Map<String, serde_json::Value>,
-    /// Its revision, for compare-and-set and change detection.
+    /// The revision, for compare-and-set and change detection.
     pub revision: Revision,
 }
 
@@ -172,90 +174,90 @@ pub struct Leader {
     pub name: MemberName,
     /// Revision of the key.
     pub revision: Revision,
-    /// The session (lease, Consul session, ephemeral owner) the key hangs on, where the store has one.
+    /// The session (lease, Consul session or ephemeral owner) that the key is bound to, if the store has sessions.
     pub session: Option<String>,
 }
 
 /// One member document (spec/dcs.md §2.4).
 #[derive(Debug, Clone, PartialEq)]
 pub struct Member {
-    /// Its name (from the key).
+    /// The member's name, taken from the key.
     pub name: MemberName,
-    /// The session of its key, where the store has one; a hand-over binds the leader key to it.
+    /// The session of the member's key, if the store has sessions. Handing the leader key to this member binds it to this session.
     pub session: Option<String>,
     /// `postgres://host:port/database`.
     pub conn_url: Option<String>,
     /// `http(s)://host:port/patroni`.
     pub api_url: Option<String>,
-    /// `None`: unreadable or unknown spelling.
+    /// PostgreSQL's state, or `None` if it is unreadable or not recognised.
     pub state: Option<PgState>,
-    /// `None`: unreadable or unknown spelling.
+    /// The role, or `None` if it is unreadable or not recognised.
     pub role: Option<Role>,
     /// The agent's advertised version, verbatim.
     pub version: Option<String>,
-    /// `postgres://…` of a proxy in front of it.
+    /// The `postgres://…` URL of a proxy in front of the member.
     pub proxy_url: Option<String>,
     /// `false` only on a leader that has not finished its post-promote checkpoint.
     pub checkpoint_after_promote: bool,
     pub tags: Tags,
-    /// Settings that wait for a restart: GUC → (old, new). `Some(empty)`: pending without reasons.
+    /// Settings that wait for a restart, with their old and new values. An empty map means that a restart is pending without known reasons.
     pub pending_restart: Option<BTreeMap<String, PendingChange>>,
-    /// primary: flush position; standby: max(received, replayed).
+    /// The flush position of a primary, or the greater of a standby's received and replayed positions.
     pub xlog_location: Option<Lsn>,
     /// Last replayed position of a standby.
     pub replay_lsn: Option<Lsn>,
     /// Last received position of a standby.
     pub receive_lsn: Option<Lsn>,
-    /// How it receives WAL.
+    /// How a standby receives WAL.
     pub replication_state: Option<ReplicationState>,
     pub timeline: Option<Timeline>,
-    /// A restart it has accepted for later, verbatim.
+    /// The member's scheduled restart, verbatim.
     pub scheduled_restart: Option<serde_json::Map<String, serde_json::Value>>,
-    /// It considers the cluster paused.
+    /// The member considers the cluster paused.
     pub pause: bool,
-    /// It could not serve as leader, for this reason (new beyond Patroni, which ignores the field).
+    /// Why the member could not serve as leader. Patroni does not have this field and ignores it.
     pub cannot_serve: Option<String>,
-    /// Which process wrote this; two under one name would take the leader key from each other (new beyond Patroni as well).
+    /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
-    /// Its tie to the leader. [`Tie::Cut`]: it asks to be taken back.
+    /// Whether the member has cut itself off from the leader's WAL. With [`Tie::Cut`] it asks the leader to take it back.
     pub tie: Tie,
-    /// Its replication slot, where that is not the one that its name makes (new beyond Patroni as well).
+    /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).
     pub slot: Option<String>,
-    /// The certificate that it shows to the other one when two members make a backup together, in PEM (new beyond Patroni as well).
+    /// The PEM certificate that the member presents when it makes a backup together with another member (not in Patroni).
     pub certificate: Option<String>,
 }
 
 impl Member {
-    /// The replication slot through which it streams.
+    /// Returns the name of the replication slot through which the member streams.
     #[must_use]
     pub fn slot_name(&self) -> String {
         self.slot.clone().unwrap_or_else(|| self.name.slot_name())
     }
 }
 
-/// What a member says of its tie to the leader, where that can be replaced before its lease ends (`ha::takeover`; new beyond Patroni, which
-/// ignores the field).
+/// Whether a member has cut itself off from the leader's WAL, so that the leader can be replaced before its lease ends (`ha::takeover`). Patroni
+/// does not have this field and ignores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Tie {
-    /// Nothing: it cannot be cut off, or the setting is off.
+    /// The member does not take part: it cannot be cut off, or the setting is off.
     #[default]
     Unknown,
-    /// It receives from whom it is to.
+    /// The member takes part and is not cut off from its upstream.
     Kept,
-    /// It receives nothing until `sync` has another revision than this.
+    /// The member receives no WAL as long as `sync` has this revision.
     Cut(Revision),
 }
 
 /// Old and new value of a setting that waits for a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingChange {
-    /// The running value; empty = unset.
+    /// The running value, or empty if it is unset.
     pub old_value: String,
-    /// The value after the restart; empty = unset.
+    /// The value after the restart, or empty if it is unset.
     pub new_value: String,
 }
 
-/// Tags of a member (spec/ha.md §18): the known ones typed, in their effective meaning, and all as they were written.
+/// The tags of a member (spec/ha.md §18): the known ones as typed fields, and all of them as they were written.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Tags {
     /// `nofailover` as given; see [`Tags::never_leads`].
@@ -274,7 +276,7 @@ pub struct Tags {
     pub nostream: bool,
     /// The member to stream from.
     pub replicatefrom: Option<MemberName>,
-    /// All that could be read, in the order and the spelling in which it is published.
+    /// All tags that could be read, in the order and spelling in which they are published.
     pub written: serde_json::Map<String, serde_json::Value>,
 }
 
@@ -307,7 +309,7 @@ impl Tags {
 /// The `status` document (spec/dcs.md §2.5).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Status {
-    /// The leader's last published position; zero = unknown.
+    /// The leader's last published position, or zero if it is unknown.
     pub optime: Lsn,
     /// Slot name → position.
     pub slots: BTreeMap<String, Lsn>,
@@ -318,20 +320,19 @@ pub struct Status {
 /// The `sync` document (spec/dcs.md §2.6).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SyncState {
-    /// Revision; present even when the content counts as empty on stores that keep it.
+    /// The revision. On stores that keep an empty document, it is present even when the content counts as empty.
     pub revision: Option<Revision>,
-    /// Owner of the synchronous state; `None` = the whole document counts as empty.
+    /// The owner of the synchronous state. If it is `None`, the whole document counts as empty.
     pub leader: Option<MemberName>,
-    /// How many other members a candidate must find not ahead of it; 0 in priority mode.
+    /// How many other members a candidate must find that are not ahead of it. It is 0 in priority mode.
     pub quorum: u32,
     /// Synchronous standbys, or voters in quorum mode; sorted.
     pub standbys: Vec<MemberName>,
-    /// Counts how often the same content was written again: some stores keep the revision of a document that does not change (new beyond
-    /// Patroni).
+    /// Counts how often the same content was written again, because some stores keep the revision of an unchanged document (not in Patroni).
     pub edition: u64,
 }
 
-/// The `tenure` document: whose answers a leader needs in order to take writes (`ha::members_lease`). Patroni ignores it.
+/// The `tenure` document, which lists the members whose answers a leader needs in order to take writes (`ha::members_lease`). Patroni ignores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tenure {
     pub leader: MemberName,
@@ -345,29 +346,29 @@ pub struct Tenure {
     pub heard_by: BTreeSet<MemberName>,
     /// How long the leader must have been silent before it is replaced.
     pub timeout: Duration,
-    /// The members have ended the lease: nobody takes writes under this revision of the leader key any more.
+    /// Set when the members have ended the lease. No member takes writes under this revision of the leader key after that.
     pub revoked: Option<Revision>,
 }
 
 /// What a member reports about its part in the members' lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
-    /// It extends no lease of this edition of `tenure`, or of an earlier one.
+    /// The member extends no lease of this edition of `tenure` or an earlier one.
     pub closed: u64,
-    /// The time since it last extended one.
+    /// The time since the member last extended a lease.
     pub age: Duration,
 }
 
 /// The `failover` document with a request in it (spec/dcs.md §2.7).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailoverRequest {
-    /// Revision, to clear exactly this request.
+    /// The revision, used to clear exactly this request.
     pub revision: Revision,
-    /// Present: a switchover from this leader. Absent: a manual failover.
+    /// The leader to switch over from, or `None` for a manual failover.
     pub leader: Option<MemberName>,
     /// The wanted new leader.
     pub candidate: Option<MemberName>,
-    /// When; `None` = now.
+    /// The scheduled time, or `None` for at once.
     pub scheduled_at: Option<Schedule>,
 }
 
@@ -376,7 +377,7 @@ pub struct FailoverRequest {
 pub enum Schedule {
     /// A valid time.
     At(WallTime),
-    /// Unreadable; the request is cleared.
+    /// Text that is not a valid time. The request is cleared.
     Unreadable(String),
 }
 
@@ -398,15 +399,15 @@ pub struct HistoryEntry {
     pub reason: String,
     /// ISO-8601 time of the promotion, verbatim.
     pub timestamp: Option<String>,
-    /// Who was promoted.
+    /// The member that was promoted.
     pub new_leader: Option<MemberName>,
 }
 
-/// How the reason of an upgrade begins.
+/// The prefix of the reason in the history entry of an upgrade.
 const UPGRADED: &str = "upgraded from the data of system identifier ";
 
 impl History {
-    /// PostgreSQL's own history begins anew with an upgrade. Earlier ones stay, for members that were away for them.
+    /// Restarts the history after a major upgrade, as PostgreSQL does. The entries of earlier upgrades stay, for members that missed them.
     #[must_use]
     pub fn after_upgrade(mut self, upgrade: HistoryEntry) -> History {
         self.entries.retain(|entry| entry.predecessor().is_some());
@@ -416,8 +417,8 @@ impl History {
 }
 
 impl HistoryEntry {
-    /// What an upgrade to another major version leaves of the history before it (new beyond Patroni, to which it is the end of a timeline): the
-    /// new data begin on timeline 1.
+    /// Builds the entry that replaces the earlier history after a major upgrade. The new data begins on timeline 1. Patroni has no such entries,
+    /// and reads this one as the end of a timeline.
     #[must_use]
     pub fn of_upgrade(
         before: &SystemId,
@@ -434,7 +435,7 @@ impl HistoryEntry {
         }
     }
 
-    /// The identifier in it; `None`: it is the end of a timeline.
+    /// Returns the system identifier from before the upgrade, or `None` if this entry is an ordinary end of a timeline.
     #[must_use]
     pub fn predecessor(&self) -> Option<SystemId> {
         let before = self.reason.strip_prefix(UPGRADED)?;
@@ -442,13 +443,13 @@ impl HistoryEntry {
     }
 }
 
-/// PostgreSQL's version gates need the smallest agent version of the members; unparsable versions are ignored.
+/// Returns the lowest agent version among the members. Versions that cannot be parsed are ignored.
 #[must_use]
 pub fn min_version(cluster: &Cluster) -> Option<(u32, u32, u32)> {
     cluster.members.values().filter_map(agent_version).min()
 }
 
-/// The version of the agent that a member runs; `None`: it does not say.
+/// Returns the version of the agent that a member runs, or `None` if it reports no valid one.
 #[must_use]
 pub fn agent_version(member: &Member) -> Option<(u32, u32, u32)> {
     parse_version(member.version.as_deref()?)
@@ -463,5 +464,5 @@ fn parse_version(text: &str) -> Option<(u32, u32, u32)> {
     ))
 }
 
-/// The version this program advertises in member documents and `GET /patroni`: the level of Patroni's contract it speaks.
+/// The version that this program advertises in member documents and `GET /patroni`. It is the Patroni version whose contract it implements.
 pub const CONTRACT_VERSION: &str = "4.1.5";

@@ -1,4 +1,4 @@
-//! `howdah ctl` and `patronictl` (spec/ctl.md): reads the store, asks nodes over REST, prints. Decides nothing about a cluster.
+//! `howdah ctl` and `patronictl` (spec/ctl.md). It reads the store, calls nodes over REST and prints the results. It decides nothing about a cluster.
 //!
 //! [`run`] parses, opens what the command needs and hands over to the command's file below. All output goes through [`Screen`].
 
@@ -41,7 +41,7 @@ pub use interrupt::watch as watch_for_interrupts;
 pub use screen::Screen;
 use table::Format;
 
-/// Opens the store of a configuration without a session; given by `main`, which knows the backends.
+/// Opens the store of a configuration without a session. `main` supplies it, because it knows the backends.
 pub type Opener =
     dyn Fn(Config, Identity) -> BoxFuture<'static, anyhow::Result<Store>> + Send + Sync;
 
@@ -50,13 +50,13 @@ pub type Opener =
 pub enum Failure {
     /// `Error: …` on stderr, exit 1.
     Error(String),
-    /// `Aborted!` on stderr, exit 1: end of input at a prompt, or nobody reads our output.
+    /// `Aborted!` on stderr, exit 1. The input ended at a prompt, or the output was closed.
     Aborted,
-    /// Neither the command line nor the configuration names a cluster; an error like the others.
+    /// Neither the command line nor the configuration names a cluster. It is reported like any other error.
     Unnamed,
-    /// Printed already; exit 0, or 1 with `--strict-exit`.
+    /// A node refused the request, and the message is already printed. Exit 0, or 1 with `--strict-exit`.
     Refused,
-    /// Wrong usage of this command that its arguments alone do not show; exit 2.
+    /// A usage error of this command that the argument parser cannot detect. Exit 2.
     Usage(&'static str, String),
 }
 
@@ -72,7 +72,7 @@ impl From<crate::dcs::DcsError> for Failure {
     }
 }
 
-/// Where a command must not choose among the groups.
+/// The error of a command that needs an explicit Citus group.
 const GROUP_MISSING: &str = "For Citus clusters the --group must me specified";
 
 type Done = Result<(), Failure>;
@@ -87,7 +87,7 @@ fn error<T>(text: impl Into<String>) -> Result<T, Failure> {
     about = "Command-line interface of the cluster",
     subcommand_required = true,
     arg_required_else_help = true,
-    // As in Patroni's, the last one counts: aliases bring options of their own.
+    // As in Patroni, the last occurrence of an option wins, because shell aliases bring options of their own.
     args_override_self = true
 )]
 struct Arguments {
@@ -246,7 +246,7 @@ pub(super) enum RoleChoice {
     Any,
 }
 
-/// What commands work with.
+/// The options, environment, store opener and screen that commands work with.
 pub(super) struct Session<'a> {
     arguments: Globals,
     environment: &'a dyn Environment,
@@ -260,14 +260,14 @@ struct Globals {
     insecure: bool,
 }
 
-/// What of a cluster a command is about.
+/// The part of a cluster that a command applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
-    /// All of one without Citus.
+    /// A whole cluster without Citus.
     Whole,
-    /// This group of one with Citus.
+    /// This group of a Citus cluster.
     Group(u32),
-    /// All groups; what belongs to none of them is the coordinator's.
+    /// All groups of a Citus cluster. Anything that is not specific to a group goes to the coordinator.
     Groups,
 }
 
@@ -276,11 +276,11 @@ pub(super) struct Target {
     name: String,
     part: Part,
     store: Store,
-    /// For [`Target::peers`].
+    /// The REST client's settings, for [`Target::peers`].
     rest: ClientSettings,
 }
 
-/// What the store says of a [`Target`]: a cluster, or the coordinator and, if all groups are meant, the others below it.
+/// A snapshot of a [`Target`]: one cluster, or the coordinator and its workers if all groups are selected.
 #[derive(Debug, Default)]
 pub(super) struct View {
     cluster: Cluster,
@@ -288,7 +288,7 @@ pub(super) struct View {
 }
 
 impl View {
-    /// The coordinator, which is first, has its number whatever group is looked at.
+    /// Returns the groups with their numbers. `cluster` comes first and always has the coordinator's number, even if it is another group.
     fn groups(&self) -> impl Iterator<Item = (u32, &Cluster)> {
         let workers = self
             .workers
@@ -297,7 +297,7 @@ impl View {
         std::iter::once((COORDINATOR, &self.cluster)).chain(workers)
     }
 
-    /// Every identifier that data of the members can have; none: any.
+    /// Returns every system identifier that the members' data can have. An empty list allows any.
     fn system_ids(&self) -> Vec<SystemId> {
         let of_groups: Vec<_> = (self.groups())
             .map(|(_, cluster)| cluster.system_ids())
@@ -310,8 +310,8 @@ impl View {
 }
 
 impl Target {
-    /// The way to the members, for commands that talk to them. The others do without: it needs certificates, and whoever may read the
-    /// store need not be allowed to read those.
+    /// Creates a client for the members. Only commands that call members do this, because it needs certificates, which a user with access to the
+    /// store may not be allowed to read.
     fn peers(&self, system_ids: Vec<SystemId>) -> Result<Members, Failure> {
         let client = Client::new(&self.rest).map_err(|error| Failure::Error(error.to_string()))?;
         Ok(Members::new(client, &self.name, system_ids))
@@ -349,7 +349,7 @@ impl Target {
 }
 
 impl Session<'_> {
-    /// Opens the named cluster, or the one of the configuration; all groups of one with Citus unless one is named.
+    /// Opens the named cluster, or else the configured one. In a Citus cluster it opens all groups unless one is named.
     async fn open(&mut self, cluster: Option<&str>, group: Option<u32>) -> Result<Target, Failure> {
         let config = settings::load(&self.arguments, cluster, self.environment)?;
         let part = match (group, &config.citus) {
@@ -396,7 +396,7 @@ impl Session<'_> {
     }
 }
 
-/// The command line's log: warnings on standard error, unless the environment wants another level (spec/ctl.md §1.1).
+/// Returns the log settings of the command line: warnings on standard error, unless the environment sets another level (spec/ctl.md §1.1).
 #[must_use]
 pub fn log_settings(environment: &dyn Environment) -> telemetry::Settings {
     let variables = environment.variables();
@@ -416,7 +416,7 @@ pub fn log_settings(environment: &dyn Environment) -> telemetry::Settings {
     }
 }
 
-/// Runs one command; `arguments` without the program's name. Returns the exit code.
+/// Runs one command and returns the exit code. `arguments` excludes the program's name.
 pub async fn run(
     arguments: Vec<OsString>,
     environment: &dyn Environment,
@@ -477,7 +477,7 @@ pub async fn run(
     }
 }
 
-/// Help on stdout with 0, wrong usage on stderr with 2, in upstream's shape.
+/// Prints help on stdout or a usage error on stderr, in Patroni's format. Returns 0 for requested help, and 2 otherwise.
 fn usage(error: &clap::Error, screen: &mut Screen) -> u8 {
     match error.kind() {
         ErrorKind::DisplayHelp => {

@@ -1,11 +1,11 @@
-//! The seam between the agent and what people and load balancers see of it: the node's published view and the commands it takes.
+//! The interface between the agent and the REST API: the node's published view and the commands that the agent accepts.
 //!
-//! Types only. The agent publishes one [`NodeView`] per turn through a `tokio::sync::watch`; the REST API answers every GET
-//! from it and never asks the agent, PostgreSQL or the store for a health check. Commands go the other way through an mpsc.
+//! This module has types only. The agent publishes one [`NodeView`] per turn through a `tokio::sync::watch`. The REST API answers from it, and
+//! never asks the agent, PostgreSQL or the store for a health check. Commands go the other way through an mpsc channel.
 //!
-//! Who writes what: the documents that *people* own (`config`, and a new request in `failover`) are written by the API, straight
-//! through the store with the preconditions of spec/rest-api.md §10 and §12, so that a hung loop cannot hold them up; the
-//! API then sends [`Command::Wake`]. Everything else in the store, clearing a `failover` request included, is the agent's.
+//! The API writes the documents that *users* own (`config`, and a new request in `failover`) directly to the store, with the preconditions of
+//! spec/rest-api.md §10 and §12, so that a hung loop cannot delay them. It then sends [`Command::Wake`]. The agent makes all other writes to the
+//! store, including clearing a `failover` request.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,22 +33,22 @@ use crate::types::{
 };
 use crate::upgrade::Upgrades;
 
-/// Where the agent publishes.
+/// The agent's end of the channel for the published view.
 pub type ViewSender = watch::Sender<Arc<NodeView>>;
-/// Where the API reads.
+/// The API's end of the channel for the published view.
 pub type ViewReceiver = watch::Receiver<Arc<NodeView>>;
-/// Where the API sends commands.
+/// The API's end of the command channel.
 pub type CommandSender = mpsc::Sender<Command>;
-/// Where the agent takes them.
+/// The agent's end of the command channel.
 pub type CommandReceiver = mpsc::Receiver<Command>;
 
-/// Asks PostgreSQL for its status now. The published one may be a turn old, which is good enough for people and load balancers but not
-/// for an election: a peer that reads an old position may believe itself ahead.
+/// Queries PostgreSQL's current status. The published status may be a turn old. That is good enough for users and load balancers, but not for an
+/// election: a peer that reads an old position may conclude that it is ahead.
 #[derive(Debug, Clone)]
 pub struct LiveStatus(pub mpsc::Sender<oneshot::Sender<Option<PostgresStatus>>>);
 
 impl LiveStatus {
-    /// The status at this moment; `None`: no answer within `limit`.
+    /// Returns the current status, or `None` if there is no answer within `limit`.
     pub async fn ask(&self, limit: Duration) -> Option<PostgresStatus> {
         let (reply, answer) = oneshot::channel();
         let exchange = async {
@@ -95,15 +95,15 @@ impl PartialEq for MembersLedger {
     }
 }
 
-/// Everything the surface says about this node, as of one moment. Deadlines in it are compared with the clock when the
-/// question is answered, so that answers turn negative in time even if the loop hangs.
+/// Everything that the API reports about this node, as of one moment. Its deadlines are compared with the clock when a request is answered, so
+/// health checks start to fail in time even if the loop hangs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
     pub name: MemberName,
     pub scope: String,
     /// Citus group, if any.
     pub group: Option<u32>,
-    /// Random per process; tells our own answer from a namesake's (spec/rest-api.md D12).
+    /// A random identifier of this process. It distinguishes our own answer from that of another process with the same name (spec/rest-api.md D12).
     pub instance: String,
 
     /// What PostgreSQL is doing, as the agent remembers it.
@@ -112,68 +112,68 @@ pub struct NodeView {
     pub role: Role,
     /// The postmaster process is alive (liveness, spec §6).
     pub postmaster_alive: bool,
-    /// The last status query; `None` when it was not tried (state) or failed.
+    /// The result of the last status query, or `None` if it failed or was skipped because of the server's state.
     pub postgres: Option<PostgresStatus>,
-    /// PostgreSQL is a standby that follows nobody, because nobody can say whom: it is there for reads.
+    /// PostgreSQL is a standby without an upstream, because the leader is unknown. It only serves reads.
     pub follows_nobody: bool,
-    /// How to ask for a status of this moment; `None`: only the published one is there.
+    /// The handle for querying the current status, or `None` if only the published status is available.
     pub live: Option<LiveStatus>,
-    /// What is known of backups, and the way to whoever makes them.
+    /// The state of backups, and the channels to their worker.
     pub backups: Option<Backups>,
     /// The state of major upgrades, and the channel to their worker.
     pub upgrades: Option<Upgrades>,
     /// The server's system identifier, unless unknown or bootstrapping.
     pub system_id: Option<SystemId>,
 
-    /// Until when this node may call itself leader: its own lease, or a failsafe agreement that renews it. `None`: not leader.
+    /// The end of this node's lease, including any extension by failsafe mode. `None` means that this node is not the leader.
     pub leader_until: Option<Moment>,
-    /// The last snapshot; `None` as soon as one read failed, until the next succeeds.
+    /// The last snapshot of the store. It is `None` from a failed read until the next successful one.
     pub snapshot: Option<Snapshot>,
-    /// The failsafe topology as last read, however long ago: it matters exactly when the store is away.
+    /// The failsafe topology as last read. It never expires, because it is needed precisely when the store is unreachable.
     pub failsafe_topology: Option<Arc<BTreeMap<MemberName, String>>>,
-    /// When the store last answered; zero = never.
+    /// When the store last answered, or zero if it never has.
     pub dcs_last_seen: WallTime,
-    /// Why there is no snapshot, for people ("etcd3 http://…: connection refused"); part of 503 explanations.
+    /// Why there is no snapshot, such as "etcd3 http://…: connection refused". It is shown in 503 responses.
     pub dcs_error: Option<String>,
-    /// The settings in force, last known ones included.
+    /// The settings in force, which may be the last known ones.
     pub settings: ViewSettings,
-    /// The dynamic configuration that this node acts on, as the store or the copy beside its data has told it; `None`: neither has.
+    /// The dynamic configuration that this node acts on, from the store or from the copy beside its data. It is `None` if neither has supplied one.
     pub configuration: Option<Arc<Map<String, Value>>>,
-    /// Failsafe mode counts as active here until then (an accepted ping on a member, all agreed on the leader).
+    /// Until when failsafe mode counts as active here. A member sets this when it accepts a ping, and the leader when all members have agreed.
     pub failsafe_until: Option<Moment>,
 
-    /// My configured tags, typed.
+    /// This member's configured tags, typed.
     pub tags: Tags,
-    /// My configured tags as `tag_*` filters see them (spec §5.3): defaults left out, no dynamic additions.
+    /// The configured tags as `tag_*` filters see them (spec §5.3), without defaults or dynamic additions.
     pub configured_tags: Map<String, Value>,
-    /// My effective tags as published in the member document (dynamic `nosync` and `sync_priority` included).
+    /// The effective tags as published in the member document, including dynamic `nosync` and `sync_priority`.
     pub effective_tags: Map<String, Value>,
 
-    /// Settings that wait for a restart; `Some(empty)`: pending without reasons.
+    /// Settings that wait for a restart. An empty map means that a restart is pending without known reasons.
     pub pending_restart: Option<BTreeMap<String, PendingChange>>,
     /// A restart accepted for later.
     pub scheduled_restart: Option<ScheduledRestart>,
-    /// Watchdog required but unusable.
+    /// A watchdog is required but unusable.
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
-    /// This member's tie to the leader, and the leader of which it hears nothing: what a failover before the lease's end rests on.
+    /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
     pub tie: Tie,
-    /// See `tie`.
+    /// The leader that this member suspects of having failed, because it has been silent.
     pub suspects: Option<MemberName>,
-    /// When the leader's container ends, this standby learns of it at once.
+    /// This standby will learn at once if the leader's container ends.
     pub leader_watched: bool,
     /// Why this asynchronous standby would have to wait for the lease of a leader whose container has ended.
     pub leader_unwatched: Option<String>,
-    /// Whose WAL this standby has.
+    /// The leader and the timeline from which this standby received its WAL.
     pub received: Option<Received>,
     pub ledger: MembersLedger,
 
     /// When the loop last finished a turn.
     pub last_turn: Moment,
-    /// When the loop is due next; liveness allows `ttl` or `2·ttl` beyond it.
+    /// When the next turn is due. `/liveness` tolerates a delay of `ttl` or `2·ttl`.
     pub next_turn: Moment,
-    /// The core's last reason, one line for people.
+    /// The reason for the core's last decision, as one line for users.
     pub reason: String,
     /// Why this node is or is not the leader, according to the core's last reason.
     pub explanation: Explanation,
@@ -183,37 +183,37 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
-    /// Log lines that wait, and that were dropped.
+    /// The numbers of queued and dropped log lines.
     pub log: Backlog,
 }
 
-/// The long work that is being done.
+/// The job that is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunningJob {
     /// `clone`, `promote`, ….
     pub name: &'static str,
     pub since: Moment,
-    /// Bytes copied, and to be copied in all; `None` for work that copies nothing.
+    /// The bytes copied so far and the total to copy, or `None` for a job that copies nothing.
     pub bytes: Option<(u64, u64)>,
 }
 
 /// A snapshot and when it was read.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    /// What the store said.
+    /// The contents of the store.
     pub cluster: Arc<Cluster>,
-    /// When the read was answered; the snapshot counts for `ttl`.
+    /// When the read was answered. The snapshot is valid for `ttl` from then.
     pub read_at: Moment,
 }
 
 impl PartialEq for Snapshot {
-    /// Compares identity, not contents: that is left to the reader.
+    /// Compares identity, not contents. Comparing the contents is left to the caller.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.cluster, &other.cluster) && self.read_at == other.read_at
     }
 }
 
-/// The settings that answers depend on.
+/// The settings that the API's answers depend on.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ViewSettings {
     /// Lease time.
@@ -228,11 +228,11 @@ pub struct ViewSettings {
     pub synchronous_mode: SynchronousMode,
     /// `failsafe_mode` is on.
     pub failsafe_mode: bool,
-    /// `/primary` needs PostgreSQL that takes writes, not the lease alone (`restapi.primary_when`).
+    /// `/primary` requires a writable PostgreSQL, not only the lease (`restapi.primary_when`).
     pub primary_when_writable: bool,
-    /// Bytes; `/readiness` uses it as the default lag limit.
+    /// The default lag limit of `/readiness`, in bytes.
     pub maximum_lag_on_failover: u64,
-    /// The patience of a restart without a timeout of its own.
+    /// The timeout of a restart that does not specify its own.
     pub primary_start_timeout: Duration,
 }
 
@@ -259,7 +259,7 @@ pub enum SynchronousMode {
     Off,
     /// Priority mode: the `/sync` document lists the synchronous standbys.
     On,
-    /// Quorum mode: it lists the voters.
+    /// Quorum mode: the `/sync` document lists the voters.
     Quorum,
 }
 
@@ -270,15 +270,15 @@ pub struct PostgresStatus {
     pub server_version: PgVersion,
     /// When the postmaster started, in microseconds since 1970.
     pub postmaster_start_time: PgTimestamp,
-    /// The timeline; in recovery the one being received or replayed, `None` = unknown.
+    /// The timeline, or `None` if unknown. In recovery it is the one being received or replayed.
     pub timeline: Option<Timeline>,
-    /// Positions. [`Xlog::Primary`] means: PostgreSQL is really out of recovery and writable.
+    /// The WAL positions. [`Xlog::Primary`] means that PostgreSQL is really out of recovery and writable.
     pub xlog: Xlog,
     /// How a standby receives WAL.
     pub replication_state: Option<ReplicationState>,
     /// `pg_stat_replication`, in its order.
     pub replication: Vec<Walsender>,
-    /// A standby that has not replayed yet what it had received before it was started: it has more than its positions say.
+    /// The standby is still replaying WAL that it received before it was started, so it has more WAL than its positions show.
     pub replaying: bool,
 }
 
@@ -300,13 +300,13 @@ pub enum Xlog {
     },
     /// In recovery.
     Standby {
-        /// Written, else received, else replayed position.
+        /// The written position, falling back to the received and then the replayed one.
         received: Lsn,
         replayed: Lsn,
         /// Commit time of the last replayed transaction.
         replayed_timestamp: Option<PgTimestamp>,
         paused: bool,
-        /// `latest_end_lsn` of the WAL receiver: what the upstream last said it has.
+        /// `latest_end_lsn` of the WAL receiver: the last position that the upstream reported.
         latest_end: Option<Lsn>,
     },
 }
@@ -333,18 +333,18 @@ pub struct Counters {
     pub dcs_failures: u64,
     /// Status queries that failed.
     pub postgres_failures: u64,
-    /// Time until this node took writes, counted from a silent leader's last sign of life, from seeing no leader, or from a hand-over.
+    /// Time until this node took writes, counted from a silent leader's last heartbeat, from seeing no leader, or from being handed the key.
     pub failovers: Histogram,
-    /// Turns of the loop.
+    /// The durations of the loop's turns.
     pub turn_times: Histogram,
     /// Latency of successful renewals, member writes and fresh reads.
     pub dcs_times: Histogram,
-    /// What was left of the lease, up to the moment in which PostgreSQL is stopped, when it was renewed.
+    /// The time that was left at each renewal of the lease before PostgreSQL would have been stopped.
     pub lease_margins: Histogram,
 }
 
 impl NodeView {
-    /// The view before the first turn: nothing known, PostgreSQL stopped.
+    /// Returns the view before the first turn, in which nothing is known and PostgreSQL is stopped.
     #[must_use]
     pub fn starting(name: MemberName, scope: impl Into<String>, now: Moment) -> Self {
         let explanation = Explanation {
@@ -399,7 +399,7 @@ impl NodeView {
         }
     }
 
-    /// L of spec §4: this node holds the leader lock by its own deadline.
+    /// Whether this node holds the leader key, judged by its own deadline (L in spec §4).
     #[must_use]
     pub fn is_leader(&self, now: Moment) -> bool {
         self.leader_until.is_some_and(|until| until > now) && !self.ledger.is_frozen(now)
@@ -411,7 +411,7 @@ impl NodeView {
         self.is_leader(now) && self.role == Role::Primary && self.state == PgState::Running
     }
 
-    /// C of spec §4: the cached snapshot, unless a read failed since or it is older than `ttl`.
+    /// Returns the cached snapshot, unless a read has failed since or it is older than `ttl` (C in spec §4).
     #[must_use]
     pub fn current_cluster(&self, now: Moment) -> Option<&Arc<Cluster>> {
         let snapshot = self.snapshot.as_ref()?;
@@ -425,70 +425,70 @@ impl NodeView {
     }
 }
 
-/// What people and peers ask of the agent. Each is answered exactly once; a dropped reply reads as an internal failure.
+/// A request to the agent from a user or a peer. Each is answered exactly once. A dropped reply counts as an internal failure.
 #[derive(Debug)]
 pub enum Command {
-    /// A document in the store was written on someone's behalf: run a turn now.
+    /// Run a turn at once, for example because the API has written a document to the store.
     Wake,
-    /// `POST /reload`: as SIGHUP.
+    /// Reload the configuration, as on SIGHUP (`POST /reload`).
     Reload,
-    /// Restart PostgreSQL now; answered when it is over.
+    /// Restart PostgreSQL at once. The reply is sent when the restart has finished.
     Restart {
         /// The restart happens only if the server meets these conditions.
         conditions: RestartConditions,
         reply: oneshot::Sender<RestartOutcome>,
     },
-    /// Restart it with other files than it has, if this member leads; answered when it is over.
+    /// Restart PostgreSQL with different data, if this member is the leader. The reply is sent when the restart has finished.
     RestartWith {
         data: Data,
         reply: oneshot::Sender<RestartOutcome>,
     },
-    /// Restart it later. `false`: another one is scheduled already.
+    /// Schedule a restart. The reply is `false` if another one is already scheduled.
     ScheduleRestart {
-        /// When and for which servers; the agent fills in the start time.
+        /// The time and conditions of the restart. The agent fills in the postmaster's start time.
         restart: ScheduledRestart,
         /// Whether it was accepted.
         reply: oneshot::Sender<bool>,
     },
-    /// Forget a scheduled restart. `false`: there was none.
+    /// Cancel the scheduled restart.
     CancelRestart {
-        /// Whether there was one.
+        /// Receives whether a restart was scheduled.
         reply: oneshot::Sender<bool>,
     },
-    /// Throw the data directory away and clone it anew.
+    /// Discard the data directory and clone it again.
     Reinitialize {
         /// Cancel a running job first.
         force: bool,
         /// Clone from the leader with a base backup.
         from_leader: bool,
-        /// Started, or why not.
+        /// Receives whether the job has started, or why not.
         reply: oneshot::Sender<ReinitializeOutcome>,
     },
-    /// What PostgreSQL here would refuse of this dynamic configuration, a line for each value.
+    /// Check which values of this dynamic configuration the local PostgreSQL would reject.
     CheckSettings {
         document: Map<String, Value>,
         /// Receives one line for each setting that PostgreSQL would reject.
         reply: oneshot::Sender<Vec<String>>,
     },
-    /// End the sessions of these clients that have nothing to do, and no transaction.
+    /// End the sessions of these clients if they are idle and not in a transaction.
     EndIdle {
-        /// As PostgreSQL sees them.
+        /// The clients' addresses as PostgreSQL sees them.
         clients: Vec<SocketAddr>,
-        /// How many were told.
+        /// Receives the number of sessions that were signalled.
         reply: oneshot::Sender<usize>,
     },
     /// End the connection on which WAL is sent to a standby.
     EndSender {
-        /// Its `application_name`.
+        /// The standby's `application_name`.
         standby: String,
-        /// How many were told.
+        /// Receives the number of WAL senders that were signalled.
         reply: oneshot::Sender<usize>,
     },
     /// A standby wants to learn at once when this container ends.
     Lifelines {
-        /// The store's session under which it has seen this node hold the leader key.
+        /// The store session under which the standby has seen this node hold the leader key.
         session: String,
-        /// Where its connection can be kept; `None`: not here, or not under that session.
+        /// Receives the handle that keeps the standby's connection open, or `None` if this node has none or does not lead under that session.
         reply: oneshot::Sender<Option<Lifelines>>,
     },
     /// `POST /failsafe`: the primary asks whether it may go on without the store.
@@ -496,10 +496,10 @@ pub enum Command {
         ping: FailsafePing,
         reply: oneshot::Sender<FailsafeOutcome>,
     },
-    /// `DELETE /failsafe`: a former primary releases this member from its word.
+    /// `DELETE /failsafe`: a former primary releases this member from its promise not to take the leader key.
     FailsafeRelease {
         release: FailsafeRelease,
-        /// Whether there was such a word.
+        /// Receives whether this member had made such a promise.
         reply: oneshot::Sender<bool>,
     },
     /// `POST /citus` or `/mpp`, answered when the metadata change is done (or at once if there is nothing to do).
@@ -518,7 +518,7 @@ pub enum RestartOutcome {
     ConditionsNotMet,
     /// `<job> already in progress`.
     Busy(String),
-    /// PostgreSQL was down and stays so, in these words.
+    /// PostgreSQL was down and stays down, for this reason.
     Refused(String),
     /// `postgres is still starting`.
     StillStarting,
@@ -548,34 +548,34 @@ pub struct FailsafePing {
     pub api_url: String,
     /// Slot name → position, as in `/status`, its own included.
     pub slots: BTreeMap<String, Lsn>,
-    /// The store answers it, and lets it read nothing.
+    /// The store answers the primary, but refuses its reads.
     pub refused: bool,
-    /// Names the leadership for which it asks; only a release of the same one ends the word.
+    /// Identifies the primary's term as leader. Only a release for the same term ends the member's promise.
     pub leadership: Option<String>,
 }
 
-/// The body of `DELETE /failsafe`: a leader that writes no more gives the word back.
+/// The body of `DELETE /failsafe`, with which a leader that has stopped writing releases a member from its promise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailsafeRelease {
     pub name: MemberName,
-    /// The leadership that is over.
+    /// The term as leader that has ended.
     pub leadership: String,
 }
 
 /// The answer to a failsafe ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailsafeOutcome {
-    /// 200 `Accepted`, with my received or replayed position if known.
+    /// 200 `Accepted`, with this member's received or replayed position if known.
     Accepted(Option<Lsn>),
     /// 500 `Running as a leader`.
     RunningAsLeader,
-    /// 500: the store shows this member another leader than the one who asks.
+    /// 500: the store shows this member a different leader than the caller.
     AnotherLeads(MemberName),
-    /// 500: the store answers this member, which may lead, and refuses the one who asks.
+    /// 500: the store refuses the caller but answers this member, which is eligible to lead.
     Refused,
-    /// 500: the store says that whoever asks has been removed.
+    /// 500: the store shows that the caller has been removed from the cluster.
     Removed,
-    /// 500: no member of this cluster asks.
+    /// 500: the caller is not a member of this cluster.
     Stranger,
     /// 502: failsafe mode is off.
     NotEnabled,
@@ -592,7 +592,7 @@ pub struct CitusEvent {
     pub leader: MemberName,
     /// How long traffic may be held.
     pub timeout: Duration,
-    /// Patience before running queries are ended.
+    /// How long to wait before running queries are ended.
     pub cooldown: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! The client side of the REST API: what a node asks its peers, and what ctl asks nodes (spec/rest-api.md §15).
+//! The client of the REST API, used between members and by `ctl` (spec/rest-api.md §15).
 //!
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
@@ -36,11 +36,11 @@ pub use crate::tls::TlsError;
 pub(crate) use sought::Introduction;
 pub use sought::{Members, Sought};
 
-/// Answers longer than this are cut off with an error; a status document is a few kilobytes.
+/// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
 const ANSWER_LIMIT: usize = 4 << 20;
-/// Time for a connection, however patient the caller is with the answer.
+/// The timeout for connecting, even if the caller's timeout is longer.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// Time for a member to say who it is, however patient the caller is with its answer.
+/// The timeout for checking a member's identity, even if the caller's timeout is longer.
 const INTRODUCTION: Duration = Duration::from_secs(10);
 
 /// What a caller may configure (`ctl.*`, with `restapi.*` as fallback).
@@ -48,11 +48,11 @@ const INTRODUCTION: Duration = Duration::from_secs(10);
 pub struct ClientSettings {
     /// Basic credentials.
     pub credentials: Option<BasicAuth>,
-    /// CA bundle that server certificates must chain to; without one the system's usual bundle.
+    /// The CA bundle that server certificates must chain to. Without one, the system's bundle is used.
     pub cacert: Option<String>,
     /// Client certificate.
     pub certfile: Option<String>,
-    /// Its key, if not in `certfile`.
+    /// The client certificate's key, if it is not in `certfile`.
     pub keyfile: Option<String>,
     /// Passphrase of the key.
     pub keyfile_password: Option<Secret>,
@@ -61,7 +61,8 @@ pub struct ClientSettings {
 }
 
 impl ClientSettings {
-    /// For calls between nodes: unverified unless a client certificate is configured, and never by host name.
+    /// Returns the settings for calls between nodes. The server's chain is verified only if a client certificate is configured, and its host
+    /// name never.
     #[must_use]
     pub fn for_daemon(config: &Config) -> ClientSettings {
         let verify = if config.ctl.certfile.is_some() {
@@ -75,7 +76,7 @@ impl ClientSettings {
         }
     }
 
-    /// For ctl: verified, unless told otherwise (`-k`, `ctl.insecure`).
+    /// Returns the settings for `ctl`. The server is verified unless `-k` or `ctl.insecure` is given.
     #[must_use]
     pub fn for_ctl(config: &Config, insecure: bool) -> ClientSettings {
         let verify = if insecure || config.ctl.insecure {
@@ -120,7 +121,7 @@ impl ClientSettings {
     }
 }
 
-/// A path as text; configured paths come from text.
+/// Converts a path to text. Configured paths come from text, so nothing is lost.
 pub(crate) fn path_text(path: &std::path::Path) -> String {
     path.to_string_lossy().into_owned()
 }
@@ -137,20 +138,20 @@ pub enum Verify {
     Full,
 }
 
-/// The way to other nodes. Its clones are one client: what one of them is told, all follow.
+/// The client for calls to other nodes. Its clones share their settings and certificates.
 #[derive(Clone)]
 pub struct Client {
     client_credentials: Arc<RwLock<ClientCredentials>>,
-    /// It talks to this member only.
+    /// If set, the client talks only to this member.
     only: Option<Arc<Sought>>,
 }
 
-/// What a client shows of itself, and whom it believes.
+/// The credentials that a client presents, and the certificates that it trusts.
 #[derive(Clone)]
 struct ClientCredentials {
     settings: ClientSettings,
     authorization: Option<String>,
-    /// The certificates as they were when they were last read.
+    /// The fingerprint of the certificate files when they were last read.
     files: Fingerprint,
     tls: TlsConnector,
 }
@@ -165,7 +166,7 @@ impl ClientCredentials {
         })
     }
 
-    /// Reads the certificates again; those that cannot be loaded leave the old ones in use until their files change.
+    /// Reloads the certificates. If that fails, the old ones stay in use until the files change again.
     fn renew(&mut self) {
         self.files = self.settings.files();
         match connector(&self.settings) {
@@ -191,19 +192,19 @@ pub struct Answer {
 /// Why there is no answer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
-    /// The request cannot have been seen by anyone.
+    /// The request cannot have reached the server.
     #[error("{0}")]
     NotSent(String),
-    /// It may have been carried out.
+    /// The request was sent, and may have been carried out.
     #[error("{0}")]
     Unanswered(String),
 }
 
 impl Client {
-    /// Loads certificates; without TLS settings it cannot fail.
+    /// Creates a client and loads its certificates. Without TLS settings this cannot fail.
     ///
     /// # Errors
-    /// A file that is missing, unreadable or no PEM.
+    /// Fails if a certificate or key file is missing, unreadable or not PEM.
     pub fn new(settings: &ClientSettings) -> Result<Client, TlsError> {
         Ok(Client {
             client_credentials: Arc::new(RwLock::new(ClientCredentials::new(settings)?)),
@@ -211,7 +212,7 @@ impl Client {
         })
     }
 
-    /// A client for this member alone: whoever else has its address is asked who it is, and nothing more.
+    /// Returns a client for this member only. Any other server at its address is asked for its identity and nothing else.
     #[must_use]
     pub fn only(&self, member: Sought) -> Client {
         Client {
@@ -220,7 +221,7 @@ impl Client {
         }
     }
 
-    /// New settings, for its clones, too.
+    /// Applies new settings to this client and its clones.
     pub fn follow(&self, settings: &ClientSettings) {
         let mut client_credentials = self
             .client_credentials
@@ -239,7 +240,7 @@ impl Client {
         client_credentials.clone()
     }
 
-    /// For a new connection: certificates are renewed without anybody telling.
+    /// Returns the connector for a new connection. It reloads changed certificates, because their files are renewed without notice.
     fn tls(&self) -> TlsConnector {
         let client_credentials = self.client_credentials();
         if client_credentials.files == client_credentials.settings.files() {
@@ -253,11 +254,11 @@ impl Client {
         client_credentials.tls.clone()
     }
 
-    /// One request to `<scheme and authority of api_url>/<endpoint>`, over a connection of its own; to one member ([`Client::only`]) after it
-    /// has said that it is that one.
+    /// Sends one request to `<scheme and authority of api_url>/<endpoint>` over a new connection. A client for one member ([`Client::only`])
+    /// first checks the server's identity.
     ///
     /// # Errors
-    /// No complete answer within `timeout`, or somebody else has the address.
+    /// Fails if there is no complete answer within `timeout`, or if another server has the member's address.
     pub async fn call(
         &self,
         method: Method,
@@ -275,16 +276,17 @@ impl Client {
         self.ask(method, api_url, endpoint, body, left).await
     }
 
-    /// Who has the address of the member that this client is for; `None`: that one, as far as can be told.
+    /// Describes the server at `api_url` if it is not the member that this client is for. Returns `None` if nothing contradicts the member's
+    /// identity.
     ///
     /// # Errors
-    /// Nobody has said who it is.
+    /// Fails if the server does not answer.
     async fn stranger(&self, api_url: &str, limit: Duration) -> Result<Option<String>, CallError> {
         let Some(member) = &self.only else {
             return Ok(None);
         };
         let asked = self.ask(Method::GET, api_url, "patroni", None, limit);
-        // What was to be sent was not.
+        // Only the identity check was sent, so the caller's own request counts as not sent.
         let answer = asked.await.map_err(|error| match error {
             CallError::NotSent(why) | CallError::Unanswered(why) => CallError::NotSent(why),
         })?;
@@ -314,10 +316,10 @@ impl Client {
         self.request(api_url, request, timeout).await
     }
 
-    /// A request as it is, but for its host and user agent, to the scheme and authority of `url`.
+    /// Sends a request to the scheme and authority of `url`. Only its host and user agent headers are changed.
     ///
     /// # Errors
-    /// No complete answer within `timeout`.
+    /// Fails if there is no complete answer within `timeout`.
     pub async fn request(
         &self,
         url: &str,
@@ -353,7 +355,7 @@ impl Client {
         send(stream, request, sent).await
     }
 
-    /// A connection that is ready for HTTP.
+    /// Opens a connection that is ready for HTTP.
     async fn connect(&self, target: &Target) -> Result<Box<dyn Stream>, String> {
         let stream = self.dial(target).await?;
         if !target.tls {
@@ -386,10 +388,10 @@ impl Client {
         stream.map_err(|error| error.to_string())
     }
 
-    /// `POST /failsafe`: whether that member agrees that the sender of `body` goes on as the leader (spec/rest-api.md §13).
+    /// Asks a member whether it agrees that the sender of `body` remains the leader (`POST /failsafe`, spec/rest-api.md §13).
     ///
     /// # Errors
-    /// Anything but `200 Accepted`.
+    /// Fails unless the answer is `200 Accepted`.
     pub async fn agrees(
         &self,
         api_url: &str,
@@ -429,7 +431,7 @@ impl Client {
         grant.ok_or_else(|| format!("status {}", answer.status))
     }
 
-    /// [`Members::poll`].
+    /// Implements [`Members::poll`].
     fn poll(
         &self,
         peers: impl IntoIterator<Item = (Sought, String)>,
@@ -468,8 +470,8 @@ impl Client {
         receiver
     }
 
-    /// Whether another process than `me` answers at `api_url` under its name (spec/rest-api.md §15, D12; spec/packaging.md P4).
-    /// Another member may have that address by now, or one of another cluster, or something else altogether.
+    /// Checks whether a process other than `me` answers at `api_url` under the same name (spec/rest-api.md §15, D12; spec/packaging.md P4).
+    /// The address may by now belong to another member, to a member of another cluster, or to an unrelated program. None of those count.
     pub async fn namesake(
         &self,
         api_url: &str,
@@ -503,7 +505,7 @@ impl Client {
     }
 }
 
-/// What a process is known by.
+/// The identity of an agent process.
 #[derive(Debug, Clone, Copy)]
 pub struct Identity<'a> {
     pub name: &'a MemberName,
@@ -516,11 +518,11 @@ pub struct Identity<'a> {
 /// Another process under the same name in the same cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Namesake {
-    /// It has a data directory.
+    /// Whether that process has a data directory.
     pub has_data: bool,
 }
 
-/// A host that is gone is noticed half a minute later, however long its answer may take.
+/// Sets TCP keepalive so that a vanished host is noticed after half a minute, however long the call's timeout is.
 fn notice_silence(stream: &TcpStream) -> std::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
@@ -574,7 +576,7 @@ pub fn release_text(release: &FailsafeRelease) -> String {
 /// Carries [`crate::node::NodeView::instance`] in answers of `/patroni`.
 pub const INSTANCE_HEADER: &str = "x-howdah-instance";
 
-/// Names the host that is asked, and who asks.
+/// Sets the `Host` and `User-Agent` headers.
 fn address(target: &Target, request: &mut Request<Full<Bytes>>) -> Result<(), String> {
     let host = HeaderValue::try_from(&target.authority).map_err(|error| error.to_string())?;
     let headers = request.headers_mut();
@@ -629,7 +631,7 @@ async fn send(
     }
 }
 
-/// A status document as the leader race uses it (spec/ha.md §6.2). `None`: not a status, or PostgreSQL does not answer there.
+/// Parses a status document for the leader race (spec/ha.md §6.2). Returns `None` if it is not one, or if that member's PostgreSQL does not answer.
 #[must_use]
 pub fn parse_status(text: &str) -> Option<PeerAnswer> {
     let document: Map<String, Value> = serde_json::from_str(text).ok()?;
@@ -683,13 +685,13 @@ fn parse_received(value: &Value) -> Option<Received> {
     })
 }
 
-/// What a status document says that PostgreSQL is doing there.
+/// Returns PostgreSQL's state from a status document.
 fn parse_state(text: &str) -> Option<PgState> {
     let document: Map<String, Value> = serde_json::from_str(text).ok()?;
     wire::parse_state(document.get("state")?.as_str()?)
 }
 
-/// Where a URL leads.
+/// The parts of a URL that are needed to connect.
 struct Target {
     tls: bool,
     host: String,
@@ -833,7 +835,7 @@ mod tests {
                 None,
             ),
             ("1", r#"{"patroni": {"name": "a", "scope": "demo"}}"#, None),
-            // The address is another's now.
+            // The address has been given to another member.
             ("2", r#"{"patroni": {"name": "b", "scope": "demo"}}"#, None),
             ("2", r#"{"patroni": {"name": "a", "scope": "other"}}"#, None),
             ("2", "<html>", None),

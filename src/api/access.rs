@@ -1,4 +1,4 @@
-//! Who may call what (spec/rest-api.md §3): allowlist, client certificate, basic credentials, in this order.
+//! Access control (spec/rest-api.md §3). It checks the allowlist, the client certificate and the basic credentials, in that order.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// `10.0.0.0/8`, host bits tolerated; a plain address is a network of one.
+    /// Parses a network such as `10.0.0.0/8`. Host bits are tolerated, and a plain address is a network of one host.
     pub(crate) fn parse(text: &str) -> Option<Network> {
         let (address, prefix) = match text.split_once('/') {
             Some((address, prefix)) => (address, Some(prefix)),
@@ -32,7 +32,7 @@ impl Network {
         let prefix = prefix
             .map_or(Some(bits), |prefix| prefix.trim().parse().ok())
             .filter(|prefix| *prefix <= bits)?;
-        // Peers are compared as IPv4 where they are that; a network spelled as mapped addresses must match them, too (D2).
+        // IPv4 peers are compared as IPv4, so a network written with IPv4-mapped addresses is converted to match them (D2).
         Some(match address.to_canonical() {
             IpAddr::V4(mapped) if bits == 128 && prefix >= 96 => Network {
                 address: mapped.into(),
@@ -112,7 +112,7 @@ pub(crate) struct Rules {
     certificate_wanted: bool,
     /// The whole header value that must be sent.
     expected: Option<String>,
-    /// What this node's addresses are called in the settings.
+    /// The host names that the settings give to this node.
     names: Vec<String>,
 }
 
@@ -145,7 +145,7 @@ impl Rules {
         self.expected.is_some()
     }
 
-    /// Members of the cluster are let in for being that.
+    /// Whether the cluster's members count as being on the allowlist.
     pub(crate) fn includes_members(&self) -> bool {
         self.include_members
     }
@@ -155,11 +155,11 @@ impl Rules {
         self.certificate_wanted
     }
 
-    /// Whether a page may make a guarded call in somebody's browser, which adds what it remembers of them, certificates included. Programs
-    /// say nothing of a page.
+    /// Checks whether a web page may make a guarded call from a user's browser, which adds the user's stored credentials and certificates.
+    /// Requests from other programs carry no origin and always pass.
     ///
-    /// Only a page from here may. Where nobody has to sign in, its name must be one that no stranger can give to this node's address: a page
-    /// of theirs would count as ours (DNS rebinding).
+    /// Only a page from this node is allowed. If no authentication is required, the page's host name must also be one that an attacker cannot
+    /// point at this node's address. Otherwise the attacker's page would count as ours (DNS rebinding).
     pub(crate) fn check_page(&self, headers: &HeaderMap) -> Result<(), Refused> {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let origin = text(ORIGIN.as_str());
@@ -187,7 +187,7 @@ impl Rules {
         ))
     }
 
-    /// An address, a name of the settings, or one that no domain has.
+    /// Whether `name` is an IP address, a name from the settings, or a name outside any public domain.
     fn is_ours(&self, name: &str) -> bool {
         Network::parse(name).is_some()
             || !name.contains('.')
@@ -195,7 +195,7 @@ impl Rules {
             || self.names.iter().any(|ours| ours == name)
     }
 
-    /// Whether a guarded call may proceed. `allowed_members`: whose addresses count as allowed where the settings say so.
+    /// Checks whether a guarded call may proceed. `allowed_members` selects the members that are allowed if `allowlist_include_members` is on.
     pub(crate) async fn check(
         &self,
         caller: Caller,
@@ -204,7 +204,7 @@ impl Rules {
         now: Moment,
         allowed_members: &AllowedMembers,
     ) -> Result<(), Refused> {
-        // Without an allowlist a leader in need must not be turned away from an API that is open to everybody else.
+        // Without an allowlist, a leader's failsafe ping must not be rejected by an API that is open to all other callers.
         let members_count = self.include_members
             && match allowed_members {
                 AllowedMembers::Members(_) => true,
@@ -219,7 +219,7 @@ impl Rules {
                 return Err(Refused(403, "Access is denied"));
             }
         }
-        // Also over a connection without TLS, of before it was switched on: it fails closed.
+        // This fails closed: it also rejects a plain connection that was opened before TLS was switched on.
         if self.certificate_wanted && !caller.has_certificate {
             return Err(Refused(403, "client certificate required"));
         }
@@ -230,7 +230,7 @@ impl Rules {
         }
     }
 
-    /// The caller is somebody: there is a password here and it was given, or a certificate.
+    /// Whether the caller is authenticated, by a client certificate or by the configured password.
     pub(crate) fn knows(&self, caller: Caller, headers: &HeaderMap) -> bool {
         caller.has_certificate || self.has_password(headers)
     }
@@ -245,12 +245,12 @@ impl Rules {
     }
 }
 
-/// Who may call besides the allowlist, if `allowlist_include_members` is on.
+/// The members that may call in addition to the allowlist, if `allowlist_include_members` is on.
 #[derive(Debug)]
 pub(crate) enum AllowedMembers {
-    /// The members, as the store tells now, and those of these clusters: a coordinator's are the groups of its workers.
+    /// The members in the current snapshot, and those of these clusters. On a coordinator, these are the worker groups.
     Members(BTreeMap<u32, Cluster>),
-    /// The members of failsafe mode: they are asked by a leader while the store tells nothing (spec/ha.md §24 row 23).
+    /// The members of the failsafe topology. A leader calls them while the store is unavailable (spec/ha.md §24 row 23).
     FailsafeTopology,
 }
 
@@ -292,7 +292,7 @@ fn host(authority: &str) -> Option<String> {
     Some(host.to_ascii_lowercase())
 }
 
-/// Takes as long for a wrong first byte as for a wrong last one.
+/// Compares in constant time: a wrong first byte takes as long as a wrong last one.
 fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
@@ -462,9 +462,9 @@ mod tests {
             let fetch = [("sec-fetch-site", "same-origin")];
             assert_eq!(check(&open, host, &page), is_ours, "{host}");
             assert_eq!(check(&open, host, &fetch), is_ours, "{host}");
-            // Its browser knows no password for that name.
+            // With authentication the page may pass, because the browser has no password for that name.
             assert!(check(&closed, host, &page));
-            // Programs go by any name.
+            // Programs other than browsers may use any host name.
             assert!(check(&open, host, &[]));
             assert!(!check(&open, host, &[("origin", "http://elsewhere")]));
             assert!(!check(&closed, host, &[("origin", "null")]));

@@ -1,7 +1,7 @@
-//! What changes something: switchover and failover, restart, reload, reinitialize, failsafe, Citus (spec/rest-api.md §12–§14).
+//! Requests that change something: switchover and failover, restart, reload, reinitialize, failsafe and Citus (spec/rest-api.md §12–§14).
 //!
-//! A switchover is a document in the store: written here, carried out and cleared by the agents. Everything else is a
-//! [`Command`] to our own agent. Both are waited for under a limit of their own, outside the way of health checks.
+//! A switchover is a document in the store. It is written here, and the agents carry it out and clear it. Every other request is a [`Command`]
+//! to our own agent. Both kinds wait under a limit of their own, so they do not delay health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use crate::{clock, topology};
 
 use super::{Api, Context, Need, PEER_DEADLINE, error_page, read_object};
 
-/// A refusal or failure that ends a handler early.
+/// A handler's result. The error is the response to a refusal or failure that ends the handler early.
 pub(super) type Answer = Result<Response<Body>, Response<Body>>;
 
-/// Patience for answers that the agent gives without doing anything long.
+/// The timeout for commands that the agent answers without long work.
 const AGENT_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +70,8 @@ pub(super) async fn failover(State(api): State<Arc<Api>>, request: Request) -> A
     change_leader(&api, request, Action::Failover).await
 }
 
-/// A member name in a body: `""`, null and absent mean the same. Anything else that is no text is refused: a switchover to a
-/// candidate that cannot be read must not become one to just anybody.
+/// Reads a member name from a request body. `""`, null and absent all mean no name. Any other value that is not a string is refused, because a
+/// switchover to an unreadable candidate must not become a switchover to any member.
 pub(super) fn name_in(
     body: &Map<String, Value>,
     keys: &[&str],
@@ -96,7 +96,7 @@ pub(super) fn name_in(
     Ok(None)
 }
 
-/// The log's line about a request, in upstream's words.
+/// Builds the log line for a request, in Patroni's wording.
 fn request_line(
     asked: Action,
     leader: Option<&MemberName>,
@@ -115,7 +115,7 @@ fn request_line(
         name(leader),
         name(candidate)
     );
-    // Whoever asks does not write lines of their own.
+    // Replace control characters, so that a caller cannot inject log lines.
     line.replace(char::is_control, "?")
 }
 
@@ -224,7 +224,7 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
     .await)
 }
 
-/// Why the change cannot work, in spec §12.1's words.
+/// Checks that the change of leader is possible. The error gives the reason in the wording of spec §12.1.
 async fn precheck(
     api: &Api,
     cluster: &Cluster,
@@ -297,8 +297,8 @@ fn unknown_outcome(action: Action, waited: Duration) -> String {
     )
 }
 
-/// Waits for another leader. The agent's snapshots say when to ask the store, which is also asked once a second in case our loop is
-/// stuck; they do not answer, for they may be older than the request.
+/// Waits for a new leader. The agent's snapshots only trigger reads of the store, because they may be older than the request. The store is also
+/// read once a second, in case our loop is stuck.
 async fn await_leader(
     api: &Api,
     action: Action,
@@ -314,7 +314,7 @@ async fn await_leader(
         loop {
             let changed = tokio::time::timeout(Duration::from_secs(1), views.changed()).await;
             if let Ok(Err(_)) = changed {
-                // The agent is gone; its last view says nothing new.
+                // The agent is gone, so its view will not change again.
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             let view = views.borrow_and_update().clone();
@@ -363,7 +363,7 @@ fn success(
     })
 }
 
-/// Spec §12.6: the time, and its text for the store.
+/// Parses a scheduled time (spec §12.6). Returns the time and its text for the store.
 fn parse_schedule(
     api: &Api,
     value: &Value,
@@ -610,7 +610,7 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
     }
 }
 
-/// A former primary that writes no more releases this member from its word.
+/// `DELETE /failsafe`: a former primary that has stopped writing releases this member from its promise not to take the leader key.
 pub(super) async fn delete_failsafe(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let leadership = body.get("leadership").and_then(Value::as_str);

@@ -1,5 +1,5 @@
-//! `GET /backups`, `POST /backup` and `POST /restore` (new beyond Patroni): what backups there are, one more now, and the way back to an
-//! earlier moment.
+//! `GET /backups`, `POST /backup` and `POST /restore` (not in Patroni): list the backups, make one, or restore the cluster to an earlier point
+//! in time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use crate::types::WallTime;
 use super::actions::Answer;
 use super::{Api, Context, Need, read_object};
 
-/// How long a repository may take to say what it has.
+/// The timeout for the backup worker's answer, which may have to read the repository.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long a leader may take to say whether a target can be reached: before that it archives what it has.
+/// The timeout for the leader's check that a restore target can be reached. The leader archives its WAL before that check.
 const EXAMINATION: Duration = Duration::from_secs(60);
 
-/// The report as a document.
+/// Converts the report to JSON.
 pub(super) fn document(report: &Report) -> Value {
     let time = |at: Option<WallTime>| at.map(iso_utc);
     let ranges = report.ranges();
@@ -89,7 +89,7 @@ fn entry(made: &Made) -> Value {
     })
 }
 
-/// What people should know, as far as there are backups.
+/// Returns notes and warnings about the backups for users, if backups are configured.
 pub(super) fn remarks(view: &NodeView) -> Vec<Value> {
     let report = view.backups.as_ref().map(|it| it.report.borrow().clone());
     let remarks = report.map(|report| report.remarks(clock::wall()));
@@ -100,7 +100,7 @@ pub(super) fn remarks(view: &NodeView) -> Vec<Value> {
 }
 
 impl Api {
-    /// The way to whoever makes the backups, where there are any.
+    /// Returns the handle of the backup worker, or a 404 response if backups are not configured.
     fn backups(&self) -> Result<Backups, Response<Body>> {
         let backups = self.view().backups.clone();
         let is_configured = |backups: &Backups| !backups.report.borrow().repository.is_empty();
@@ -126,14 +126,14 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
                 .ok()?;
             answer.await.ok()
         };
-        // What was known before is as good as it gets without an answer; the document says how old it is.
+        // On a timeout, answer with the previous report. The document shows how old it is.
         let _old = tokio::time::timeout(PATIENCE, looking).await.is_err();
     }
     let report = backups.report.borrow().clone();
     Ok(api.json(&document(&report)))
 }
 
-/// `{"type": "full" | "diff" | "incr"}`, or nothing for the kind that is due.
+/// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due.
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Optional).await?;
     let backups = api.backups()?;
@@ -150,7 +150,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     Ok(answer_to(&api, taken))
 }
 
-/// A leader has this member make a backup, and asks how it goes.
+/// `POST /replica_backup`: the leader delegates a backup to this member, or asks for its progress.
 pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let task: Task = serde_json::from_value(Value::Object(body))
@@ -167,8 +167,8 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
     }
 }
 
-/// One of `target_time`, `target_name`, `target_lsn` and `target_xid`; besides `target_inclusive`, `target_timeline` and `backup`, as in the
-/// configuration. Or `undo` alone: back to how it was before the last restore.
+/// `POST /restore`. The body has one of `target_time`, `target_name`, `target_lsn` and `target_xid`. It may also have `target_inclusive`,
+/// `target_timeline` and `backup`, as in the configuration. Alternatively, `undo` alone returns to the state before the last restore.
 pub(super) async fn restore(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,
@@ -230,7 +230,7 @@ fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
     })
 }
 
-/// The outcome of a request; `None`: nobody has said so in time.
+/// Sends a request to the backup worker. Returns `None` if it does not answer in time.
 async fn submit(
     backups: &Backups,
     patience: Duration,

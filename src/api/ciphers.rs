@@ -1,5 +1,5 @@
-//! `restapi.ciphers`: what an OpenSSL cipher list (openssl-ciphers(1)) leaves of the suites that this program has. It says nothing about
-//! TLS 1.3, there as here.
+//! `restapi.ciphers`: applies an OpenSSL cipher list (openssl-ciphers(1)) to the suites that this program supports. As in OpenSSL, the list does
+//! not affect TLS 1.3.
 
 use rustls::CipherSuite;
 
@@ -38,7 +38,7 @@ pub(super) fn allowed(list: &str) -> Vec<CipherSuite> {
     for item in list.split([':', ',', ' ', ';']) {
         let (operator, words) = match item.chars().next() {
             Some(operator @ ('!' | '-')) => (operator, &item[1..]),
-            // An order, or a level of security that all of them have.
+            // `+` only changes the order, and `@` sets an order or a security level that all these suites meet.
             Some('+' | '@') | None => continue,
             Some(_) => ('+', item),
         };
@@ -53,7 +53,7 @@ pub(super) fn allowed(list: &str) -> Vec<CipherSuite> {
     left.map(|((_, suite), _)| *suite).collect()
 }
 
-/// Whether a word of OpenSSL means this suite. Those that mean none of the above need not be known.
+/// Whether an OpenSSL keyword selects this suite. Keywords that select none of the supported suites need not be listed.
 fn is(name: &str, word: &str) -> bool {
     match word {
         "ALL" | "DEFAULT" | "HIGH" | "TLSv1.2" => true,
@@ -70,7 +70,7 @@ fn is(name: &str, word: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// What OpenSSL 3.0 answers to `openssl ciphers -s -tls1_2 LIST`, by the initials of key and cipher.
+    /// The expected values are the output of OpenSSL 3.0's `openssl ciphers -s -tls1_2 LIST`, abbreviated to key type and cipher.
     #[test]
     fn a_list_means_what_it_means_to_openssl() {
         for (list, wanted) in [

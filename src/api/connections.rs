@@ -1,13 +1,13 @@
-//! Connections on which something has been said: what each is waiting for, how long it may, and which gives way when there are too many
-//! (spec/rest-api.md D3). The silent ones wait in `pending`.
+//! Tracks the connections that have sent data: their phase, their deadline, and which one is closed when there are too many
+//! (spec/rest-api.md D3). Connections that have sent nothing wait in `pending`.
 //!
-//! A connection begins until its first request is complete; then it is by turns answering and idle. Of those that begin and those that
-//! are idle, whichever are more give way, the longest-waiting of them first: a crowd of handshakes that do not end keeps nobody out, and
-//! neither does a crowd that has asked once. One that is being answered never does, so whatever keeps an answer waiting has a limit of its
-//! own in `permits`.
+//! A connection is *beginning* until its first request is complete. After that it alternates between *answering* and *idle*. To make room, the
+//! longest-waiting connection is closed, from the beginning or the idle ones, whichever group is larger. So neither a flood of unfinished
+//! handshakes nor a flood of idle connections keeps other clients out. A connection that is being answered is never closed to make room, so
+//! everything that can delay an answer has its own limit in `permits`.
 //!
-//! Clients that ask without pause on connections that they keep are answered a few at a time. Everything else on this thread has its turn
-//! in between: health checks, which mostly come on a connection of their own, and the member's own work.
+//! Clients that send request after request on persistent connections are answered a few at a time. Everything else on this thread runs in
+//! between: health checks, which mostly use a new connection, and the member's own work.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -22,23 +22,23 @@ use crate::types::Moment;
 
 /// Time for a TLS handshake and the head of the first request together.
 pub(super) const HEAD_DEADLINE: Duration = Duration::from_secs(5);
-/// Time for an answer to be there and sent, long calls excepted.
+/// The timeout for producing and sending a response, except in long calls.
 const EXCHANGE_DEADLINE: Duration = Duration::from_secs(30);
-/// Time until the next request is complete; longer than a usual scrape interval of a minute.
+/// The timeout for the next request on an idle connection. It is longer than the usual scrape interval of a minute.
 pub(super) const IDLE_DEADLINE: Duration = Duration::from_secs(75);
-/// Time that a request still has when its client has hung up: it may have closed its side only, as some do when they have asked.
+/// How long a request continues after its client has hung up. Some clients close only their sending side after the request.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// So many further requests are answered before everybody else has had a turn.
+/// How many requests on reused connections are answered before other tasks get to run.
 const TOGETHER: usize = 8;
 
-/// Where a connection is.
+/// The phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Beginning,
     Idle,
     Answering,
     LongCall,
-    /// It has given way or ended.
+    /// The connection was evicted or has ended.
     Gone,
 }
 
@@ -60,9 +60,9 @@ impl Default for Connections {
 #[derive(Debug, Default)]
 struct Table {
     open: BTreeMap<u64, Arc<Mark>>,
-    /// The number of the last one.
+    /// The number of the most recent connection.
     came: u64,
-    /// One for each change of a phase: whoever has the lowest of a queue has waited longest.
+    /// Counts the changes of phase. The connection with the lowest ticket in a queue has waited longest.
     tickets: u64,
     beginning: Queue,
     idle: Queue,
@@ -80,7 +80,7 @@ impl Table {
         }
     }
 
-    /// Who has gone stays so, whatever of it is still being dropped.
+    /// Moves a connection to another phase. `Gone` is final, even if guards of that connection are dropped later.
     fn enter(&mut self, phase: Phase, mark: &Arc<Mark>) {
         let mut place = mark.place();
         if place.phase == Phase::Gone {
@@ -104,17 +104,17 @@ impl Table {
 }
 
 impl Connections {
-    /// No other code runs while the table is locked: dropping a task locks it again.
+    /// Locks the table. No other code may run while it is locked, because dropping a task locks it again.
     fn lock(&self) -> MutexGuard<'_, Table> {
         lock(&self.table)
     }
 
-    /// Makes room for one more below `cap`; `false` = every connection is being answered.
+    /// Makes room for one more connection within `cap`. Returns `false` if every connection is being answered.
     pub(super) fn make_room(&self, cap: usize) -> bool {
         self.lock().open.len() < cap || self.close_one()
     }
 
-    /// Closes the connection that can best be spared; `false` = there is none.
+    /// Closes the longest-waiting connection of the longer queue. Returns `false` if no connection is waiting.
     pub(super) fn close_one(&self) -> bool {
         let spared = {
             let table = self.lock();
@@ -130,7 +130,7 @@ impl Connections {
         true
     }
 
-    /// The client of this connection has closed its side, or all of it.
+    /// Records that the client has closed this connection, or its sending side.
     pub(super) fn hung_up(&self, number: u64) {
         if let Some(mark) = self.lock().open.get(&number) {
             mark.hung_up.send_replace(true);
@@ -169,13 +169,13 @@ impl Connections {
     }
 }
 
-/// Shared between a connection, its requests and the table.
+/// The state of one connection, shared between its task, its requests and the table.
 #[derive(Debug)]
 pub(crate) struct Mark {
     number: u64,
     connections: Arc<Connections>,
     hung_up: watch::Sender<bool>,
-    /// Locked after the table.
+    /// Lock order: the table first, then this.
     place: Mutex<QueuePosition>,
     task: OnceLock<AbortHandle>,
 }
@@ -196,12 +196,12 @@ impl Mark {
         self.connections.lock().enter(phase, self);
     }
 
-    /// What the connection is known by while it is open.
+    /// Returns the number that identifies the connection while it is open.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
 
-    /// Ends the connection, whatever is going on there.
+    /// Closes the connection, whatever its phase.
     pub(super) fn close(self: &Arc<Self>) {
         self.enter(Phase::Gone);
         if let Some(task) = self.task.get() {
@@ -209,7 +209,7 @@ impl Mark {
         }
     }
 
-    /// Resolves when nobody waits for an answer any more.
+    /// Resolves shortly after the client has hung up.
     pub(super) async fn abandoned(&self) {
         let mut hung_up = self.hung_up.subscribe();
         // The sender lives as long as this does.
@@ -217,32 +217,32 @@ impl Mark {
         tokio::time::sleep(LAST_WORDS).await;
     }
 
-    /// A request is complete; until the guard is dropped it is being answered. A further one on the same connection waits for its turn.
+    /// Marks the connection as answering until the guard is dropped. Any request after a connection's first one waits for its turn.
     pub(super) async fn answering(self: &Arc<Self>) -> Answering {
         let first = self.place().phase == Phase::Beginning;
         self.enter(Phase::Answering);
         let answering = Answering(self.clone());
         if !first && let Ok(_turn) = self.connections.further.acquire().await {
-            // Returns when all that was ready has run, and what has arrived meanwhile.
+            // This returns after all ready tasks have run, including those woken by I/O that has arrived meanwhile.
             tokio::task::yield_now().await;
         }
         answering
     }
 
-    /// The request is a long call until the guard is dropped: it must not be cut off.
+    /// Marks the request as a long call until the guard is dropped, so that it is not cut off.
     pub(crate) fn busy(self: &Arc<Self>) -> Busy {
         let before = self.place().phase;
         self.enter(Phase::LongCall);
         Busy(self.clone(), before)
     }
 
-    /// Since when a request has been answered; `None`: it is a long call.
+    /// Returns when answering the current request began, or `None` in any other phase, such as a long call.
     pub(super) fn answering_since(&self) -> Option<Moment> {
         let QueuePosition { phase, since, .. } = *self.place();
         (phase == Phase::Answering).then_some(since)
     }
 
-    /// When the connection has waited too long, as things stand.
+    /// Returns when the connection times out if it stays in its current phase.
     pub(super) fn deadline(&self) -> Moment {
         let QueuePosition { phase, since, .. } = *self.place();
         match phase {
@@ -367,7 +367,7 @@ mod tests {
         while mark.place().phase != Phase::Gone {
             tokio::task::yield_now().await;
         }
-        // What still holds it changes nothing any more.
+        // A late use of the mark does not put the connection back into the table.
         drop(mark.answering().await);
         let table = table.lock();
         assert!(table.open.is_empty() && table.idle.is_empty() && table.beginning.is_empty());

@@ -1,8 +1,8 @@
-//! What the page for people shows and does here (new beyond Patroni): `GET /ui`, and `GET /` for who asks for HTML. The same path is the
-//! stream of what it shows for who asks for server-sent events.
+//! The web page's data and actions (not in Patroni). `GET /ui` serves the page, and so does `GET /` if the client asks for HTML. A client that
+//! asks `/ui` for server-sent events gets the stream of the page's data.
 //!
-//! Reading is as free as `GET /cluster` is. `POST /ui` is guarded like everything that changes something, and besides refuses whoever
-//! could not be told from a stranger: on a node without credentials and client certificates the page has no buttons.
+//! Reading needs no authentication, like `GET /cluster`. `POST /ui` is guarded like every request that changes something, and also refuses
+//! callers that cannot be authenticated. On a node without credentials or client certificates, the page therefore has no buttons.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use super::{Api, Context, Need, backups, feed, health, read_object};
 
 /// Pages that may be open at once.
 pub(super) const FEEDS: usize = 16;
-/// Time between two events of a stream, at least.
+/// The minimum time between two events of a stream.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Changes of the leader that are shown.
+/// The number of leader changes that the page shows.
 const HISTORY: usize = 20;
-/// A restart is answered when it is over.
+/// The timeout for a forwarded restart, which is answered only when it has finished.
 const RESTART_PATIENCE: Duration = Duration::from_secs(3600);
 
-/// The page. At `/` it has the status of the health check there.
+/// Serves the page. At `/` it has the status of that path's health check.
 pub(super) fn page(api: &Api, status: StatusCode) -> Response<Body> {
     let (head, body) = page::answer(status).into_parts();
     let mut response = api.reply(status, "text/html", body);
@@ -46,7 +46,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
     feed::answer(&api, &request, &api.pages, PAUSE, contents)
 }
 
-/// Everything the page shows, by the last snapshot. Nobody is asked for it, so that open pages cost the cluster nothing.
+/// Returns the page's data, built from the last snapshot. It queries neither the store nor the members, so open pages cost the cluster nothing.
 fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     let cluster = view.current_cluster(now);
     let mut explanations = vec![topology::explanation(
@@ -83,7 +83,7 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     .to_string()
 }
 
-/// `POST /ui`: whether the caller may act, and `{"restart": member}` on behalf of the page, which can only reach its own node.
+/// `POST /ui`: checks that the caller may act. With `{"restart": member}` it forwards a restart, because the page can only reach its own node.
 pub(super) async fn post(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,
@@ -124,7 +124,7 @@ pub(super) async fn post(
         )
         .await;
     Ok(match answer {
-        // The caller has been let in here; that this node is not let in there is not for them to mend.
+        // Do not pass on the 401. The caller is authenticated here, and cannot fix this node's credentials for the other member.
         Ok(answer) if answer.status == 401 => {
             api.text(502, &format!("{name} refuses this node: {}", answer.body))
         }

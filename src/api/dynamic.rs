@@ -1,7 +1,7 @@
 //! `/config`: the dynamic configuration (spec/rest-api.md §10). Written through the store, then the loop is woken.
 //!
-//! Beyond Patroni: `POST` only asks what PostgreSQL would refuse of a configuration, and an answer to a change says so in headers
-//! `Warning`, as Kubernetes' API does.
+//! Unlike in Patroni, `POST` only checks which values PostgreSQL would reject. The response to a change lists such values in `Warning` headers,
+//! as Kubernetes' API does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::node::Command;
 
 use super::{Api, Need, error_page, read_object};
 
-/// How long the answer to a change waits for what PostgreSQL says of it.
+/// The timeout for checking a configuration against PostgreSQL.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) async fn get(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
@@ -81,7 +81,7 @@ pub(super) async fn patch(
     Ok(with_warnings(&api, &before, &data).await)
 }
 
-/// What the store itself says against a configuration.
+/// Returns the store's own error message for a failed write of the configuration, if there is one.
 fn refusal<T>(written: &Write<T>) -> Option<String> {
     match written {
         Write::Refused(Refusal::Rejected(why)) => {
@@ -126,7 +126,7 @@ pub(super) async fn put(
     Ok(with_warnings(&api, &before.unwrap_or_default(), &data).await)
 }
 
-/// What PostgreSQL would refuse of a configuration that is not written.
+/// `POST /config`: reports which values of a configuration PostgreSQL would reject, without writing it.
 pub(super) async fn check(
     State(api): State<Arc<Api>>,
     request: Request,
@@ -142,7 +142,7 @@ pub(super) async fn check(
     }
 }
 
-/// A line for each value that PostgreSQL here does not take; `None`: it is not known.
+/// Returns a line for each value that the local PostgreSQL rejects, or `None` if the check could not be made in time.
 async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>> {
     let (reply, answer) = oneshot::channel();
     let document = data.clone();
@@ -151,7 +151,7 @@ async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>>
     tokio::time::timeout(PATIENCE, answer).await.ok()?.ok()
 }
 
-/// The configuration as it was written, with a warning for each value that PostgreSQL does not take.
+/// Responds with the configuration as written, and a warning for each value that PostgreSQL rejects.
 async fn with_warnings(
     api: &Api,
     before: &Map<String, Value>,
@@ -174,6 +174,6 @@ async fn with_warnings(
 }
 
 fn wake(api: &Api) {
-    // A full queue means that the loop has reasons enough to wake up.
+    // If the queue is full, the loop will wake up anyway.
     let _ = api.commands.try_send(Command::Wake);
 }

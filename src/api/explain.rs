@@ -1,6 +1,6 @@
-//! `GET /explain` (new beyond Patroni): why each member is or is not the leader. This node tells its own truth; the others it tells of
-//! as it sees them, `told_by` says which. Asked with `?only=self` it leaves them out, and asks nobody: whoever asks all members does not
-//! want each of them to do so, too.
+//! `GET /explain` (not in Patroni): why each member is or is not the leader. This node reports its own reason, and describes the others as it
+//! sees them. `told_by` names the source. With `?only=self` it leaves the others out and does not poll them, so that a client that asks all
+//! members does not make each of them poll all the others.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(super) async fn explain(
             .filter(|member| member.name != view.name)
             .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)));
         let mut answers = Vec::new();
-        // Nobody is asked while too many are asking already.
+        // Skip the poll if too many are running already.
         if let Ok(_permit) = api.polls.try_acquire() {
             let mut coming = api.peers(&cluster).poll(others, PEER_DEADLINE);
             while let Some(peer) = coming.recv().await {

@@ -1,5 +1,5 @@
-//! Answers that do not end: what is asked for, again whenever it has changed, as server-sent events. One too many ends the stream that has
-//! been open for longest; its reader asks again if it is still there.
+//! Streams of server-sent events that resend a document whenever it changes. When there are too many streams, the oldest is closed. Its reader
+//! reconnects if it is still there.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use super::connections::{Busy, Mark};
 use super::permits::{Permit, Permits};
 use super::{Api, Context};
 
-/// Time between two signs of life; a reader that has gone is noticed by them, and so is a node.
+/// The time between two keepalives. They let the node notice that a reader has gone, and the reader that the node has gone.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 
-/// What an event says, by the published view; `None`: nothing yet.
+/// Builds an event's data from the published view. Returns `None` if there is nothing to send yet.
 type Contents = fn(&Api, &NodeView, Moment) -> Option<String>;
 
 /// One open stream.
@@ -32,7 +32,7 @@ struct Feed {
     views: ViewReceiver,
     mark: Arc<Mark>,
     contents: Contents,
-    /// Time between two events, at least.
+    /// The minimum time between two events.
     pause: Duration,
     has_begun: bool,
     shown: Option<String>,
@@ -40,7 +40,7 @@ struct Feed {
     _permit: Permit,
 }
 
-/// The stream, unless all that may be open belong to clients that are known and this one is not.
+/// Opens a stream. Responds with 503 if the client is anonymous and authenticated clients hold all permits.
 pub(super) fn answer(
     api: &Arc<Api>,
     request: &Request,
@@ -53,7 +53,7 @@ pub(super) fn answer(
     };
     let is_known = api.live().rules.knows(context.caller, request.headers());
     let open = context.mark.clone();
-    // Closed, not asked to end: a reader that takes nothing would never hear of it.
+    // On eviction, close the connection. Ending the stream would have no effect on a client that does not read.
     let Some(permit) = permits.take(is_known, move || open.close()) else {
         return api.text(503, "Too many such streams are open on this node");
     };
@@ -101,7 +101,7 @@ impl Feed {
                 return None;
             }
         } else {
-            // The answer has begun by now: from here on the connection is neither idle nor late.
+            // The response has begun by now. Mark it as a long call, so that the connection counts as neither idle nor overdue.
             self._busy = Some(self.mark.busy());
         }
         let view = self.views.borrow_and_update().clone();

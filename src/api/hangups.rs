@@ -1,4 +1,4 @@
-//! Clients that have hung up while their request waits: the kernel tells, whatever else arrives or is to be read on the connection.
+//! Detects clients that hang up while their request waits. The kernel reports this even if there is unread data on the connection.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,10 +9,10 @@ use tokio::io::unix::AsyncFd;
 
 use super::pending::watched;
 
-/// How many are told of together.
+/// The maximum number of hang-ups that are reported in one batch.
 const TOGETHER: usize = 64;
 
-/// The connections that are watched. One that is closed on this side is forgotten by itself.
+/// The watched connections. One that is closed on this side is removed automatically.
 pub(super) struct Hangups(AsyncFd<OwnedFd>);
 
 impl Hangups {
@@ -22,7 +22,7 @@ impl Hangups {
         watched(poll).map(Hangups)
     }
 
-    /// Tells once, by this number.
+    /// Watches a connection. Its hang-up is reported once, with this number.
     pub(super) fn watch(&self, stream: impl AsFd, number: u64) -> io::Result<()> {
         let hangs_up = epoll::EventFlags::RDHUP | epoll::EventFlags::ONESHOT;
         let number = epoll::EventData::new_u64(number);

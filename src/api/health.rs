@@ -47,13 +47,14 @@ impl Query {
     }
 }
 
-/// `state` of the status JSON; `None` is spelled `unknown` (the query failed although PostgreSQL is said to run).
+/// Returns `state` of the status JSON. `None` is shown as `unknown`, and means that the status query failed although PostgreSQL should be running.
 #[must_use]
 pub fn json_state(view: &NodeView) -> Option<PgState> {
     (view.state != PgState::Running || view.postgres.is_some()).then_some(view.state)
 }
 
-/// `role` of the status JSON: what PostgreSQL says; in recovery of a standby cluster, and without an answer, what we remember.
+/// Returns `role` of the status JSON, as PostgreSQL reports it. The agent's remembered role is used if PostgreSQL does not answer, or is in
+/// recovery in a standby cluster.
 #[must_use]
 pub fn json_role(view: &NodeView) -> Role {
     match &view.postgres {
@@ -75,7 +76,7 @@ pub enum SyncDuty {
     Quorum,
 }
 
-/// The synchronous duty of a replica, from the `/sync` document (spec §7).
+/// Returns whether a replica is a synchronous or quorum standby, according to the `/sync` document (spec §7).
 #[must_use]
 pub fn sync_duty(view: &NodeView, cluster: Option<&Cluster>) -> SyncDuty {
     let listed = |cluster: &Cluster| {
@@ -95,7 +96,7 @@ fn is_listed(names: &[MemberName], name: &MemberName) -> bool {
     names.iter().any(|listed| listed.matches(name))
 }
 
-/// The best known position of the leader: its last publication, or what our WAL receiver was last told.
+/// Returns the best known position of the leader: the one it last published, or the one our WAL receiver last saw.
 fn leader_optime(view: &NodeView, cluster: Option<&Cluster>) -> Lsn {
     lag::leader_position(cluster, latest_end(view))
 }
@@ -147,7 +148,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
         (leads, leads, false)
     };
     let primary = primary && (!view.settings.primary_when_writable || is_writable(view));
-    // A standby leader by its lease is never a replica, whatever its role is called at the moment.
+    // A member that holds the lease of a standby cluster never counts as a replica, whatever its current role.
     let never_replica =
         leads && view.settings.standby_cluster && !(cluster.is_none() && view.settings.pause);
     let replica = || {
@@ -200,7 +201,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
             .all(|(tag, wanted)| has_tag(view, tag, wanted))
 }
 
-/// PostgreSQL said so when it was last asked; it is asked again as soon as it stops or ends its recovery.
+/// Whether PostgreSQL was writable at the last status query. The query is repeated as soon as it stops or ends its recovery.
 fn is_writable(view: &NodeView) -> bool {
     view.postgres
         .as_ref()
@@ -232,8 +233,8 @@ fn has_tag(view: &NodeView, tag: &str, wanted: &str) -> bool {
     }
 }
 
-/// `/liveness`: the loop is not overdue by more than `ttl` (running primary) or twice that, or management is paused. Before its first
-/// turn, while this node waits for the store or its volume, nothing is overdue: being started anew would not bring them.
+/// `/liveness`: passes if the cluster is paused, or if the loop is overdue by at most `ttl` on a running primary and twice that elsewhere. It
+/// also passes before the first turn, while this node waits for the store or its volume, because a restart would not help with those.
 #[must_use]
 pub fn is_live(view: &NodeView, now: Moment) -> bool {
     let ttl = view.settings.ttl;
@@ -245,10 +246,11 @@ pub fn is_live(view: &NodeView, now: Moment) -> bool {
     view.settings.pause || view.counters.turns == 0 || view.next_turn + patience > now
 }
 
-/// `/readiness`: leads, streams closely enough, or is a former leader that answers reads without the store. The error says why not, for the log.
+/// `/readiness`: passes for the leader, for a standby that streams with little enough lag, and for a former leader that serves reads without the
+/// store.
 ///
 /// # Errors
-/// The first unmet condition of spec §6.
+/// Returns the first unmet condition of spec §6, as text for the log.
 pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), String> {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
     if view.is_leader(now) {
@@ -257,7 +259,7 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
     if view.state != PgState::Running {
         return Err("PostgreSQL is not running".to_owned());
     }
-    // As `/replica`: what it has is all there is until the store answers.
+    // As for `/replica`: this server has no upstream to catch up with until the store answers.
     if cluster.is_none() && view.follows_nobody && json_role(view) == Role::Replica {
         return Ok(());
     }

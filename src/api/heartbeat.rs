@@ -1,7 +1,7 @@
-//! `GET /liveness` for who asks for server-sent events (new beyond Patroni): a line a second, until the caller has to ask again.
+//! `GET /liveness` as server-sent events (not in Patroni): one line a second, until the response ends and the caller asks again.
 //!
-//! A leader listens to another member all the time. One that speaks by itself costs it less than one that it has to ask. So many may listen
-//! at once; their connections do not give way to others, for an end would look as if this member had gone.
+//! A leader monitors another member all the time, and receiving heartbeats costs it less than polling. The number of listeners is limited. Their
+//! connections are never evicted, because a closed connection would look as if this member had gone.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use crate::clock;
 use crate::node::{Command, CommandSender};
 use crate::page;
 
-/// How long one answer goes on: who still listens asks again, and others are forgotten.
+/// The duration of one response, in milliseconds. A caller that is still listening asks again, and the others are dropped.
 const LENGTH: u128 = IDLE_DEADLINE.as_millis() * 4 / 5;
-/// Who asks for more than this would keep the node from its rest.
+/// The shortest interval that a caller may ask for. A shorter one would wake an idle node too often.
 const FASTEST: Duration = clock::BEAT.checked_div(4).expect("not zero");
 
-/// PostgreSQL, too, has noticed by then that the other one's connection has ended.
+/// The delay before the agent is woken. By then PostgreSQL, too, has noticed that the other member's connection has ended.
 const NOTICED: Duration = Duration::from_millis(300);
 
 pub(super) fn is_wanted(request: &Request<Incoming>) -> bool {
     request.method() == Method::GET && page::wants_events(request.headers())
 }
 
-/// The time between two lines: a second, or less if `beat` says so, in milliseconds.
+/// Returns the time between two lines: a second, or less if the query parameter `beat` asks for it, in milliseconds.
 pub(super) fn pace(query: &Query) -> Duration {
     let wanted = query.get("beat").and_then(|text| text.parse().ok());
     wanted.map_or(clock::BEAT, |wanted| {
@@ -43,10 +43,10 @@ pub(super) fn pace(query: &Query) -> Duration {
     })
 }
 
-/// Tells the agent when somebody who listened has gone: a standby, perhaps, that commits wait for.
+/// Wakes the agent when a listener has gone, because it may be a standby that commits wait for.
 pub(super) struct Departures {
     commands: CommandSender,
-    /// It is about to be told.
+    /// A wake-up is already scheduled.
     due: Arc<AtomicBool>,
 }
 
@@ -70,15 +70,15 @@ impl Departures {
     }
 }
 
-/// One who listens, until the answer ends.
+/// One listener, for the duration of a response.
 pub(super) struct Listener {
     mark: Arc<Mark>,
-    /// There from the first line on.
+    /// Marks the connection as a long call from the first line on.
     busy: Option<Busy>,
     _permit: Permit,
     commands: CommandSender,
     due: Arc<AtomicBool>,
-    /// So many lines are still to come.
+    /// The number of lines still to be sent.
     left: u128,
 }
 
@@ -92,14 +92,14 @@ impl Drop for Listener {
             runtime.spawn(async move {
                 tokio::time::sleep(NOTICED).await;
                 due.store(false, Ordering::Relaxed);
-                // A full queue wakes it, too.
+                // If the queue is full, the agent will wake up anyway.
                 let _ = commands.try_send(Command::Wake);
             });
         }
     }
 }
 
-/// The status is that of the moment when it was asked for.
+/// Starts the stream of heartbeats. `status` is the liveness at the time of the request.
 pub(super) fn answer(
     status: StatusCode,
     every: Duration,
@@ -113,7 +113,7 @@ pub(super) fn answer(
             listener.busy = Some(listener.mark.busy());
         }
         beats.tick().await;
-        // Nothing but the end of an event that has not begun.
+        // An empty line ends an event, so without an event before it, it has no effect.
         let line = Ok::<_, Infallible>(Bytes::from_static(b"\n"));
         Some((line, (beats, listener)))
     });

@@ -1,8 +1,8 @@
-//! `POST /lifeline` (new beyond Patroni): a standby opens a connection that ends when the last process of this container has ended, and not
-//! before. Its end proves to the standby that nobody writes here any more (`ha::death`).
+//! `POST /lifeline` (not in Patroni): a standby opens a connection that ends when the last process of this container has ended, and not before.
+//! Its end proves to the standby that no process writes here any more (`ha::death`).
 //!
-//! The connection belongs to one grant of the leader key, named by its session in the store. A program between the members that carries
-//! connections could end this one by itself: both ends are compared, and where they differ there is no lifeline.
+//! The connection belongs to one grant of the leader key, identified by its store session. A proxy between the members could end the connection
+//! by itself. So the addresses that both sides see are compared, and the lifeline is refused if they differ.
 
 use std::io;
 use std::net::SocketAddr;
@@ -88,7 +88,8 @@ async fn hold(
     }
 }
 
-/// The standby counts on the connection from the moment when it is told that it is held: before that it could end with this process alone.
+/// Hands the connection to `lifelines` and then confirms that to the standby. The standby relies on it only after the confirmation, because
+/// until then it could end with this process alone.
 async fn keep<S: AsyncWrite + Unpin>(
     mut stream: S,
     tcp: fn(&S) -> &TcpStream,
@@ -108,7 +109,7 @@ async fn keep<S: AsyncWrite + Unpin>(
     stream.flush().await
 }
 
-/// An IPv4 address may be told as one of IPv6.
+/// Normalises an address, because an IPv4 address may be reported as an IPv4-mapped IPv6 one.
 fn plain(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -129,7 +130,7 @@ mod tests {
     use crate::peers::{Client, ClientSettings};
     use crate::types::MemberName;
 
-    /// A leader that holds its key in session 7; this process stands for its agent.
+    /// Runs a leader that holds its key in session 7. This process plays its agent.
     async fn outlives_the_agent(tls: Option<TlsSettings>) {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let settings = Settings {
@@ -163,7 +164,7 @@ mod tests {
         );
         let line = client.lifeline(&url, "7").await.unwrap();
         let mut agents = TcpStream::connect(address).await.unwrap();
-        // What the listener holds ends with it.
+        // The connections that the listener owns end with it.
         serving.abort();
         agent.abort();
         let _ended = agents.read(&mut [0]).await;

@@ -1,4 +1,4 @@
-//! The port that the API listens on, and its way to another one while it is open.
+//! The API's listening socket, which can move to another address at run time.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -14,12 +14,12 @@ use super::Settings;
 use super::pending::watched;
 
 pub(super) struct ListenSocket {
-    /// The setting that it follows.
+    /// The value of `listen` that the socket was bound for.
     listen: String,
-    /// `None`: it was given up for another address, and neither could be had.
+    /// `None` if the socket was closed in order to move, and neither the new nor the old address could be bound.
     listener: Option<AsyncFd<TcpListener>>,
     address: watch::Sender<SocketAddr>,
-    /// Why it is not where it should be; said once.
+    /// The last error from moving the socket, kept so that it is logged only once.
     complaint: Option<String>,
 }
 
@@ -28,7 +28,7 @@ impl ListenSocket {
         let mut listen = settings.listen.clone();
         let mut bound = bind(&listen, settings.request_queue_size);
         if settings.may_listen_elsewhere && bound.as_ref().is_err_and(is_in_use) {
-            // `follow` goes on trying the right one.
+            // `follow` keeps trying the configured address.
             "127.0.0.1:0".clone_into(&mut listen);
             bound = bind(&listen, settings.request_queue_size);
             tracing::warn!(
@@ -50,12 +50,12 @@ impl ListenSocket {
         })
     }
 
-    /// The bound address, now and from now on.
+    /// Returns a receiver of the bound address and its later changes.
     pub(super) fn address(&self) -> watch::Receiver<SocketAddr> {
         self.address.subscribe()
     }
 
-    /// The next connection, not yet known to the runtime.
+    /// Accepts the next connection, without registering it with the runtime.
     pub(super) async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match &self.listener {
             Some(listener) => {
@@ -67,7 +67,7 @@ impl ListenSocket {
         }
     }
 
-    /// Moves to where the settings want it, if it is not there. What fails is tried again with the next call.
+    /// Moves the socket to the configured address if it is not there. A failed move is retried on the next call.
     pub(super) fn follow(&mut self, settings: &Settings) {
         if self.listen == settings.listen && self.listener.is_some() {
             return;
@@ -95,7 +95,7 @@ impl ListenSocket {
         let old = *self.address.borrow();
         let mut bound = bind(listen, queue);
         if bound.as_ref().is_err_and(is_in_use) && listen.ends_with(&format!(":{}", old.port())) {
-            // The old socket may be what is in the way, on another address of the same port.
+            // The old socket may be the conflict, because it has the same port on another address.
             self.listener = None;
             bound = bind(listen, queue);
             if bound.is_err() {

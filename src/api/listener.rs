@@ -1,7 +1,7 @@
 //! The accept loop: no caller, however slow or silent, keeps a health check waiting (spec/rest-api.md §1, D3).
 //!
-//! A connection waits in `pending` until something arrives on it. Only then it gets what it takes to be answered, and carries requests
-//! one after another for as long as its client wants, within the deadlines and the cap of `connections`.
+//! A connection waits in `pending` until data arrives on it. Only then does it get a task and buffers. It then carries one request after another
+//! for as long as its client wants, within the deadlines and the limit of `connections`.
 
 use std::convert::Infallible;
 use std::io;
@@ -31,9 +31,9 @@ use super::tls::Tls;
 use super::{Api, MAX_CONNECTIONS, Settings};
 use crate::clock;
 
-/// Connections that may wait without having said anything. They cost this process little, the kernel a few kilobytes each.
+/// The limit on connections that have sent nothing yet. They cost this process little, and the kernel a few kilobytes each.
 const MAX_SILENT: usize = 12_000;
-/// How often it is looked whether certificates have changed, and tried again what the settings ask for and could not be had.
+/// The interval for checking whether certificates have changed, and for retrying settings that could not be applied.
 const SECOND_LOOK: Duration = clock::BEAT.saturating_mul(10);
 
 /// An open port with its certificate.
@@ -46,7 +46,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Everything that can be wrong with port and certificate is found here.
+    /// Loads the certificate and opens the port, which finds every error in their settings.
     pub(super) fn open(settings: &Settings) -> anyhow::Result<Listener> {
         Ok(Listener {
             tls: Tls::load(settings.tls.as_ref()).context(super::OWN_CERTIFICATES)?,
@@ -66,7 +66,7 @@ impl Listener {
         self.tls.follow(settings.tls.as_ref());
     }
 
-    /// Listens until dropped, where and with which certificate the settings say.
+    /// Accepts connections until dropped, following changes of the address and certificate in the settings.
     pub(super) async fn run(mut self, api: Arc<Api>, mut settings: watch::Receiver<Arc<Settings>>) {
         let mut in_force = settings.borrow_and_update().clone();
         let mut room = Room::of(&in_force);
@@ -105,14 +105,14 @@ impl Listener {
             };
             if let Err(error) = failed {
                 tracing::warn!("REST API can not accept a connection: {error}");
-                // Out of descriptors, perhaps: one that waits is given up for the new one.
+                // The process may be out of file descriptors, so close a waiting connection to make room.
                 let _ = self.pending.close_first() || self.connections.close_one();
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
     }
 
-    /// Somebody has begun to speak.
+    /// Starts serving a connection on which the first data has arrived.
     fn receive(&self, api: &Arc<Api>, stream: std::net::TcpStream, peer: IpAddr, cap: usize) {
         if !self.connections.make_room(cap) {
             tracing::warn!("{cap} requests in progress: connection of {peer} closed");
@@ -152,19 +152,19 @@ impl Listener {
 
 fn awake(stream: std::net::TcpStream) -> io::Result<TcpStream> {
     stream.set_nonblocking(true)?;
-    // Answers are written whole; waiting for more to send would only delay the next request's.
+    // Responses are written whole, so waiting for more data to send would only delay the next response.
     stream.set_nodelay(true)?;
     TcpStream::from_std(stream)
 }
 
-/// How many connections there may be.
+/// The limits on connections that have and have not sent data.
 pub(super) struct Room {
     silent: usize,
     pub(super) speaking: usize,
 }
 
 impl Room {
-    /// A quarter of the process's descriptors stays for PostgreSQL, the store and files.
+    /// Computes the limits. A quarter of the process's file descriptors is reserved for PostgreSQL, the store and files.
     pub(super) fn of(settings: &Settings) -> Room {
         let share = usize::try_from(descriptors() / 4 * 3).unwrap_or(usize::MAX);
         let speaking = settings.max_connections.min(share / 2).max(1);
@@ -173,8 +173,8 @@ impl Room {
     }
 }
 
-/// How many this process may have, after asking for as many as the API can use. Not for more: what it starts inherits the limit, and
-/// there are programs that close every number up to it.
+/// Raises the limit on file descriptors to what the API can use, and returns the limit. It is not raised further, because child processes
+/// inherit it, and some programs close every descriptor up to the limit.
 fn descriptors() -> u64 {
     let wanted = (MAX_SILENT + MAX_CONNECTIONS) as u64 / 3 * 4 + 4;
     let mut limit = getrlimit(Resource::Nofile);
@@ -232,7 +232,7 @@ async fn exchanges<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             }
         })
     };
-    // Deadlines are `Mark`'s: one timer for a connection, which moves only when it fires.
+    // `Mark` has the deadlines instead of hyper. Each connection has one timer, which is reset only when it fires.
     let served = hyper::server::conn::http1::Builder::new()
         .half_close(true)
         .header_read_timeout(None)

@@ -518,7 +518,7 @@ mod tests {
                 .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
     }
 
-    /// Prometheus' text format, as strictly as its own parser and `promtool check metrics` take it.
+    /// Checks Prometheus' text format as strictly as its own parser and `promtool check metrics` do.
     #[test]
     fn each_metric_has_one_type_one_help_and_samples_that_fit() {
         use std::collections::{BTreeMap, BTreeSet};
@@ -578,7 +578,7 @@ mod tests {
                     ("histogram", "_sum") | ("gauge" | "counter", "") => {}
                     other => panic!("{other:?}: {line}"),
                 }
-                // The others are upstream's, which are older than the convention.
+                // The other counters have Patroni's names, which predate this convention.
                 if *kind == "counter" && name.starts_with("howdah_") {
                     assert!(name.ends_with("_total"), "{line}");
                 }

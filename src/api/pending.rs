@@ -1,5 +1,5 @@
-//! Connections on which nothing has arrived yet: a descriptor and a few bytes each, without task, timer or buffers, so that a crowd
-//! of them costs next to nothing (spec/rest-api.md D3). Whoever speaks leaves; if there are too many, the first to come goes first.
+//! Connections on which nothing has arrived yet. Each has a descriptor and a few bytes, but no task, timer or buffers, so even many of them cost
+//! almost nothing (spec/rest-api.md D3). A connection leaves when data arrives. If there are too many, the oldest is closed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,10 +15,10 @@ use tokio::io::unix::AsyncFd;
 use crate::clock;
 use crate::types::Moment;
 
-/// How many who begin to speak at the same moment are let out together.
+/// The maximum number of readable connections that are returned in one batch.
 const TOGETHER: usize = 64;
 
-/// Connections by the order in which they came.
+/// The pending connections, in order of arrival.
 pub(super) struct PendingConnections {
     poll: AsyncFd<OwnedFd>,
     waiting: BTreeMap<u64, Silent>,
@@ -72,12 +72,12 @@ impl PendingConnections {
         }
     }
 
-    /// Closes the connection that has been silent for longest; `false`: there is none.
+    /// Closes the connection that has been silent for longest. Returns `false` if there is none.
     pub(super) fn close_first(&mut self) -> bool {
         self.waiting.pop_first().is_some()
     }
 
-    /// Closes those that have been silent for so long.
+    /// Closes the connections that have been silent for at least `limit`.
     pub(super) fn close_silent_for(&mut self, limit: Duration) {
         let now = clock::now();
         while let Some(first) = self.waiting.first_entry()
@@ -88,7 +88,7 @@ impl PendingConnections {
     }
 }
 
-/// Takes out those who have something to say, or have left; `None`: nobody has moved.
+/// Removes the connections that have data or were closed, and returns those with data. Returns `None` if there was no event.
 fn call(
     poll: &OwnedFd,
     waiting: &mut BTreeMap<u64, Silent>,
@@ -145,7 +145,7 @@ mod tests {
         drop(guest(&mut pending));
         let mut speaks = guest(&mut pending);
         speaks.write_all(b"x").unwrap();
-        // A request may be all that its client ever sends.
+        // A client may close its sending side right after the request.
         let mut says_all = guest(&mut pending);
         says_all.write_all(b"y").unwrap();
         says_all.shutdown(std::net::Shutdown::Write).unwrap();

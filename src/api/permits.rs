@@ -12,7 +12,7 @@ use crate::mutex::lock;
 /// Called when a request loses its permit.
 type OnEviction = Box<dyn FnOnce() + Send>;
 
-/// Whether the client is known, and a number that grows: the first has to go first.
+/// Whether the client is authenticated, and an increasing ticket. The lowest key is evicted first.
 type Key = (bool, u64);
 
 /// The permits of one kind.
@@ -38,8 +38,8 @@ impl Permits {
         }))
     }
 
-    /// A permit, free or another one's; `None`: all belong to clients that are known, and this one is not. `on_eviction` is called if it is
-    /// lost before it is dropped.
+    /// Takes a permit, evicting another request if none is free. Returns `None` if the client is anonymous and authenticated clients hold all
+    /// permits. `on_eviction` is called if this permit is evicted before it is dropped.
     pub(super) fn take(
         &self,
         is_known: bool,
@@ -62,7 +62,7 @@ impl Permits {
         Some(self.permit(key))
     }
 
-    /// A permit that nobody has to leave.
+    /// Takes a permit only if one is free, without evicting another request.
     pub(super) fn take_free(&self) -> Option<Permit> {
         let mut taken = self.0.taken();
         if taken.permits.len() >= self.0.limit {
@@ -74,7 +74,7 @@ impl Permits {
         Some(self.permit(key))
     }
 
-    /// A permit for a request that is told when it has lost it.
+    /// Takes a permit whose eviction can be awaited with [`Waiting::lost`].
     pub(super) fn wait(&self, is_known: bool) -> Option<Waiting> {
         let lost = Arc::new(Semaphore::new(0));
         let told = lost.clone();
@@ -99,7 +99,7 @@ impl Shared {
     }
 }
 
-/// It is free again when this is dropped.
+/// A permit, which is released when it is dropped.
 pub(super) struct Permit {
     key: Key,
     shared: Arc<Shared>,
@@ -108,7 +108,7 @@ pub(super) struct Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let on_eviction = self.shared.taken().permits.remove(&self.key);
-        // Outside the lock: it may hold the last handle of something.
+        // Drop the callback outside the lock, because it may hold the last handle of something.
         drop(on_eviction);
     }
 }
@@ -120,7 +120,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// Resolves when somebody else has the permit.
+    /// Resolves when the permit has been evicted.
     pub(super) async fn lost(&self) {
         // There are no permits: this ends when the semaphore is closed.
         let _closed = self.lost.acquire().await;

@@ -1,4 +1,4 @@
-//! `DELETE /replication` (new beyond Patroni): a standby has lost the connection on which it received WAL, and this server does not know yet.
+//! `DELETE /replication` (not in Patroni): a standby has lost the connection on which it received WAL, and this server has not noticed yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{Api, Need, read_object};
 /// Time for PostgreSQL to end a process.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Ends what sends to the standby of the given name.
+/// Ends the WAL sender of the standby with the given name.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let Some(standby) = body.get("standby").and_then(Value::as_str) else {

@@ -1,6 +1,8 @@
-//! What routers and members tell each other (new beyond Patroni). `GET /router`: what a router has to know of this member and of the
-//! cluster, told when it changes. `POST /router`: the figures of the router beside this member. `DELETE /router`: readers that a router would
-//! rather have at a replica.
+//! The requests from routers to members (not in Patroni).
+//!
+//! - `GET /router` streams what a router needs to know about this member and the cluster, whenever it changes.
+//! - `POST /router` delivers the counters of this member's router.
+//! - `DELETE /router` ends idle sessions of readers that a router wants to move to a replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,11 +29,11 @@ pub(super) const LISTENERS: usize = 128;
 /// Time for PostgreSQL to end sessions.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Figures that are older are those of a router that is gone.
+/// Counters older than this are ignored, because their router is gone.
 const ROUTER_COUNTERS_LIFE: Duration = Duration::from_secs(60);
 
 impl Api {
-    /// The figures of this member's router, if it has one.
+    /// Returns the counters of this member's router, if it has reported recently.
     pub(super) fn fresh_router_counters(&self) -> Option<RouterCounters> {
         let router_counters = lock(&self.router_counters);
         let current =
@@ -53,7 +55,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     Ok(api.text(200, "OK"))
 }
 
-/// Ends those of a router's sessions that are idle. It cannot see that itself where they are encrypted.
+/// Ends those of a router's sessions that are idle. The router cannot see that itself if they are encrypted.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, Need::Body).await?;
     let Some(clients) = report::readers(&body) else {
@@ -64,16 +66,16 @@ pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Ans
     Ok(api.text(200, &format!("{ended} sessions ended")))
 }
 
-/// The stream, whoever asks: programs that look for something to read get the first event, too.
+/// Always answers with the stream, whatever the client accepts, so that any program gets the first event too.
 pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Response<Body> {
-    // No pause: a failover ends when routers know of it.
+    // There is no pause between events, because a failover is complete only when the routers know of it.
     feed::answer(
         &api,
         &request,
         &api.routers,
         Duration::ZERO,
         |_, view, now| {
-            // An agent that has just been started knows less than what it said before.
+            // Send nothing before the first turn, because a restarted agent knows less than it reported before.
             (view.counters.turns > 0).then(|| report(view, now).text())
         },
     )

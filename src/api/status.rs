@@ -11,7 +11,7 @@ use crate::types::Moment;
 
 use super::health::{self, SyncDuty};
 
-/// The object, keys in upstream's order.
+/// Builds the status object, with its keys in Patroni's order.
 #[must_use]
 pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     let cluster: Option<&Cluster> = view.current_cluster(now).map(AsRef::as_ref);

@@ -35,7 +35,7 @@ pub(crate) struct FixedStore {
     pub(crate) groups: Mutex<BTreeMap<u32, Cluster>>,
     pub(crate) written: Mutex<Vec<(Document, String, Expect)>>,
     loads: AtomicUsize,
-    /// Who waits for a store that never answers.
+    /// Its reference count shows how many requests are waiting for a store that never answers.
     asking: Arc<()>,
     answers: Answers,
     changes: watch::Sender<u64>,
@@ -371,7 +371,7 @@ async fn whoever_listens_is_told_every_second_that_the_member_is_there() {
     }
     let waited = clock::now().since(began);
     assert!(waited >= clock::BEAT / 2, "{waited:?}");
-    // It may have been a standby that commits wait for.
+    // Losing the listener wakes the agent, because it may have been a standby that commits wait for.
     drop(kept);
     let told = tokio::time::timeout(Duration::from_secs(10), server.commands.recv()).await;
     assert!(matches!(told, Ok(Some(Command::Wake))), "{told:?}");
@@ -400,7 +400,7 @@ async fn the_rendered_body_follows_the_view() {
     assert!(!after.contains("cluster_unlocked"), "{after}");
 }
 
-/// What a request with these further header lines is answered.
+/// Sends a request with these extra header lines, and returns the status and the whole response.
 async fn ask_with(server: &Server, line: &str, headers: &str, body: &str) -> (u16, String) {
     let length = body.len();
     let answer = server
@@ -444,7 +444,7 @@ async fn browsers_get_the_page_and_probes_what_they_always_got() {
         assert_eq!(answer.contains("<!doctype html>"), is_page, "{line}");
         assert_eq!(answer.contains("{\"state\": "), !is_page, "{line}");
     }
-    // What may run is the script of the page and no other.
+    // The content security policy allows only the page's own script.
     let (_, page) = ask_with(&server, "GET /ui", html, "").await;
     let script = page.split_once("<script>").unwrap().1;
     let script = script.split_once("</script>").unwrap().0;
@@ -467,7 +467,7 @@ async fn browsers_get_the_page_and_probes_what_they_always_got() {
     assert_eq!(ask_with(&server, "GET /ui", html, "").await.0, 200);
 }
 
-/// The next event of a stream, the signs of life left out.
+/// Returns the next event of a stream, skipping keepalives.
 async fn next_event(stream: &mut TcpStream, kept: &mut String) -> Value {
     loop {
         if let Some((event, rest)) = kept
@@ -516,7 +516,7 @@ async fn open_pages_are_told_of_every_change() {
         sentence.starts_with("b is not the leader (a is): "),
         "{sentence}"
     );
-    // There is an end to how many may be open: the next one takes the place of the first.
+    // The number of open streams is limited, so one more evicts the first.
     let mut others = Vec::new();
     for _ in 0..dashboard::FEEDS {
         let mut other = TcpStream::connect(server.address).await.unwrap();
@@ -694,7 +694,7 @@ async fn peers_read_the_position_of_this_moment_or_none() {
         if let Some(reply) = requests.recv().await {
             let _ = reply.send(Some(standby_at(2000)));
         }
-        // Dropping the receiver: from here on nobody can say where the server stands.
+        // The receiver is dropped here, so later status queries fail.
     });
     let (status, fresh) = server.ask("GET", "/patroni", None).await;
     answering.await.unwrap();

@@ -13,7 +13,7 @@ use crate::tls::self_signed::SelfSigned;
 
 use super::{TlsSettings, VerifyClient, ciphers};
 
-/// The TLS side: the settings and files that were tried last, and what serves.
+/// The listener's TLS state: the settings and files that were last tried, and the acceptor in use.
 pub(super) struct Tls {
     tried: Option<(TlsSettings, Fingerprint)>,
     pub(super) acceptor: Option<TlsAcceptor>,
@@ -36,7 +36,7 @@ impl Tls {
         })
     }
 
-    /// Loads the files, unless they and the settings are those of the last time. Those that cannot be loaded leave what served before.
+    /// Reloads the certificates if the files or the settings have changed. If loading fails, the previous acceptor stays in use.
     pub(super) fn follow(&mut self, settings: Option<&TlsSettings>) {
         let now = look_at(settings);
         if self.tried == now {

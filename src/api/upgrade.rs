@@ -1,4 +1,4 @@
-//! `GET /upgrade` and `POST /upgrade` (new beyond Patroni): which major versions of PostgreSQL this member has programs for, and the way to one
+//! `GET /upgrade` and `POST /upgrade` (not in Patroni): list the major versions of PostgreSQL whose binaries this member has, or upgrade to one
 //! of them.
 
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 use super::actions::Answer;
 use super::{Api, Context, Need, read_object};
 
-/// For a look at the programs.
+/// The timeout for listing the installed binaries.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// For everything that is looked at before an upgrade; `pg_upgrade` starts a server for it.
+/// The timeout for the checks before an upgrade. `pg_upgrade` starts a server for them.
 const EXAMINATION: Duration = Duration::from_secs(600);
-/// For a look at the indexes of all databases.
+/// The timeout for checking the indexes of all databases.
 const SURVEY: Duration = Duration::from_secs(120);
 
 fn document(report: &Report) -> Value {
@@ -69,13 +69,13 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
             .ok()?;
         answer.await.ok()
     };
-    // What was known before is as good as it gets without an answer.
+    // On a timeout, answer with the previous report.
     let _old = tokio::time::timeout(PATIENCE, looking).await.is_err();
     let report = upgrades.report.borrow().clone();
     Ok(api.json(&document(&report)))
 }
 
-/// `{"to": "18"}`; with `"check": true` nothing is changed. Answers with what was found, and whether the upgrade has begun (202).
+/// `POST /upgrade` with `{"to": "18"}`. With `"check": true` nothing is changed. Returns the findings, with status 202 if the upgrade has begun.
 pub(super) async fn post(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,
@@ -104,7 +104,8 @@ pub(super) async fn post(
     Ok(answer)
 }
 
-/// Rebuilds what sorts text by other rules than the leader has. Answers with a line for each part of it (202), or that there is nothing.
+/// `POST /reindex`: rebuilds the objects whose collation differs from the leader's current one. Responds with 202 and a line for each part of
+/// the work, or with 200 if there is nothing to rebuild.
 pub(super) async fn reindex(
     State(api): State<Arc<Api>>,
     Extension(context): Extension<Context>,

@@ -1,4 +1,4 @@
-//! Values as requests spell them (spec/rest-api.md §18), on top of the rules for settings.
+//! Parses values in requests (spec/rest-api.md §18), using the rules for settings.
 
 use crate::config::value;
 

@@ -1,7 +1,7 @@
-//! The documents in the store, both directions. Strict in what we write, lenient in what we read (spec/dcs.md §1.3, §2).
+//! Reads and writes the documents in the store. Writing is strict and reading is lenient (spec/dcs.md §1.3, §2).
 //!
-//! Text to model and back, nothing else: no I/O, no clock, no decision. Reading never fails: what cannot be understood has the
-//! empty value of its document, and [`assemble`] lists it. Writing is compact JSON in Patroni's key order.
+//! This module only converts between text and the model, without I/O, clock or decisions. Reading never fails: a document that cannot be parsed
+//! has its empty value, and [`assemble`] lists it. Documents are written as compact JSON in Patroni's key order.
 
 mod schedule;
 mod tenure;
@@ -32,11 +32,11 @@ pub const MEMBERS: &str = "members/";
 pub struct Entry<'a> {
     /// The key relative to the cluster's path (`leader`, `members/node1`).
     pub key: &'a str,
-    /// The value; a backend replaces invalid UTF-8 before.
+    /// The value. The backend has already replaced invalid UTF-8.
     pub value: &'a str,
-    /// What the store calls the version of this key.
+    /// The store's version of this key.
     pub revision: Revision,
-    /// The session the key hangs on, where the store has one.
+    /// The session that the key is bound to, if the store has sessions.
     pub session: Option<&'a str>,
 }
 
@@ -137,7 +137,7 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<Value>(text).is_ok()
 }
 
-/// How some stores and nodes spell "nothing".
+/// Whether the text is one of the forms in which stores and nodes write an empty document.
 fn says_nothing(text: &str) -> bool {
     matches!(text.trim(), "" | "null" | "{}")
 }
@@ -190,7 +190,7 @@ pub fn role_text(role: Role) -> &'static str {
     }
 }
 
-/// The role of a spelling; `master` is what old nodes call a primary.
+/// Parses a role. Old nodes call a primary `master`.
 #[must_use]
 pub fn parse_role(text: &str) -> Option<Role> {
     if text == "master" {
@@ -211,7 +211,6 @@ pub fn state_text(state: PgState) -> &'static str {
         .map_or("", |(_, spelled)| spelled)
 }
 
-/// The state of a spelling.
 #[must_use]
 pub fn parse_state(text: &str) -> Option<PgState> {
     STATES
@@ -229,7 +228,6 @@ pub fn replication_state_text(state: ReplicationState) -> &'static str {
     }
 }
 
-/// The replication state of a spelling.
 #[must_use]
 pub fn parse_replication_state(text: &str) -> Option<ReplicationState> {
     match text {
@@ -251,7 +249,7 @@ pub fn parse_initialize(text: &str) -> Initialize {
         .map_or_else(|_| Initialize::Invalid(text.to_owned()), Initialize::Done)
 }
 
-/// Writes `initialize`. `Absent` has no text of its own and is written as the empty one.
+/// Writes `initialize`. `Absent` has no text of its own and is written as the empty string.
 #[must_use]
 pub fn initialize_text(value: &Initialize) -> String {
     match value {
@@ -307,7 +305,7 @@ impl Member {
     }
 }
 
-/// The tie of a member, in its document (`cut`) and in its status: `false`, or the revision of `sync` that it was cut off under.
+/// Encodes `cut` for the member document and the status: `false`, or the revision of `sync` under which the member was cut off.
 #[must_use]
 pub fn tie_value(tie: Tie) -> Option<Value> {
     match tie {
@@ -329,7 +327,7 @@ pub fn parse_tie(value: Option<&Value>) -> Tie {
     }
 }
 
-/// Reads `members/<name>` (spec/dcs.md §2.4): JSON, or the URL that nodes of long ago wrote.
+/// Reads `members/<name>` (spec/dcs.md §2.4): JSON, or the plain URL that very old nodes wrote.
 #[must_use]
 pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Member {
     let mut member = Member::unknown(name);
@@ -513,7 +511,7 @@ pub fn parse_tags(data: &Map<String, Value>) -> Tags {
     tags
 }
 
-/// The tags that have a meaning.
+/// The tags that this program interprets.
 const KNOWN_TAGS: [&str; 8] = [
     "clonefrom",
     "nofailover",
@@ -525,8 +523,8 @@ const KNOWN_TAGS: [&str; 8] = [
     "replicatefrom",
 ];
 
-/// Tags as published: as they were written, flags as truth values and only when set, `nofailover` and `nosync` also when their priority is
-/// (spec/dcs.md §2.4).
+/// Returns the tags as they are published (spec/dcs.md §2.4). Most keep the form in which they were written. Flags become booleans and appear
+/// only when true, except that `nofailover` and `nosync` also appear when their priority is set.
 #[must_use]
 pub fn tags_object(tags: &Tags) -> Map<String, Value> {
     let mut data = Map::new();
@@ -534,7 +532,7 @@ pub fn tags_object(tags: &Tags) -> Map<String, Value> {
         .written
         .iter()
         .map(|(key, value)| (key.as_str(), Some(value)));
-    // What was decided since is in no text.
+    // Add the known tags, because one that was set after parsing is not in `written`.
     for (key, written) in written.chain(KNOWN_TAGS.map(|key| (key, None))) {
         if !data.contains_key(key)
             && let Some(value) = published_tag(tags, key, written)
@@ -640,7 +638,7 @@ pub fn legacy_optime_text(optime: Lsn) -> String {
 
 // --- sync -------------------------------------------------------------------------------------------------------------------
 
-/// Reads `sync` (spec/dcs.md §2.6). No leader in it: everything but the revision is empty.
+/// Reads `sync` (spec/dcs.md §2.6). If it names no leader, everything but the revision is empty.
 #[must_use]
 pub fn parse_sync(text: &str, revision: Option<Revision>) -> SyncState {
     let data = object(text).unwrap_or_default();
@@ -699,7 +697,7 @@ pub fn sync_text(sync: &SyncState) -> String {
 
 // --- failover ---------------------------------------------------------------------------------------------------------------
 
-/// Reads `failover` (spec/dcs.md §2.7): JSON, or `leader:candidate` of old. `None`: no request in it.
+/// Reads `failover` (spec/dcs.md §2.7): JSON, or the old form `leader:candidate`. Returns `None` if it holds no request.
 #[must_use]
 pub fn parse_failover(text: &str, revision: Revision) -> Option<FailoverRequest> {
     let name = |text: Option<&str>| text.and_then(|t| MemberName::new(t.trim()).ok());
@@ -713,7 +711,7 @@ pub fn parse_failover(text: &str, revision: Revision) -> Option<FailoverRequest>
                 .map(|t| parse_schedule(&t).map_or_else(|_| Schedule::Unreadable(t), Schedule::At));
             (field("leader"), field("member"), scheduled_at)
         }
-        // A bare JSON value is no form that anybody wrote, except for a plain name, which is not JSON.
+        // No program writes a bare JSON value. A plain name is not valid JSON, and is handled below.
         Ok(_) => return None,
         Err(_) if text.starts_with(['{', '[', '"']) => return None,
         Err(_) => {
@@ -755,7 +753,7 @@ pub fn failover_text(request: Option<&FailoverRequest>) -> String {
 
 // --- history, failsafe ------------------------------------------------------------------------------------------------------
 
-/// Reads `history` (spec/dcs.md §2.8). One unreadable entry makes the whole unreadable: the timeline is derived from it.
+/// Reads `history` (spec/dcs.md §2.8). One unreadable entry makes the whole document unreadable, because the timeline is derived from it.
 #[must_use]
 pub fn parse_history(text: &str) -> Option<History> {
     let Ok(Value::Array(lines)) = serde_json::from_str(text) else {
@@ -830,7 +828,7 @@ pub fn failsafe_text(members: &BTreeMap<MemberName, String>) -> String {
 
 /// Whether two texts of one document mean the same (spec/dcs.md §1.3), so that a rewrite would only be noise.
 ///
-/// JSON objects: [`same_value`]; anything else byte for byte.
+/// JSON objects and arrays are compared with [`same_value`], and anything else byte for byte.
 #[must_use]
 pub fn same_text(left: &str, right: &str) -> bool {
     if left == right {
@@ -842,7 +840,7 @@ pub fn same_text(left: &str, right: &str) -> bool {
     }
 }
 
-/// Same keys, nested objects compared recursively, scalars and arrays by their text (`2` equals `"2"`).
+/// Compares two values. Objects are compared recursively by key, and scalars and arrays by their text (`2` equals `"2"`).
 #[must_use]
 pub fn same_value(left: &Value, right: &Value) -> bool {
     match (left, right) {
@@ -866,7 +864,7 @@ fn object(text: &str) -> Option<Map<String, Value>> {
 }
 
 fn compact(data: &Map<String, Value>) -> String {
-    // `Display` of a `Value` is compact and cannot fail, unlike serialising a map; borrowed parts keep the whole uncloned.
+    // Unlike serialising a map, `Display` of a `Value` cannot fail, and it is compact. Writing entry by entry avoids cloning the map.
     let mut text = String::from("{");
     for (index, (key, value)) in data.iter().enumerate() {
         let comma = if index == 0 { "" } else { "," };
@@ -885,7 +883,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// JSON inside a string, which is how one store keeps structured parts.
+/// Parses JSON inside a string, which is how one store keeps structured parts. Other values are returned unchanged.
 fn unwrapped_json(value: &Value) -> Value {
     match value {
         Value::String(text) => serde_json::from_str(text).unwrap_or(Value::Null),

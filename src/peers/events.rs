@@ -1,4 +1,4 @@
-//! A stream of events from a member: it says what is new by itself, and nobody has to ask.
+//! Reads a stream of server-sent events from a member, so that changes arrive without polling.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{Client, Stream, Target};
 
-/// Time until the answer has begun.
+/// The timeout for connecting and receiving the head of the response.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// A member that has said nothing for so long, not even that nothing is new, is gone. It says so every five seconds.
+/// A member that sends nothing for this long counts as gone. It sends a keepalive every five seconds.
 const SILENCE: Duration = Duration::from_secs(12);
 const EVENT_LIMIT: usize = 4 << 20;
-/// Where the head of the answer ends.
+/// Marks the end of the response's head.
 const END: &[u8] = b"\r\n\r\n";
 
-/// What a member says, event by event.
+/// An open stream of events from a member.
 pub(crate) struct Events {
     stream: Box<dyn Stream>,
     read: Vec<u8>,
@@ -24,14 +24,14 @@ impl Client {
     /// Asks for the events at `/<endpoint>` of the node at `api_url`.
     ///
     /// # Errors
-    /// It does not answer, or not with events.
+    /// Fails if the node does not answer, or does not answer with an event stream.
     pub(crate) async fn events(&self, api_url: &str, endpoint: &str) -> Result<Events, String> {
         let target =
             Target::parse(api_url).ok_or_else(|| format!("{api_url:?} is not an http(s) URL"))?;
         let opening = async {
             let mut stream = self.connect(&target).await?;
-            // An answer of HTTP/1.0 comes as it is, not in chunks.
-            // Who is known keeps its place when many listen.
+            // HTTP/1.0 is used because its response is not chunked.
+            // The credentials are sent because the server evicts anonymous streams first when too many are open.
             let known = self.client_credentials().authorization;
             let known = known.map(|known| format!("Authorization: {known}\r\n"));
             let question = format!(
@@ -72,7 +72,7 @@ impl Client {
 }
 
 impl Events {
-    /// The next event's data; `None`: the member is gone, or has stopped speaking.
+    /// Returns the next event's data, or `None` if the member is gone or silent.
     pub(crate) async fn next(&mut self) -> Option<String> {
         loop {
             while let Some(end) = find(&self.read, b"\n\n") {

@@ -1,8 +1,8 @@
-//! A connection to a peer that is kept, to hear every second that somebody is there: connecting each time (and with TLS shaking hands)
-//! would cost more than asking.
+//! A persistent connection to a peer, for checking every second that it is alive. Connecting each time, perhaps with a TLS handshake, would cost
+//! more than the check itself.
 //!
-//! The answer is not taken apart. An idle leader does little else, and a whole HTTP client is a task of its own that wakes the runtime
-//! again for each answer. Who can say by itself that it is there is not even asked.
+//! The response is not parsed. An idle leader does little else, and a full HTTP client is a separate task that wakes the runtime again for each
+//! response. A peer that can send heartbeats by itself is not polled at all.
 
 use std::time::Duration;
 
@@ -13,29 +13,28 @@ use crate::types::Moment;
 
 use super::{Client, Stream, Target};
 
-/// Where the head of an answer ends, and with it the whole answer to HEAD (RFC 9110 section 9.3.2). So does an answer that comes in chunks
-/// (RFC 9112 section 7.1).
+/// Ends the head of a response, and so the whole response to HEAD (RFC 9110 section 9.3.2). It also ends a chunked response (RFC 9112 section 7.1).
 const END: &[u8] = b"\r\n\r\n";
 
-/// Time for whoever has the peer's address to say who it is. One that does not say it in time, as Patroni's members while their PostgreSQL
-/// hangs, is only asked whether it is there.
+/// The timeout for checking the identity of the server at the peer's address. A server that is slower, as Patroni is while its PostgreSQL hangs,
+/// is only checked for liveness.
 const INTRODUCTION: Duration = Duration::from_millis(200);
-/// Who closes the connection after each answer, and answers all the time, says so often who it is.
+/// How often the identity is checked again for a peer that always answers, but closes the connection after each response.
 const ACQUAINTED: Duration = Duration::from_secs(10);
 
-/// A peer that is listened to.
+/// A peer whose liveness is monitored.
 pub(crate) struct Kept {
     client: Client,
     api_url: String,
     target: Option<Target>,
-    /// When it last said that it is the peer; `None`: it has not answered since.
+    /// When the peer's identity was last confirmed, or `None` if it has failed to answer since.
     met: Option<Moment>,
-    /// Somebody else has the address.
+    /// Another server has the peer's address.
     is_taken: bool,
     line: Line,
-    /// It answers questions, and does nothing else.
+    /// The peer sends no heartbeats, so it must be polled.
     must_be_asked: bool,
-    /// Between its signs of life, if not [`BEAT`](crate::clock::BEAT).
+    /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
     every: Option<Duration>,
 }
 
@@ -43,14 +42,14 @@ pub(crate) struct Kept {
 enum Line {
     #[default]
     Closed,
-    /// The next question can be asked on it.
+    /// The connection is ready for the next request.
     Free(Box<dyn Stream>),
-    /// The peer says every second that it is there.
+    /// The peer is sending heartbeats on the connection.
     Beating(Box<dyn Stream>),
 }
 
 impl Kept {
-    /// Connects with the first question. An `api_url` that is none never answers.
+    /// Creates the monitor, which connects on the first check. With an invalid `api_url`, every check fails.
     pub(crate) fn new(client: Client, api_url: &str) -> Kept {
         Kept {
             client,
@@ -72,12 +71,12 @@ impl Kept {
         }
     }
 
-    /// Whether the peer answers, whatever it says; how long to wait is the caller's. A kept connection that the peer has closed meanwhile
-    /// is replaced. Only an answer keeps it: when this is dropped half-way, the next question takes a new one, and asks who is there.
+    /// Returns whether the peer answers, with any status. The caller must apply a timeout. A connection that the peer has closed is replaced. If
+    /// this future is dropped half-way, the next call opens a new connection and checks the peer's identity again.
     pub(crate) async fn answers(&mut self) -> bool {
         self.is_taken = false;
         let met = self.met.take();
-        // What was said on one that beats may have been said long ago.
+        // A connection with heartbeats is not reused, because the data waiting on it may be old.
         if let Line::Free(stream) = std::mem::take(&mut self.line)
             && self.exchange(stream).await
         {
@@ -106,7 +105,7 @@ impl Kept {
         answered
     }
 
-    /// Whether the last question found somebody else at the peer's address.
+    /// Whether the last check found another server at the peer's address.
     pub(crate) fn is_taken(&self) -> bool {
         self.is_taken
     }
@@ -114,15 +113,15 @@ impl Kept {
     async fn exchange(&mut self, mut stream: Box<dyn Stream>) -> bool {
         let question = self.question("HEAD", "");
         let answer = ask(&mut stream, &question).await;
-        // More than was asked for: the next answer could not be told from the rest of this one.
+        // If more than the head arrived, drop the connection: the next response could not be distinguished from the rest of this one.
         if answer.ends_with(END) {
             self.line = Line::Free(stream);
         }
         !answer.is_empty()
     }
 
-    /// Waits for the next sign of life from a peer that has just answered, and gives one every [`BEAT`](crate::clock::BEAT) by itself.
-    /// `false`: it does not do so, or not any more.
+    /// Waits for the next heartbeat of a peer that has just answered. The peer sends one every [`BEAT`](crate::clock::BEAT) by itself.
+    /// Returns `false` if it does not send heartbeats, or has stopped.
     pub(crate) async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {
             Line::Beating(mut stream) => {
@@ -144,7 +143,7 @@ impl Kept {
                 if beats {
                     self.line = Line::Beating(stream);
                 }
-                // Who has closed the connection has not said so.
+                // A closed connection does not prove that the peer cannot send heartbeats.
                 self.must_be_asked = !beats && !answer.is_empty();
                 beats
             }
@@ -165,7 +164,8 @@ impl Kept {
     }
 }
 
-/// The answer up to the end of its head at least; less: the connection was closed, which whoever has answered may do.
+/// Sends a request and reads at least the head of the response. The result is shorter if the connection was closed, which a server may do after
+/// any response.
 async fn ask(stream: &mut Box<dyn Stream>, question: &str) -> Vec<u8> {
     let mut answer = Vec::with_capacity(256);
     if stream.write_all(question.as_bytes()).await.is_ok() {
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use crate::peers::ClientSettings;
 
-    /// Answers so many requests on each connection, then closes it; after so many connections it says nothing any more.
+    /// Starts a peer that answers `answers` requests on each connection and then closes it. After `connections` connections it stays silent.
     async fn peer(answers: usize, connections: usize) -> (String, Arc<AtomicUsize>) {
         peer_with(
             answers,
@@ -232,7 +232,7 @@ mod tests {
         Kept::new(client, url)
     }
 
-    /// Within the time that the leader gives its members.
+    /// Whether the peer answers within the time that the leader allows its members.
     async fn answers(kept: &mut Kept) -> bool {
         let limit = Duration::from_millis(800);
         let answered = tokio::time::timeout(limit, kept.answers()).await;

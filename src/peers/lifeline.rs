@@ -7,21 +7,21 @@ use tokio::net::TcpStream;
 
 use super::{Client, Target};
 
-/// What the connection is upgraded to.
+/// The protocol name in the `Upgrade` header.
 pub(crate) const PROTOCOL: &str = "howdah-lifeline";
-/// The leader says so once the connection does not end with its agent any more.
+/// The leader sends this once the connection would outlive its agent.
 pub(crate) const HELD: &[u8] = b"held\n";
 
 const LIMIT: Duration = Duration::from_secs(5);
-/// An answer that is longer is none.
+/// The size limit of the response. A longer one is an error.
 const LONGEST: usize = 4096;
 
-/// What became of a lifeline.
+/// How a lifeline ended.
 #[derive(Debug)]
 pub(crate) enum End {
     /// Every process of the container has ended.
     Death,
-    /// The connection was lost, which says nothing of the container.
+    /// The connection was lost, which proves nothing about the container.
     Lost(String),
 }
 
@@ -29,7 +29,7 @@ pub(crate) enum End {
 pub(crate) struct Lifeline(TcpStream);
 
 impl Lifeline {
-    /// Waits for its end. Nothing ever arrives on it.
+    /// Waits for the connection to end. No data is expected on it.
     pub(crate) async fn end(mut self) -> End {
         match self.0.read(&mut [0]).await {
             Ok(0) => End::Death,
@@ -40,10 +40,10 @@ impl Lifeline {
 }
 
 impl Client {
-    /// Opens one that holds for as long as the member has the leader key in this session of the store.
+    /// Opens a lifeline. It is valid for as long as the member holds the leader key under this store session.
     ///
     /// # Errors
-    /// The member offers none, or another program has its address.
+    /// Fails if the member does not answer or offers no lifeline, or if another program has its address.
     pub(crate) async fn lifeline(&self, api_url: &str, session: &str) -> Result<Lifeline, String> {
         let opening = async {
             let stranger = self.stranger(api_url, LIMIT).await;
@@ -57,7 +57,7 @@ impl Client {
             let authorization = self.client_credentials().authorization;
             let authorization =
                 authorization.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
-            // On Kubernetes it contains a time, whose `+` would arrive as a space.
+            // On Kubernetes the session contains a time, whose `+` would arrive as a space.
             let session = crate::percent::encoded(session);
             let request = format!(
                 "POST /lifeline?session={session}&from={from}&to={to} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{authorization}\r\n",
@@ -69,7 +69,7 @@ impl Client {
             }
             let mut encrypted = self.encrypt(&target, stream).await?;
             ask(&mut encrypted, &request).await?;
-            // Only the connection below is of interest from here on.
+            // From here on only the underlying TCP connection matters.
             Ok(Lifeline(encrypted.into_inner().0))
         };
         let opened = tokio::time::timeout(LIMIT, opening).await;
@@ -103,7 +103,7 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(())
 }
 
-/// Status and reason of a whole answer that is no upgrade.
+/// Returns the status and body of a complete response that is not an upgrade.
 fn refusal(answer: &str) -> Option<(&str, &str)> {
     let (head, body) = answer.split_once("\r\n\r\n")?;
     let mut lines = head.lines();

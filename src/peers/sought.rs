@@ -1,6 +1,6 @@
-//! Whether whoever answers at a member's address is that member. Docker and clouds hand addresses out again, so another cluster's member may
-//! have the address of one that is gone, and members of one cluster may have changed places. What a stranger says proves nothing about the
-//! member: it counts as silent.
+//! Checks that the server at a member's address really is that member. Docker and clouds reuse addresses, so a member of another cluster may
+//! have the address of one that is gone, and members of one cluster may have swapped addresses. Another server's answer proves nothing about the
+//! member, which then counts as silent.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use crate::types::{MemberName, SystemId};
 
 use super::Client;
 
-/// A member as its cluster knows it.
+/// The identity that a member is expected to report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sought {
     /// The cluster's name.
     pub scope: String,
     pub name: MemberName,
-    /// The identifiers that its data can have; none: any.
+    /// The system identifiers that the member's data can have. An empty list allows any.
     pub system_ids: Vec<SystemId>,
 }
 
-/// Who a member says that it is, in its status document. What a program leaves out is `None`: Patroni's earlier releases do so with the name,
-/// and a member without data with the identifier.
+/// The identity that a member reports in its status document. Omitted fields are `None`: early Patroni releases omit the name, and a member
+/// without data omits the system identifier.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Introduction {
     pub(crate) scope: Option<String>,
@@ -33,7 +33,7 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
-    /// `None`: what answers there is no member of a cluster.
+    /// Returns `None` if the text is not a JSON object, and so does not come from a cluster member.
     fn read(status: &str) -> Option<Introduction> {
         let document: Map<String, Value> = serde_json::from_str(status).ok()?;
         let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
@@ -47,7 +47,7 @@ impl Introduction {
 }
 
 impl Sought {
-    /// Who has answered instead, by its status document; `None`: nothing speaks against this member. What is left out is no contradiction.
+    /// Describes the server that sent `status` if it is not this member. Returns `None` if nothing contradicts this identity. Omitted fields do not.
     #[must_use]
     pub fn stranger(&self, status: &str) -> Option<String> {
         match Introduction::read(status) {
@@ -56,7 +56,7 @@ impl Sought {
         }
     }
 
-    /// Who has answered instead of this member, by its own introduction; `None`: nothing speaks against this member.
+    /// Describes the server that reported `said` if it is not this member. Returns `None` if nothing contradicts this identity.
     pub(crate) fn other(&self, said: &Introduction) -> Option<String> {
         if let Some(scope) = said.scope.as_ref().filter(|said| **said != self.scope) {
             return Some(format!("a member of cluster {scope:?} has this address"));
@@ -75,7 +75,7 @@ impl Sought {
 }
 
 impl Client {
-    /// Who answers at this address, if a member of some cluster does.
+    /// Returns the identity of the server at this address, if it is a member of any cluster.
     pub(crate) async fn introduction(
         &self,
         api_url: &str,
@@ -86,7 +86,7 @@ impl Client {
     }
 }
 
-/// The way to the members of one cluster.
+/// A client for the members of one cluster.
 #[derive(Clone)]
 pub struct Members {
     client: Client,
@@ -95,7 +95,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// `system_ids`: those that data of this cluster can have; none: any.
+    /// `system_ids` lists the system identifiers that this cluster's data can have. An empty list allows any.
     #[must_use]
     pub fn new(client: Client, scope: &str, system_ids: Vec<SystemId>) -> Members {
         Members {
@@ -115,14 +115,14 @@ impl Members {
         }
     }
 
-    /// A client that talks to this member, and to nobody else who may have its address.
+    /// Returns a client that talks only to this member, and not to another server that may have its address.
     #[must_use]
     pub fn member(&self, name: &MemberName) -> Client {
         self.client.only(self.sought(name))
     }
 
-    /// Asks these members for their status at once. Answers, failures included, come through the channel as they arrive; drop the
-    /// receiver as soon as the outcome cannot change, and the remaining calls end. Where somebody else has a member's address, that one is
+    /// Asks these members for their status concurrently. Answers and failures come through the channel as they arrive. Dropping the receiver
+    /// ends the remaining calls, so drop it as soon as the outcome cannot change. A member whose address belongs to another server counts as
     /// silent. Must be called on a runtime.
     #[must_use]
     pub fn poll(
@@ -147,7 +147,7 @@ mod tests {
     use crate::peers::kept::Kept;
     use crate::peers::{CallError, ClientSettings};
 
-    /// Answers every question with this status document, and keeps what it was asked.
+    /// Starts a server that answers with this status document and records the requests.
     async fn answering(status: &'static str) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/patroni", listener.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! What `ctl`'s settings say about the other members' certificates and one's own.
+//! Builds the REST client's TLS configuration from the `ctl` settings: which servers to trust, and which certificate to present.
 
 use rustls::ClientConfig;
 

@@ -79,7 +79,7 @@ fn primary_may_have_to_wait_for_writes() {
         for strict in [false, true] {
             assert!(asked(leading(primary()), strict, path), "{path}");
             assert!(!asked(replica(), strict, path), "{path}");
-            // Promoting, and down while it has the lock.
+            // The leader is being promoted, or is down while it holds the key.
             assert_eq!(asked(leading(replica()), strict, path), !strict, "{path}");
             assert_eq!(asked(crashed(), strict, path), !strict, "{path}");
         }

@@ -28,7 +28,7 @@ async fn idle_and_slow_callers_do_not_starve_health_checks() {
         }
     }
     assert_eq!(server.ask("HEAD", "/primary", None).await.0, 200);
-    // The oldest of those that had begun had to give way, and none of the silent ones.
+    // The oldest connection with a partial request was evicted, but none of the silent ones.
     let mut buffer = [0; 16];
     let closed = tokio::time::timeout(Duration::from_secs(2), idle[0].read(&mut buffer))
         .await
@@ -122,7 +122,7 @@ async fn http_1_0_is_closed_unless_it_asks_otherwise() {
     }
 }
 
-/// All sorts of callers that keep connections without needing them, far more of them than there may be.
+/// Clients of all kinds hold connections that they do not need, far more than the limit allows.
 #[tokio::test]
 async fn a_crowd_of_connections_neither_delays_health_checks_nor_ends_busy_ones() {
     let server = server(Settings {
@@ -159,7 +159,7 @@ async fn a_crowd_of_connections_neither_delays_health_checks_nor_ends_busy_ones(
     }
 }
 
-/// All have come before the first one is accepted.
+/// All connections arrive before the first one is accepted.
 #[tokio::test]
 async fn in_a_burst_of_silent_connections_the_one_that_asks_is_answered() {
     let server = server(Settings {
@@ -179,7 +179,7 @@ async fn in_a_burst_of_silent_connections_the_one_that_asks_is_answered() {
     drop((before, after));
 }
 
-/// More requests than there may be connections, none of which is answered.
+/// Opens `count` connections and sends the request on each, without reading the responses.
 async fn crowd(server: &Server, request: &str, count: usize) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for _ in 0..count {
@@ -232,7 +232,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     answer.await;
     assert_eq!(asking.await.unwrap(), 200);
     assert!(listening.beats().await, "an end would look like a death");
-    // The oldest has been told, the latest waits.
+    // The oldest request was evicted with a 503, and the newest is still waiting.
     let (head, body) = next_answer(&mut crowd[0]).await;
     assert!(
         head.starts_with("HTTP/1.1 503 ") && body.contains("ask again later"),
@@ -260,7 +260,7 @@ async fn a_request_ends_with_its_client() {
     asks(20).await.expect("all wait");
     drop(clients);
     asks(0).await.expect("nobody asks any more");
-    // Who has only said all there is to say gets an answer.
+    // A client that has only closed its sending side still gets a response.
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let request = b"GET /patroni HTTP/1.0\r\n\r\n";
     stream.write_all(request).await.unwrap();
@@ -309,7 +309,7 @@ async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
     let Some(Command::Restart { reply, .. }) = server.commands.recv().await else {
         panic!("no restart");
     };
-    // As long as it takes others to be turned away, and once more.
+    // Let the restart last twice as long as the timeout of an ordinary request.
     for _ in 0..2 {
         assert_eq!(server.ask("GET", "/history", None).await.0, 503);
     }

@@ -19,7 +19,7 @@ async fn the_port_is_left_for_another_address_of_its_own_and_a_taken_one_is_trie
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        // An outgoing connection may have the port for a moment; the next look comes after some ten seconds.
+        // An outgoing connection may hold the port for a moment, and the listener retries only after about ten seconds.
         let asked = tokio::time::timeout(Duration::from_secs(30), asked).await;
         asked.unwrap_or_else(|_| panic!("nobody listens on {address}"));
     };
@@ -67,7 +67,7 @@ async fn tls_with_client_certificates_and_reload() {
         ciphers: None,
         verify_client: VerifyClient::Optional,
     };
-    // The key lies there encrypted, as keys should.
+    // Encrypt the key files, as is good practice.
     let locked = |prefix: &str, password: &str| {
         let key = path(&format!("{prefix}.key"));
         let pem = std::fs::read_to_string(&key).unwrap();
@@ -179,7 +179,7 @@ async fn tls_with_client_certificates_and_reload() {
         Err(peers::CallError::NotSent(_))
     ));
 
-    // Required, the certificate is needed by health checks, too.
+    // With `Required`, health checks need the certificate too.
     let lenient = peers::ClientSettings::default();
     assert_eq!(
         call(lenient.clone(), Method::GET, "primary")
@@ -206,7 +206,7 @@ async fn tls_with_client_certificates_and_reload() {
     );
 }
 
-/// As `openssl req -x509` makes it, in all roles at once.
+/// The certificate is like one from `openssl req -x509`, and serves as CA, server and client certificate.
 #[tokio::test]
 async fn one_self_signed_certificate_is_enough_for_servers_and_clients() {
     let mut wanted = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();

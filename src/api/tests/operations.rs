@@ -13,7 +13,7 @@ async fn a_lost_race_leaves_the_configuration_as_it_was() {
         })
     });
     let before = server.ask("GET", "/config", None).await;
-    // Somebody has written since the document was read.
+    // Another client has written the document since it was read.
     server.store.cluster.lock().unwrap().config_revision = Some(Revision(8));
     let patch = server.ask("PATCH", "/config", Some(r#"{"ttl": 20}"#)).await;
     assert_eq!(patch.0, 409);
@@ -93,7 +93,7 @@ async fn what_is_in_force_can_be_changed_when_the_store_has_lost_it() {
         assert_eq!(expect == Expect::Absent, method == "PATCH", "{method}");
         lose();
     }
-    // A pause forbids a failover without a candidate, also when the store does not say that there is one.
+    // A pause forbids a switchover without a candidate, even if the store has lost the configuration that sets the pause.
     let (status, body) = server
         .ask("POST", "/switchover", Some(r#"{"leader": "a"}"#))
         .await;
@@ -250,7 +250,7 @@ async fn a_switchover_is_answered_when_the_snapshot_shows_it() {
             })
         })
     };
-    // One that was read before the request: somebody else led then.
+    // Publish a snapshot from before the request, when another member was the leader.
     publish(led_by("c"));
     let after = led_by("b");
     while server.store.loads.load(Ordering::SeqCst) < 2 {

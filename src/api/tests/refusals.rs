@@ -206,7 +206,7 @@ async fn a_page_of_somebody_else_can_not_act_through_a_browser() {
         ("Origin: http://elsewhere\r\n", 403),
         ("Origin: null\r\n", 403),
         ("Sec-Fetch-Site: cross-site\r\n", 403),
-        // Its name was made to point here.
+        // The page's host name was pointed at this node (DNS rebinding).
         (
             "Sec-Fetch-Site: same-origin\r\nOrigin: http://a.example\r\n",
             403,

@@ -1,10 +1,10 @@
-//! Times that people give: what a lenient ISO 8601 reader accepts (spec/dcs.md §2.7, spec/rest-api.md §12.6).
+//! Parses times given by users, in a lenient form of ISO 8601 (spec/dcs.md §2.7, spec/rest-api.md §12.6).
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeZone, Utc};
 
 use crate::types::WallTime;
 
-/// Why a text is not a time that something can be scheduled at.
+/// Why a text is not a valid time for a schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
     /// A time of day without a zone would mean something else on each node.
@@ -15,11 +15,11 @@ pub enum ScheduleError {
     Unreadable,
 }
 
-/// Reads a time with a zone: `2030-01-01T00:00Z`, `2019-09-24 12:00+00`, with or without seconds, fractions, a space before the
-/// zone; `Z`, `UTC`, `GMT` or an offset of hours, hours and minutes; RFC 2822 too.
+/// Parses a time with a zone, such as `2030-01-01T00:00Z` or `2019-09-24 12:00+00`. Seconds, fractions and a space before the zone are optional.
+/// The zone is `Z`, `UTC`, `GMT`, or an offset in hours with optional minutes. RFC 2822 is accepted too.
 ///
 /// # Errors
-/// A time without a zone, or no time at all.
+/// Fails if the text is not a time, or has no zone.
 pub fn parse_schedule(text: &str) -> Result<WallTime, ScheduleError> {
     let text = text.trim();
     if let Ok(time) = DateTime::parse_from_rfc2822(text) {
@@ -51,7 +51,7 @@ pub fn schedule_text(time: WallTime) -> String {
     time.format(format).to_string()
 }
 
-/// The date and everything behind its separator.
+/// Splits the text into the date and the rest after its separator.
 fn split_date(text: &str) -> Option<(NaiveDate, &str)> {
     for (format, length) in [("%Y-%m-%d", 10), ("%Y%m%d", 8), ("%Y/%m/%d", 10)] {
         let Some((date, rest)) = text.split_at_checked(length) else {
@@ -69,7 +69,7 @@ fn split_date(text: &str) -> Option<(NaiveDate, &str)> {
     None
 }
 
-/// The time of day and the zone behind it, if any.
+/// Splits the text into the time of day and the zone, if there is one.
 fn split_zone(rest: &str) -> (&str, Option<&str>) {
     let zone_at =
         rest.find(|c: char| c == '+' || c == '-' || c == '\u{2212}' || c.is_ascii_alphabetic());

@@ -1,7 +1,7 @@
-//! The daemon's command line (spec/configuration.md §8): what is asked for, and the answers that need no daemon.
+//! The daemon's command line (spec/configuration.md §8), and the modes that do not start a daemon.
 //!
-//! [`parse`] reads arguments, [`answer`] validates, generates or prints. Starting the daemon itself is `main`'s story; nothing here
-//! becomes init, opens a store or touches a data directory.
+//! [`parse`] reads the arguments, and [`answer`] validates, generates or prints. `main` starts the daemon itself. Nothing here becomes init,
+//! opens a store or changes a data directory.
 
 mod generate;
 pub mod validate;
@@ -44,9 +44,9 @@ pub enum Question {
     },
     /// `--print-variables`.
     Variables,
-    /// `--help`, `--version`: the text.
+    /// `--help` or `--version`, with the text to print.
     Tell(String),
-    /// A usage error: the text.
+    /// A usage error, with its message.
     Misused(String),
 }
 
@@ -113,7 +113,7 @@ struct Routing {
     config: Option<PathBuf>,
 }
 
-/// Reads the daemon's arguments; `called` is the name it was called by, which help and version repeat.
+/// Parses the daemon's arguments. `called` is the name that the program was invoked by, which help and version show.
 #[must_use]
 pub fn parse(called: &str, arguments: &[OsString]) -> Request {
     let given = match read::<Arguments>(called, arguments) {
@@ -161,7 +161,7 @@ pub fn parse_router(arguments: &[OsString]) -> Request {
 }
 
 fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, Question> {
-    // Scripts compare what follows upstream's name with upstream's versions.
+    // Scripts compare the number after Patroni's name with Patroni's versions.
     let version = if called.starts_with("patroni") {
         format!("{CONTRACT_VERSION} (howdah {})", env!("CARGO_PKG_VERSION"))
     } else {
@@ -184,7 +184,7 @@ fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, Question> 
         })
 }
 
-/// Answers; returns the exit status.
+/// Carries out a request that needs no daemon, and returns the exit status.
 pub fn answer(
     question: Question,
     environment: &dyn Environment,
@@ -224,7 +224,7 @@ pub fn answer(
     }
 }
 
-/// `--generate-config`'s text.
+/// Returns the output of `--generate-config`.
 fn describe(
     dsn: Option<&str>,
     environment: &dyn Environment,
@@ -250,7 +250,7 @@ fn describe(
     text
 }
 
-/// Prints, or writes a file that only its owner may read: it can hold passwords.
+/// Prints the text or writes it to a file. The file is created readable only by its owner, because it can hold passwords.
 fn give(screen: &mut Screen, file: Option<&Path>, text: &str) -> Result<(), String> {
     let Some(file) = file else {
         return screen
@@ -367,7 +367,7 @@ mod tests {
             asked(&["/etc/p.yml"]),
             Request::Run(Some("/etc/p.yml".into()))
         );
-        // As upstream: options of a mode that is not chosen mean nothing.
+        // As in Patroni, options of a mode that is not chosen are ignored.
         assert_eq!(asked(&["-i", "-p", "--dsn", "x"]), Request::Run(None));
         assert_eq!(
             parse_voter("howdah", &["c.yml".into()]),
@@ -484,7 +484,7 @@ mod tests {
             err.contains("scope: is required") && err.contains("log.level ("),
             "{err}"
         );
-        // A warning is no fault.
+        // A warning does not make the configuration invalid.
         let (status, out, err) =
             validated("scope: demo\netcd3: {host: 'localhost:2379'}\nttl: 20\n");
         assert_eq!((status, out.as_str()), (0, ""), "{err}");
@@ -546,7 +546,7 @@ mod tests {
             err.starts_with("Failed to establish PostgreSQL connection: "),
             "{err}"
         );
-        // The password is asked for; nobody answers.
+        // The command prompts for the password and gets no input.
         let (status, out, _) = answered(dsn(&format!("host=127.0.0.1 port={port}")), &[]);
         assert_eq!(status, 1);
         assert!(out.starts_with("Please enter the user password: "), "{out}");

@@ -133,7 +133,7 @@ pub struct NodeView {
     pub failsafe_topology: Option<Arc<BTreeMap<MemberName, String>>>,
     /// When the store last answered, or zero if it never has.
     pub dcs_last_seen: WallTime,
-    /// Why there is no snapshot, such as "etcd3 http://…: connection refused". It is shown in 503 responses.
+    /// Why there is no snapshot, such as "etcd3 http://…: connection refused".
     pub dcs_error: Option<String>,
     /// The settings in force, which may be the last known ones.
     pub settings: ViewSettings,

@@ -1,8 +1,7 @@
 //! Logging: Patroni's line format (plain or JSON), to standard error or a rotated file (spec/configuration.md §3.2).
 //!
-//! The message is the event's message followed by its fields as `key=value`. `form` says what a line looks like, `queue` keeps the
-//! loop from waiting for whoever reads the log, `repeats` holds down what is said again and again. All settings can change while the
-//! process runs.
+//! A line's message is the event's message followed by its fields as `key=value`. `form` formats the lines, `queue` keeps the loop from waiting
+//! for the log's reader, and `repeats` suppresses repeated messages. All settings can change while the process runs.
 
 mod form;
 mod loggers;
@@ -33,28 +32,28 @@ use queue::{Queue, Sink};
 use repeats::{Repeats, Verdict};
 use rotated::Rotated;
 
-/// What the end of the process waits for its last lines.
+/// How long an exiting process waits for its last lines to be written.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
     /// A template, or the fields of JSON lines.
     pub format: LogFormat,
-    /// strftime; `None` = `YYYY-MM-DD HH:MM:SS,mmm`.
+    /// A strftime format, or `None` for `YYYY-MM-DD HH:MM:SS,mmm`.
     pub dateformat: Option<String>,
-    /// Upstream's level name: DEBUG, INFO, WARNING, ERROR, CRITICAL.
+    /// The level as Patroni names it: DEBUG, INFO, WARNING, ERROR or CRITICAL.
     pub level: String,
     /// Levels of single modules ("howdah::dcs" → "DEBUG").
     pub loggers: Vec<(String, String)>,
     /// Fields added to every JSON line.
     pub static_fields: Map<String, Value>,
-    /// Lines that may wait to be written; 0 = any number.
+    /// The limit on lines waiting to be written, or 0 for no limit.
     pub max_queue_size: usize,
-    /// Where lines go.
+    /// The log file, or `None` for standard error.
     pub file: Option<LogFile>,
 }
 
-/// `log.dir` and what belongs to it.
+/// `log.dir` and its related settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFile {
     /// Directory of `patroni.log`.
@@ -63,12 +62,12 @@ pub struct LogFile {
     pub keep: u32,
     /// Bytes after which the file is rotated.
     pub size: u64,
-    /// Permissions; `None` = by umask.
+    /// The file's permissions, or `None` to follow the umask.
     pub mode: Option<u32>,
 }
 
 impl Settings {
-    /// From the section `log`.
+    /// Builds the settings from the configuration's `log` section.
     #[must_use]
     pub fn from_config(log: &Log) -> Settings {
         let word = |level: LogLevel| {
@@ -101,15 +100,15 @@ impl Settings {
         }
     }
 
-    /// Whether lines can go where they are to go; changes nothing.
+    /// Checks that the log file could be written, without changing anything.
     ///
     /// # Errors
-    /// The log directory cannot be used.
+    /// Fails if the log directory cannot be used.
     pub fn check(&self) -> anyhow::Result<()> {
         (self.file.as_ref()).map_or(Ok(()), |file| rotated::check(&file.dir))
     }
 
-    /// Where only records at the highest level count, which tracing does not know.
+    /// Returns a filter that matches the targets whose level is CRITICAL, a level that `tracing` does not have.
     fn only_critical(&self) -> anyhow::Result<Targets> {
         let errors = |name: &str| {
             if severity(name) == LogLevel::Critical {
@@ -160,7 +159,7 @@ impl Settings {
     }
 }
 
-/// What lines look like, and which errors are none here.
+/// The format of lines, and the targets whose errors are dropped because their level is CRITICAL.
 struct Look {
     form: Form,
     only_critical: Targets,
@@ -182,11 +181,11 @@ static LOGGER: OnceLock<Logger> = OnceLock::new();
 #[derive(Debug)]
 pub struct Installed(());
 
-/// The exit status of a process that ended well while nobody read its log any more (spec/packaging.md §1.1).
+/// The exit status of a process that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
 pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
 
 impl Installed {
-    /// Writes the last lines. `false`: they cannot be written, and as many wait as may.
+    /// Writes the last lines. Returns `false` if they cannot be written and the queue is still full.
     pub fn finish(self) -> bool {
         drop(self);
         LOGGER.get().is_none_or(|logger| !logger.queue.is_full())
@@ -204,7 +203,7 @@ impl Drop for Installed {
 /// Installs the logger for the whole process.
 ///
 /// # Errors
-/// The log directory cannot be used, or a logger is installed already.
+/// Fails if the log directory cannot be used, or if a logger is already installed.
 pub fn install(settings: &Settings) -> anyhow::Result<Installed> {
     let queue = Arc::new(Queue::start(settings.sink()?, settings.max_queue_size)?);
     let (look, warnings) = settings.look()?;
@@ -238,7 +237,7 @@ pub fn install(settings: &Settings) -> anyhow::Result<Installed> {
 /// Applies changed settings.
 ///
 /// # Errors
-/// A log directory that cannot be used; the old settings stay in force.
+/// Fails if the log directory cannot be used. The old settings then stay in force.
 pub fn apply(settings: &Settings) -> anyhow::Result<()> {
     let Some(logger) = LOGGER.get() else {
         return Ok(());
@@ -266,7 +265,7 @@ pub fn apply(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tells what was held down and has ended. To be called now and then: a healthy process may have nothing else to log.
+/// Logs summaries of suppressed messages that are due. Call this periodically, because a healthy process may have nothing else to log.
 pub fn settle() {
     let Some(logger) = LOGGER.get() else { return };
     let settled = settled(&logger.repeats, crate::clock::now());
@@ -284,7 +283,7 @@ fn settled(repeats: &Mutex<Repeats>, now: Moment) -> Vec<(LogLevel, String)> {
     repeats.settle(now)
 }
 
-/// What waits to be written.
+/// Returns the numbers of queued and dropped lines.
 #[must_use]
 pub fn backlog() -> Backlog {
     LOGGER
@@ -292,7 +291,7 @@ pub fn backlog() -> Backlog {
         .map_or_else(Backlog::default, |logger| logger.queue.backlog())
 }
 
-/// Logs why the daemon gives up, at the highest level of Patroni's.
+/// Logs why the daemon gives up, at Patroni's highest level (CRITICAL).
 pub fn critical(why: &str) {
     tracing::error!(critical = true, "{why}");
 }
@@ -375,7 +374,7 @@ impl Lines {
         }
     }
 
-    /// Whether an event is written, and how many like it were not since the last one.
+    /// Decides whether an event is written, and reports how many like it were suppressed since the last one.
     fn weigh(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Verdict {
         let place = format!("{}:{}", event.target(), event.line().unwrap_or_default());
         let now = crate::clock::now();

@@ -1,4 +1,4 @@
-//! `reload`, `restart`, `reinit`, `flush`: the same request to one member after another (spec/ctl.md §3, §6).
+//! `reload`, `restart`, `reinit` and `flush`, which send the same request to one member after another (spec/ctl.md §3, §6).
 
 use std::time::Duration;
 
@@ -17,11 +17,11 @@ use super::leader::{in_an_hour, leader_role, parse_schedule};
 use super::members::local_time;
 use super::{Done, Failure, RoleChoice, Session, Target, View, error};
 
-/// For requests that a node answers at once.
+/// The timeout for requests that a node answers at once.
 const SHORT: Duration = Duration::from_secs(30);
-/// For a restart, which is answered when it is over.
+/// The timeout for a restart, which is answered only when it has finished.
 const LONG: Duration = Duration::from_secs(3600);
-/// How long a member that is being rebuilt may tell nothing before it counts as gone.
+/// How long a member that is being rebuilt may fail to report its state before it counts as gone.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Which members.
@@ -99,7 +99,7 @@ enum FlushTarget {
     Switchover,
 }
 
-/// Members of a role, in the store's order.
+/// Returns the members with this role, in the store's order.
 pub(super) fn members_of(view: &View, role: RoleChoice) -> Vec<&Member> {
     let groups = view.groups();
     groups
@@ -126,7 +126,7 @@ fn members_of_group(cluster: &Cluster, role: RoleChoice) -> Vec<&Member> {
         .collect()
 }
 
-/// What a request to a member came to; a member without an address is as good as unreachable.
+/// Sends a request to a member, with up to three attempts if it could not be sent. A member without an address counts as unreachable.
 async fn request(
     peers: &Members,
     member: &Member,
@@ -158,7 +158,7 @@ async fn request(
 }
 
 impl Session<'_> {
-    /// Steps 1–5 of spec §3, member selection. `None`: nothing to do.
+    /// Selects the members for a command (steps 1–5 of spec §3). An empty result means that there is nothing to do.
     fn select(
         &mut self,
         target: &Target,
@@ -483,15 +483,15 @@ impl Session<'_> {
         }
     }
 
-    /// Waits until every member has been seen creating its replica, or at least not running, and then runs. `Refused`: one of them told
-    /// nothing for as long as `silence`, or stays down; the others were waited for.
+    /// Waits until every member has been seen creating its replica, or at least not running, and then runs again. Returns `Refused` if one of
+    /// them reports no state for `silence`, or stays down. The others are still waited for.
     pub(super) async fn await_rebuilt(
         &mut self,
         peers: &Members,
         members: Vec<Member>,
         silence: Duration,
     ) -> Done {
-        // A copy that has failed is tried again after some seconds.
+        // This many polls must find the server down, because a failed clone is retried after some seconds.
         const DOWN_FOR_GOOD: u32 = 15;
         let mut waiting: Vec<(Member, u32, bool, u32, Option<Moment>)> = members
             .into_iter()
@@ -521,7 +521,7 @@ impl Session<'_> {
                 }
                 match state.as_deref() {
                     Some("creating replica") => (begun, down) = (true, 0),
-                    // A rebuild may be over between two looks; after three of them it is not going to begin.
+                    // A rebuild may finish between two polls. If none was seen in three polls, it is not going to begin.
                     Some("running") if begun || looks >= 3 => {
                         self.screen
                             .line(&format!("Reinitialize is completed on: {}", member.name))?;

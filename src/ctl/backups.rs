@@ -1,4 +1,4 @@
-//! `backup` (new beyond Patroni): what backups there are, and one more now. The leader is asked for both; of what there is any member tells.
+//! `backup` (not in Patroni): lists the backups or makes one. Both requests go to the leader, but any member can supply the list.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::types::MemberName;
 use super::table::{self, Format, column, numbers};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, yaml};
 
-/// The member asks the repository before it answers.
+/// The timeout for a request. The member queries the repository before it answers.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Between two looks at a backup that is being made.
+/// The interval between two polls of running work.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How often in a row nobody may tell how it is going.
+/// How many polls in a row may fail before the command gives up.
 const SILENCES: u32 = 20;
 
 #[derive(Debug, Args)]
@@ -153,7 +153,7 @@ impl Session<'_> {
     }
 }
 
-/// Asks a member how its work is going until that has an end.
+/// Polls a member's endpoint until `end` finds a result in the response.
 pub(super) async fn follow<T>(
     client: &Client,
     api_url: &str,
@@ -181,7 +181,7 @@ fn newest(told: &Value) -> Option<String> {
     Some(label.as_str()?.to_owned())
 }
 
-/// What the leader tells, or else anybody.
+/// Fetches the backup report from the leader, or else from any other member.
 pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     let view = target.load().await?;
     let peers = target.peers(view.system_ids())?;
@@ -233,7 +233,7 @@ fn row(made: &Value) -> Vec<Value> {
     ]
 }
 
-/// A time of the API by this machine's clock, to the second.
+/// Formats a time from the API in this machine's time zone, to the second.
 pub(super) fn time(at: &Value) -> String {
     let text = at.as_str().unwrap_or_default();
     match chrono::DateTime::parse_from_rfc3339(text) {
@@ -256,7 +256,7 @@ fn size(bytes: &Value) -> String {
     format!("{size:.digits$} {}", ["B", "kB", "MB", "GB", "TB"][unit])
 }
 
-/// From when to when every moment can be restored. A member of an older release tells but the first and the last one.
+/// Describes the periods in which every point in time can be restored. A member of an older release reports only the earliest and latest time.
 fn ranges(told: &Value) -> String {
     let whole = json!({"from": told["earliest"], "to": told["latest"]});
     let ranges = told["ranges"]
@@ -268,7 +268,7 @@ fn ranges(told: &Value) -> String {
     ranges.collect::<Vec<String>>().join(", and ")
 }
 
-/// What the table does not say.
+/// Returns the lines that are printed below the table.
 fn remarks(told: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     match &told["earliest"] {

@@ -21,7 +21,7 @@ use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, Session, Target, error, interrupt, yaml};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// For a member that says what it thinks of a configuration.
+/// The timeout for a member to return or check a configuration.
 const OPINION: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Args)]
@@ -102,7 +102,7 @@ fn leader_first(cluster: &Cluster) -> impl Iterator<Item = &Member> {
     leader.into_iter().chain(others)
 }
 
-/// PATCH on the first member that answers, leader first. One that knows no configuration (503) leaves it to the others.
+/// Sends the PATCH to the first member that answers, starting with the leader. A member without a configuration (503) is skipped.
 async fn patch_config(peers: &Members, cluster: &Cluster, patch: &Value) -> Option<Answer> {
     let mut last = None;
     for member in leader_first(cluster) {
@@ -115,7 +115,7 @@ async fn patch_config(peers: &Members, cluster: &Cluster, patch: &Value) -> Opti
     last
 }
 
-/// The configuration that the members act on, as the first one tells that knows it, leader first; for a store that has lost its own.
+/// Fetches the configuration in force from the first member that has it, starting with the leader. It is used when the store has lost its copy.
 pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<String, Value>> {
     for member in leader_first(cluster) {
         let Some(api_url) = &member.api_url else {
@@ -155,7 +155,7 @@ async fn patch_member(
         .await
 }
 
-/// A line for each value that PostgreSQL would refuse, as the first member says that can tell: the leader, if it answers.
+/// Returns a line for each value that PostgreSQL would reject. The first member that can check this is used, starting with the leader.
 async fn refused_by_postgresql(
     target: &Target,
     cluster: &Cluster,
@@ -219,7 +219,8 @@ impl Session<'_> {
         ))
     }
 
-    /// Waits for those who were members `before` the request. `Refused`: one of them is alive and has not recognized it in time.
+    /// Waits until all that were members `before` the request have recognised it. Returns `Refused` if one of them is alive and has not done so
+    /// in time.
     async fn await_pause(&mut self, target: &Target, before: &Cluster, pause: bool) -> Done {
         let verb = if pause { "pause" } else { "resume" };
         self.screen.line(&format!(
@@ -246,7 +247,7 @@ impl Session<'_> {
             tokio::time::sleep(Duration::from_secs(1)).await;
             waited += 1;
         }
-        // As in Patroni's: who has written nothing since the request is probably dead, and must not hold up maintenance.
+        // As in Patroni, a member that has written nothing since the request is probably dead, and must not hold up maintenance.
         stragglers.retain(|member| before.members.get(&member.name) != Some(member));
         if stragglers.is_empty() {
             return Ok(());
@@ -316,7 +317,7 @@ impl Session<'_> {
         if current.data.get("postgresql") != data.get("postgresql") {
             let asking = refused_by_postgresql(&target, &members, &data);
             let refused = tokio::time::timeout(OPINION, asking).await;
-            // The members say it in their logs when they get the configuration.
+            // A timeout is harmless, because the members log the same warnings when they get the configuration.
             for line in refused.unwrap_or_default() {
                 self.screen.complain(&format!(
                     "Warning: PostgreSQL does not take {line}; it would count as not set"
@@ -366,7 +367,7 @@ impl Session<'_> {
         names.iter().find(in_path).map(|name| (*name).to_owned())
     }
 
-    /// Shows the text on a terminal through `$PAGER`, `less` or `more`; `false`: there is none, or it cannot be started.
+    /// Shows the text on a terminal through `$PAGER`, `less` or `more`. Returns `false` if there is no terminal or pager, or it cannot be started.
     fn page(&self, text: &str) -> bool {
         if !self.screen.is_terminal {
             return false;
@@ -383,7 +384,7 @@ impl Session<'_> {
         let mut command = std::process::Command::new(words.next().unwrap_or_default());
         command.args(words).stdin(std::process::Stdio::piped());
         if !variables.contains_key("LESS") {
-            // Colours as they are, and no waiting where one page is enough.
+            // Pass colours through, and do not wait if the text fits on one page.
             command.env("LESS", "FRX");
         }
         let _lent = interrupt::lend();
@@ -392,7 +393,7 @@ impl Session<'_> {
         };
         if let Some(mut input) = pager.stdin.take() {
             use std::io::Write as _;
-            // Its reader may have seen enough.
+            // The user may quit the pager before it has read everything.
             let _ = input.write_all(text.as_bytes());
         }
         pager.wait().is_ok()
@@ -420,7 +421,7 @@ impl Session<'_> {
         {
             use std::io::Write as _;
             use std::os::unix::fs::OpenOptionsExt as _;
-            // The configuration may hold passwords, and the folder is everybody's.
+            // The configuration may hold passwords, and the temporary directory is shared with other users.
             let mut new = std::fs::OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -598,13 +599,13 @@ impl Session<'_> {
     }
 }
 
-/// Words and goal of `demote-cluster` and `promote-cluster`.
+/// The wording and the target role of `demote-cluster` or `promote-cluster`.
 struct Kind {
     verb: &'static str,
     noun: &'static str,
     past: &'static str,
     role: Role,
-    /// Seconds.
+    /// How long to wait for the result, in seconds.
     timeout: Option<u64>,
 }
 
@@ -637,7 +638,7 @@ fn set(data: &mut Map<String, Value>, setting: &str) -> Done {
     Ok(())
 }
 
-/// Missing parents are made, empty ones pruned.
+/// Sets the value at a path, or removes it if it is null. Missing parents are created, and empty ones are removed.
 fn set_path(data: &mut Map<String, Value>, keys: &[&str], new: Value) {
     let [key, rest @ ..] = keys else { return };
     let key = key.trim();
@@ -663,7 +664,7 @@ fn set_path(data: &mut Map<String, Value>, keys: &[&str], new: Value) {
     }
 }
 
-/// Splits like a shell: blanks, quotes, backslashes.
+/// Splits text into words like a shell, honouring quotes and backslashes.
 fn split_words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -687,7 +688,7 @@ fn split_words(text: &str) -> Vec<String> {
     words
 }
 
-/// Removed lines red, added ones green, positions cyan.
+/// Colours a diff: removed lines red, added lines green, and hunk headers cyan.
 fn coloured(diff: &str) -> String {
     let colour = |line: &str| match line.as_bytes().first() {
         Some(b'-') => format!("\x1b[31m{line}\x1b[0m\n"),
@@ -698,7 +699,7 @@ fn coloured(diff: &str) -> String {
     diff.lines().map(colour).collect()
 }
 
-/// Lines with three lines of context, headers without names.
+/// Returns a unified diff with three lines of context and no file names in its header.
 fn unified_diff(old: &str, new: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
     // Longest common subsequence, from the end.

@@ -1,5 +1,5 @@
-//! `explain` (new beyond Patroni): asks every member why it is or is not the leader. A member out of reach is told of by the leader, by
-//! some of the others, or by the store, in this order.
+//! `explain` (not in Patroni): asks every member why it is or is not the leader. For an unreachable member, the explanation comes from the
+//! leader, from another member, or from the store, in that order.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::peers::Members;
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session};
 
-/// A member that is to tell of others asks them before it answers.
+/// The timeout for a request. A member that reports on the others polls them before it answers.
 const DEADLINE: Duration = Duration::from_secs(4);
-/// Who has not answered for itself by then may be out of reach: others are asked of it meanwhile.
+/// A member that has not answered within this time may be unreachable, so the others are asked about it meanwhile.
 const SILENT: Duration = Duration::from_millis(700);
-/// How many of them. Each asks the whole cluster.
+/// How many members are asked about the others. Each of them polls the whole cluster.
 const WITNESSES: usize = 3;
 
 #[derive(Debug, Args)]
@@ -74,19 +74,19 @@ impl Session<'_> {
     }
 }
 
-/// What one member tells, of itself first.
+/// One member's answer. Its own explanation comes first.
 struct Report {
     by: String,
     members: Vec<Map<String, Value>>,
-    /// What is to be known of the backups.
+    /// Notes and warnings about the backups.
     backups: Vec<String>,
-    /// What sorts text by other rules than it has.
+    /// Warnings about objects that were sorted with a different collation than this member has.
     collations: Vec<String>,
     /// Why a failover to this member would wait for the lease.
     failover: Option<String>,
 }
 
-/// What the members say: each of itself, and a few of everybody if somebody is silent.
+/// Collects each member's report on itself. If a member does not answer, a few others are also asked to report on all members.
 async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
     let members = || cluster.members.values();
     let mut asking = pin!(join_all(members().map(|member| ask(

@@ -1,5 +1,5 @@
-//! Ctrl-C (spec/ctl.md §2) ends a command with `Aborted!`, wherever it is. A thread of its own sees to that: the only other one may be
-//! waiting for an answer to a question.
+//! Ctrl-C ends a command with `Aborted!` at any point (spec/ctl.md §2). A separate thread handles it, because the only other thread may be
+//! waiting for input at a prompt.
 
 use std::io::Write as _;
 use std::sync::{Mutex, MutexGuard};
@@ -10,12 +10,12 @@ use signal_hook::iterator::Signals;
 
 use crate::mutex::lock;
 
-/// Who has the terminal.
+/// The state of the terminal.
 enum Terminal {
     Ours,
-    /// Ours, and it does not show what is typed; it was like this before.
+    /// This process has the terminal and has turned echo off. The value is the previous settings.
     Hidden(Termios),
-    /// A program's that this one waits for. Ctrl-C is meant for it.
+    /// A child process has the terminal, and Ctrl-C is meant for that process.
     Lent,
 }
 
@@ -28,7 +28,7 @@ fn terminal() -> MutexGuard<'static, Terminal> {
 /// Watches for Ctrl-C from now on.
 ///
 /// # Errors
-/// The signal cannot be caught; it ends the process without a word then.
+/// Fails if the signal cannot be caught. Ctrl-C then ends the process without a message.
 pub fn watch() -> std::io::Result<()> {
     let mut signals = Signals::new([SIGINT])?;
     let thread = std::thread::Builder::new().name("interrupt".to_owned());
@@ -46,7 +46,7 @@ pub fn watch() -> std::io::Result<()> {
     reason = "the main thread may be reading from the terminal and cannot be told"
 )]
 fn abort() {
-    // Held to the end: nobody hides anything any more.
+    // The lock is held until the process exits, so that echo cannot be turned off again.
     let terminal = terminal();
     match &*terminal {
         Terminal::Lent => return,
@@ -61,7 +61,7 @@ fn show(shown: &Termios) {
     let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, shown);
 }
 
-/// Until this is dropped the terminal is in another state than before.
+/// A guard that restores the terminal's previous state when it is dropped.
 pub(super) struct Changed;
 
 impl Drop for Changed {
@@ -72,7 +72,7 @@ impl Drop for Changed {
     }
 }
 
-/// What is typed is not shown; `None`: it comes from no terminal.
+/// Turns echo off. Returns `None` if standard input is not a terminal.
 pub(super) fn hide() -> Option<Changed> {
     let stdin = std::io::stdin();
     let shown = isatty(&stdin).then(|| tcgetattr(&stdin).ok()).flatten()?;
@@ -83,7 +83,7 @@ pub(super) fn hide() -> Option<Changed> {
     Some(Changed)
 }
 
-/// For an editor or a pager.
+/// Hands the terminal, and so Ctrl-C, to an editor or a pager.
 pub(super) fn lend() -> Changed {
     *terminal() = Terminal::Lent;
     Changed

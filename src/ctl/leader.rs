@@ -18,10 +18,11 @@ use crate::types::{MemberName, Role};
 use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, GROUP_MISSING, Part, Session, Target, error};
 
-/// How much longer than a node itself its answer is waited for: it asks the store and the candidates first.
+/// The time added to the node's own timeout, because the node first queries the store and the candidates.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// A node answers after twice its `loop_wait`, or 20 seconds, at the latest (spec/rest-api.md §12.1).
+/// Returns the timeout for a switchover or failover request. A node answers within twice its `loop_wait` or 20 seconds, whichever is longer
+/// (spec/rest-api.md §12.1).
 pub(super) fn patience(cluster: &Cluster) -> Duration {
     2 * Duration::from_secs(Target::loop_wait(cluster).max(10)) + MARGIN
 }
@@ -56,7 +57,7 @@ pub(super) struct Failover {
     force: bool,
 }
 
-/// What both have in common.
+/// The arguments of a switchover or a failover.
 struct Change {
     action: &'static str,
     cluster: ClusterArgument,
@@ -66,7 +67,7 @@ struct Change {
     force: bool,
 }
 
-/// A time as typed, `None` = now. A missing zone is the local one.
+/// Parses a time that the user typed, and returns `None` for "now". A time without a zone is local time.
 pub(super) fn parse_schedule(text: &str) -> Result<Option<String>, Failure> {
     let text = text.trim();
     if text.is_empty() || text.eq_ignore_ascii_case("now") {
@@ -418,7 +419,7 @@ async fn post(
     Ok(answer)
 }
 
-/// The lock holder's role in the words of its member document.
+/// Returns the leader's role according to its member document.
 pub(super) fn leader_role(cluster: &Cluster) -> Option<Role> {
     cluster.leader_member().and_then(|member| member.role)
 }

@@ -59,7 +59,7 @@ impl Session<'_> {
             for target in &targets {
                 match target.load().await {
                     Ok(view) => text.push_str(&render(target, &view, options)),
-                    // A store that is away for a moment does not end the watch.
+                    // A brief outage of the store does not end the watch.
                     Err(Failure::Error(why)) if live => {
                         let line = format!("Error: {}: {why}\n", target.name);
                         text.push_str(&on_terminal(&line));
@@ -108,13 +108,13 @@ pub(super) fn local_time(digits: usize) -> String {
     }
 }
 
-/// Text that is written over what stands on the terminal, so that nothing flickers: line by line, then the rest is emptied.
+/// Adds escape codes that overwrite the screen line by line and then clear the rest, so that it does not flicker.
 fn in_place(text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("{line}\x1b[K\n")).collect();
     format!("\x1b[H{lines}\x1b[J")
 }
 
-/// What is well is green, what is under way or asked for yellow, what is broken red.
+/// Chooses a cell's colour: green for healthy, yellow for in progress or pending, and red for failed.
 fn colour(heading: &str, text: &str) -> Option<&'static str> {
     match (heading, text) {
         (_, "") => None,
@@ -275,7 +275,7 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
         }
         Format::Tsv => table::render(&columns, &cells, Format::Tsv, "\t"),
         format => {
-            // Empty texts are dropped here, and only here.
+            // Only JSON and YAML omit empty strings.
             let objects = cells.iter().map(|row| {
                 let pairs = columns
                     .iter()
@@ -303,7 +303,7 @@ fn lag_cells(row: &Row) -> [Value; 4] {
     };
     let (mut receive, mut replay) = (lag.receive, lag.replay);
     if receive.is_none() && replay.is_none() {
-        // Written by an agent that publishes one position only.
+        // The member's agent publishes only one position.
         if row.state == "streaming" {
             receive = lag.any
         } else {
@@ -409,7 +409,7 @@ fn footer(cluster: &Cluster) -> String {
     out
 }
 
-/// Replicas below the member they stream from; `(label, row)` in display order.
+/// Arranges replicas below the member that they stream from. Returns `(label, row)` in display order.
 fn as_tree(rows: Vec<Row>) -> Vec<(String, Row)> {
     let is_leader = |row: &Row| row.lag.is_none();
     let (leaders, mut replicas): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(is_leader);
@@ -424,7 +424,7 @@ fn as_tree(rows: Vec<Row>) -> Vec<(String, Row)> {
         .map(|row| (row.name.to_string(), row))
         .collect();
     place_below(None, 1, &mut replicas, &parent, &mut out);
-    // What is left streams in a circle; it is shown all the same.
+    // The remaining replicas stream from each other in a cycle. Show them anyway.
     while !replicas.is_empty() {
         let row = replicas.remove(0);
         let name = row.name.clone();

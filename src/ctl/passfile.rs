@@ -1,4 +1,4 @@
-//! libpq's file of passwords: `host:port:database:user:password`, the first line that fits (libpq-pgpass(5)).
+//! Reads libpq's password file. Lines are `host:port:database:user:password`, and the first match wins (libpq-pgpass(5)).
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
@@ -39,7 +39,7 @@ fn fitting(line: &str, wanted: [&str; 4]) -> Option<String> {
     Some(unescaped(field(rest).0))
 }
 
-/// Up to the next colon that no backslash makes a letter, and what follows it.
+/// Splits at the first colon that is not escaped with a backslash.
 fn field(text: &str) -> (&str, Option<&str>) {
     let mut escaped = false;
     for (at, letter) in text.char_indices() {

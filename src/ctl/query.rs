@@ -74,7 +74,7 @@ pub(super) struct Dsn {
     member: Option<String>,
 }
 
-/// The member meant, if any.
+/// Returns the member selected by role or name, if there is one.
 fn choose<'a>(
     view: &'a View,
     role: Option<RoleChoice>,
@@ -140,7 +140,7 @@ impl Session<'_> {
                 .iter()
                 .find_map(|name| variables.get(*name).cloned())
         });
-        // Without a name libpq takes the user's.
+        // Like libpq, use the user's name if no database is given.
         let database = arguments
             .dbname
             .clone()
@@ -221,7 +221,7 @@ impl Session<'_> {
     }
 }
 
-/// Whether a server of this role must be in recovery; `None`: it does not matter.
+/// Whether a server with this role must be in recovery, or `None` if it does not matter.
 fn recovers(role: RoleChoice) -> Option<bool> {
     match role {
         RoleChoice::Primary => Some(false),
@@ -236,7 +236,7 @@ fn role_text(role: RoleChoice) -> String {
         .unwrap_or_default()
 }
 
-/// Whoever asks, with what libpq's variables say of TLS.
+/// Builds the user's credentials, with the TLS settings from libpq's environment variables.
 fn credentials(
     variables: &BTreeMap<String, String>,
     username: Option<String>,
@@ -311,7 +311,7 @@ async fn in_recovery(client: &tokio_postgres::Client) -> Option<bool> {
     })
 }
 
-/// One row without heading, exit 0.
+/// Formats an error as one row without a heading. The command still exits with 0.
 fn failure(text: &str, format: Option<Format>, delimiter: &str) -> String {
     let time = local_time(0);
     match format {
@@ -326,7 +326,7 @@ fn failure(text: &str, format: Option<Format>, delimiter: &str) -> String {
     }
 }
 
-/// What the columns of one statement are; empty where it cannot be known beforehand, as of several statements at once.
+/// Returns the column types of a statement. The result is empty if it cannot be prepared, as with several statements at once.
 async fn types(client: &tokio_postgres::Client, sql: &str) -> Vec<Type> {
     let prepared = client.prepare(sql).await;
     prepared.map_or_else(
@@ -338,7 +338,7 @@ async fn types(client: &tokio_postgres::Client, sql: &str) -> Vec<Type> {
     )
 }
 
-/// Numbers and truth values are such in the output, as in Patroni's; everything else is text.
+/// Converts a cell to JSON. As in Patroni, numbers and booleans keep their type, and everything else is text.
 fn value(text: &str, kind: Option<&Type>) -> Value {
     let typed = match kind {
         Some(&Type::BOOL) => Some(Value::from(text == "t")),
@@ -394,7 +394,7 @@ fn results(
         let touched = touched.unwrap_or(0);
         return match format {
             Format::Tsv => format!("OK{delimiter}{touched}\n"),
-            // Whoever reads these expects nothing but them.
+            // The other formats need a proper table, because their readers expect nothing else.
             format => table::render(
                 &[column("Rows")],
                 &[vec![touched.into()]],

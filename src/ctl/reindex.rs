@@ -1,4 +1,4 @@
-//! `reindex` (new beyond Patroni): the leader rebuilds the indexes that were sorted by the rules of another system. This asks it and waits.
+//! `reindex` (not in Patroni): asks the leader to rebuild the indexes that were sorted with another system's collation, and waits for it.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use hyper::Method;
 use super::backups::follow;
 use super::{ClusterArgument, Done, Failure, Session, error};
 
-/// The leader looks at all databases before it answers.
+/// The timeout for the request. The leader checks all databases before it answers.
 const DEADLINE: Duration = Duration::from_secs(130);
 
 impl Session<'_> {

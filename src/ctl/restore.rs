@@ -1,4 +1,5 @@
-//! `restore` (new beyond Patroni): a running cluster goes back to an earlier moment. Its leader does it; this asks, confirms and waits.
+//! `restore` (not in Patroni): restores a running cluster to an earlier point in time. The leader does the work, and this command asks for
+//! confirmation, sends the request and waits.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::backups::{ask, follow, time};
 use super::{ClusterArgument, Done, Failure, Session, error};
 
-/// The leader archives what it has and asks the repository before it answers.
+/// The timeout for the request. The leader archives its WAL and queries the repository before it answers.
 const DEADLINE: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
@@ -53,7 +54,7 @@ struct Target {
 }
 
 impl Restore {
-    /// What the leader is asked for, and the target for people.
+    /// Returns the body of the request, and a description of the target for the user.
     fn request_body(&self) -> (Value, String) {
         let target = &self.target;
         if target.undo {
@@ -103,7 +104,7 @@ impl Session<'_> {
         let (request_body, shown) = arguments.request_body();
         if !arguments.force {
             let told = ask(&target).await?;
-            // What is not archived yet will be, before anything else.
+            // No upper limit is shown, because the leader first archives any WAL that is not archived yet.
             if told["earliest"].is_string() {
                 let earliest = time(&told["earliest"]);
                 self.screen

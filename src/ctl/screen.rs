@@ -6,7 +6,7 @@ use crate::printable::on_terminal;
 
 use super::{Failure, interrupt};
 
-/// Where a command prints and asks. Output errors end the command quietly: the reader has gone.
+/// The streams on which a command prints and prompts. An output error ends the command quietly, because it means that the reader has gone.
 pub struct Screen {
     pub out: Box<dyn Write + Send>,
     pub err: Box<dyn Write + Send>,
@@ -18,7 +18,7 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// The screen behind this process's standard output.
+    /// Returns the screen for this process's standard streams.
     #[must_use]
     pub fn process() -> Screen {
         Screen {
@@ -30,17 +30,17 @@ impl Screen {
         }
     }
 
-    /// Prints one line for people.
+    /// Prints one line for users, with control characters escaped.
     pub fn line(&mut self, text: &str) -> Result<(), Failure> {
         self.exact_line(&on_terminal(text))
     }
 
-    /// Prints one line for programs.
+    /// Prints one line unchanged, for programs.
     pub fn exact_line(&mut self, text: &str) -> Result<(), Failure> {
         self.text(&format!("{text}\n"))
     }
 
-    /// Prints as is: what programs read, and what has been made printable with its colours.
+    /// Prints text unchanged. Use it for output that programs read, or that is already escaped and coloured.
     pub fn text(&mut self, text: &str) -> Result<(), Failure> {
         self.out
             .write_all(text.as_bytes())
@@ -53,7 +53,7 @@ impl Screen {
         let _ = writeln!(self.err, "{}", on_terminal(text));
     }
 
-    /// Asks until there is an answer, or the default.
+    /// Prompts until there is an answer. Empty input selects the default, if there is one.
     pub fn ask(&mut self, question: &str, default: Option<&str>) -> Result<String, Failure> {
         let question = on_terminal(question);
         loop {
@@ -92,7 +92,7 @@ impl Screen {
         answer
     }
 
-    /// `[y/N]`.
+    /// Asks a yes-or-no question whose default is no.
     pub fn confirm(&mut self, question: &str) -> Result<bool, Failure> {
         let question = on_terminal(question);
         loop {

@@ -1,6 +1,6 @@
 //! Where ctl's settings come from (spec/ctl.md §1): a file, the daemon's environment, `-d`.
 //!
-//! ctl needs a store and REST settings, and a scope for most commands; what only a member needs is not asked for.
+//! `ctl` needs the store and REST settings, and a scope for most commands. It does not require settings that only a member needs.
 
 use std::path::PathBuf;
 

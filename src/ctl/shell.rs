@@ -1,4 +1,4 @@
-//! `completions` and `man`: what shells and readers want to know of the command line, generated from it.
+//! `completions` and `man`: generate shell completions and manual pages from the definition of the command line.
 
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;

@@ -176,7 +176,7 @@ pub(super) fn boxed(
     out
 }
 
-/// What is in a cell may have several lines; a tab would be of any width.
+/// Escapes a cell's text. Line breaks stay, but tabs are escaped because their width varies.
 fn cell(text: &str) -> String {
     on_terminal(text).replace('\t', "\\t")
 }
@@ -208,7 +208,7 @@ fn push_row(out: &mut String, columns: &[Column], widths: &[usize], row: &[Strin
     }
 }
 
-/// Columns of a terminal that a text takes: wide East Asian characters two, combining marks none.
+/// Returns the width of a text in terminal columns. Wide East Asian characters take two, and combining marks none.
 fn display_width(text: &str) -> usize {
     let width = |c: char| match u32::from(c) {
         0x0300..=0x036f | 0x200b..=0x200f | 0xfe00..=0xfe0f => 0,

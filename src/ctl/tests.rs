@@ -60,7 +60,7 @@ async fn run_in(
     }
 }
 
-/// As [`run_in`], onto paper that can be read while the command runs, or pretending to be a terminal.
+/// Like [`run_in`], but the output can be read while the command runs, and it can pose as a terminal.
 async fn run_on(
     variables: &[(&str, &str)],
     store: &Arc<FixedStore>,
@@ -226,7 +226,7 @@ async fn what_a_terminal_would_obey_is_shown_and_programs_get_it_as_it_is() {
     );
     let ran = run_with(&store, "list -f tsv", "").await;
     assert!(ran.out.contains("work_mem: \u{1b}[2J->"), "{:?}", ran.out);
-    // Complaints and questions have names in them, too.
+    // Error messages and prompts contain names too.
     let ran = run_with(&store, "reload demo a \u{1b}[2J --force", "").await;
     assert!(
         ran.err.contains("\\x1b[2J") && !ran.err.contains('\u{1b}'),
@@ -724,7 +724,7 @@ async fn each_member_explains_itself_and_the_leader_those_out_of_reach() {
     assert_eq!(cell(2, "Told by"), "the store");
 }
 
-/// Each would ask all the others before it answers.
+/// A member that reports on the others would poll all of them before it answers.
 #[tokio::test]
 async fn where_all_members_explain_themselves_nobody_tells_of_others() {
     let noted = Arc::<Mutex<Vec<String>>>::default();
@@ -745,12 +745,12 @@ async fn where_all_members_explain_themselves_nobody_tells_of_others() {
     assert_eq!(*noted.lock().unwrap(), ["GET /explain?only=self"; 3]);
 }
 
-/// Answers every request with what is listed for its method and path, 404 without. Asked who it is, it contradicts nobody.
+/// Starts a server that gives the listed response for each method and path, and 404 otherwise. By default it passes any identity check.
 async fn stub(answers: &'static [(&'static str, u16, &'static str)]) -> String {
     noting_stub(answers, Arc::default()).await
 }
 
-/// Like [`stub`]; notes what it is asked beyond who it is.
+/// Like [`stub`], and records all requests except identity checks.
 async fn noting_stub(
     answers: &'static [(&'static str, u16, &'static str)],
     noted: Arc<Mutex<Vec<String>>>,
@@ -846,7 +846,7 @@ const UNWILLING: &[(&str, u16, &str)] = &[
     ("GET /patroni", 200, "{}"),
 ];
 
-/// What a person types and then answers.
+/// Command lines, each with the user's answers to its prompts.
 const DIALOGUES: &[(&str, &str)] = &[
     ("list -e", ""),
     ("topology", ""),
@@ -897,7 +897,7 @@ const DIALOGUES: &[(&str, &str)] = &[
     ("remove demo", "demo\nYes I am aware\npg-a\n"),
 ];
 
-/// Docker and clouds hand addresses out again: where a member was, another cluster's may answer.
+/// Docker and clouds reuse addresses, so a member of another cluster may answer at a member's address.
 #[tokio::test]
 async fn a_member_of_another_cluster_is_asked_who_it_is_and_told_nothing() {
     const OURS: &[(&str, u16, &str)] =
@@ -931,7 +931,7 @@ async fn a_member_of_another_cluster_is_asked_who_it_is_and_told_nothing() {
     }
 }
 
-/// Times of now and ports of now become words.
+/// Replaces current times and the stub's address with fixed placeholders.
 fn without_now(text: &str, url: &str) -> String {
     let authority = url
         .trim_start_matches("http://")
@@ -965,7 +965,7 @@ fn without_now(text: &str, url: &str) -> String {
     out
 }
 
-/// All dialogues with nodes that answer like this, each with a cluster of its own.
+/// Runs all dialogues, each on a fresh cluster whose nodes give these responses.
 async fn transcript(answers: &'static [(&'static str, u16, &'static str)], strict: bool) -> String {
     let url = stub(answers).await;
     let mut out = String::new();
@@ -1008,7 +1008,7 @@ async fn transcript(answers: &'static [(&'static str, u16, &'static str)], stric
         out.push_str(&written.concat());
         out.push_str(&format!("= {}\n\n", ran.code));
     }
-    // The table is a test of its own.
+    // The table has its own test.
     let begin = out.rfind("+ Cluster: demo").unwrap();
     let rest = &out[begin..];
     let end = rest.find("Please confirm").unwrap();
@@ -1026,7 +1026,7 @@ async fn what_commands_say_when_nodes_refuse() {
     let refused = transcript(UNWILLING, true).await;
     let lenient = transcript(UNWILLING, false).await;
     insta::assert_snapshot!("unwilling", refused);
-    // The texts are the same; only the status tells a script.
+    // The texts are the same. Only the exit status shows a script the difference.
     let statuses = |text: &str| text.matches("\n= 1\n").count();
     assert!(statuses(&refused) >= statuses(&lenient) + 12, "{refused}");
     let unstrict = |text: &str| {
@@ -1055,7 +1055,7 @@ async fn a_variable_makes_the_exit_status_strict() {
     }
 }
 
-/// `pause --wait` or `resume --wait`: pg-a follows, pg-c has gone, pg-b does not follow and writes its document only if it is alive.
+/// Runs `pause --wait` or `resume --wait`. pg-a complies and pg-c has gone. pg-b does not comply, and updates its document only if it is alive.
 async fn wait_for_members(command: &str, is_paused: bool, is_alive: bool) -> (u8, String) {
     let url = stub(WILLING).await;
     let config = format!(r#"{{"loop_wait": 1, "pause": {is_paused}}}"#);
@@ -1165,11 +1165,11 @@ async fn a_member_that_goes_away_while_it_is_rebuilt_is_not_waited_for_without_e
 #[tokio::test]
 async fn options_are_taken_as_patronis_command_line_takes_them() {
     let store = FixedStore::new(plain());
-    // The last one counts, before the command and after it.
+    // The last occurrence of an option wins, both before and after the command.
     let line = "-k -k -d ldap://x -d etcd3://localhost list -f json -f tsv";
     let ran = run_with(&store, line, "").await;
     assert!(ran.out.starts_with("Cluster\tMember\t"), "{}", ran.err);
-    // Those that may be given several times add up.
+    // Options that may be repeated accumulate.
     let line = "edit-config -s ttl=20 -s loop_wait=5 -p work_mem=8MB -p max_connections=50 --force --force";
     let ran = run_with(&store, line, "").await;
     assert_eq!((ran.code, ran.err.as_str()), (0, ""));
@@ -1227,7 +1227,7 @@ async fn shells_and_readers_are_told_of_every_command() {
         (ran.code, ran.err.as_str()),
         (1, "Error: there is no command frobnicate\n")
     );
-    // A shell takes the script as it is.
+    // The script is valid bash syntax.
     let script = run_with(&store, "completions bash", "").await.out;
     let mut bash = std::process::Command::new("bash")
         .arg("-n")

@@ -1,5 +1,5 @@
-//! `upgrade` (new beyond Patroni): the cluster goes on with another major version of PostgreSQL. Its leader does it; this asks, confirms and
-//! waits.
+//! `upgrade` (not in Patroni): upgrades the cluster to another major version of PostgreSQL. The leader does the work, and this command asks for
+//! confirmation, sends the request and waits.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::types::Revision;
 use super::backups::follow;
 use super::{ClusterArgument, Done, Failure, Session, error};
 
-/// The leader has `pg_upgrade` look at the running server before it answers.
+/// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
 const DEADLINE: Duration = Duration::from_secs(660);
 
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ impl Session<'_> {
         };
         let target = self.open_default(&arguments.cluster).await?;
         let view = target.load().await?;
-        // The leader's data get another identifier meanwhile.
+        // Accept any system identifier, because the leader's changes during the upgrade.
         let peers = target.peers(Vec::new())?;
         let cluster = view.cluster;
         let leader = cluster.leader_member();
@@ -110,7 +110,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Nobody can lead with data from before an upgrade while the store has the identifier of the upgraded ones.
+    /// Puts the previous system identifier back in the store. Until then, no member can lead with data from before the upgrade.
     async fn undo_upgrade(&mut self, arguments: &Upgrade) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
         let loaded = target.load().await?;
@@ -142,8 +142,8 @@ impl Session<'_> {
             .retain(|entry| entry.predecessor().is_some());
         history.entries.pop();
         let revision = |at: Option<Revision>| at.map_or(Expect::Absent, Expect::At);
-        // In this order: without the history nobody could tell which identifier it was. What else the leader has written is of data that are
-        // gone: who has how much, and whom commits waited for.
+        // The order matters: the history comes last, because it is the only record of the previous identifier. The status and sync documents are
+        // reset because they describe the lost data: its WAL positions and its synchronous standbys.
         let steps = [
             (
                 Document::Status,

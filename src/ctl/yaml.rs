@@ -1,4 +1,4 @@
-//! Writes YAML the way upstream's tools do: block style, keys sorted, lists not indented below their key, unicode kept.
+//! Writes YAML as Patroni's tools do: block style, sorted keys, lists not indented below their key, and Unicode unescaped.
 
 use serde_json::{Map, Value};
 
@@ -91,7 +91,7 @@ fn block_scalar(value: &Value, indent: usize) -> String {
     }
 }
 
-/// Several lines that quotes can hold as they are: no blanks around the line breaks, nothing unprintable.
+/// Whether the string has several lines and can be single-quoted. That requires no spaces around line breaks, and no other control characters.
 fn folds(string: &str) -> bool {
     string.contains('\n')
         && !string.contains("\n ")
@@ -99,7 +99,7 @@ fn folds(string: &str) -> bool {
         && !string.chars().any(|c| c.is_control() && c != '\n')
 }
 
-/// Quoted, each run of line breaks one longer than it means.
+/// Single-quotes a multi-line string. Each run of line breaks gets one more, because YAML drops one when reading.
 fn folded(string: &str, indent: usize) -> String {
     let mut out = String::from("'");
     let mut after_break = false;
@@ -133,7 +133,7 @@ fn scalar(value: &Value, in_flow: bool) -> String {
     }
 }
 
-/// Plain if that reads back as the same text, else quoted.
+/// Writes a string unquoted if it would be read back as the same string, and quoted otherwise.
 fn text(string: &str, in_flow: bool) -> String {
     if string.chars().any(|c| c.is_control()) {
         let mut out = String::from("\"");
@@ -179,7 +179,7 @@ fn is_plain(string: &str, in_flow: bool) -> bool {
         && !means_something_else(string)
 }
 
-/// Null, booleans, numbers and dates must be quoted to stay texts.
+/// Whether YAML would read the unquoted string as null, a boolean, a number or a date.
 fn means_something_else(string: &str) -> bool {
     let lower = string.to_lowercase();
     if [

@@ -16,7 +16,7 @@ use crate::postgres::files::params::is_controlled;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::PgVersion;
 
-/// Why there is no configuration; the texts are Patroni's.
+/// Why no configuration could be generated. The messages are Patroni's.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GenerateError {
     /// The DSN cannot be read.
@@ -27,14 +27,14 @@ pub(super) enum GenerateError {
     Connection(SqlError),
     #[error("The provided user does not have superuser privilege")]
     NotSuperuser,
-    /// The environment has faults.
+    /// The environment variables are invalid.
     #[error(transparent)]
     Environment(#[from] Faults),
     #[error("Unexpected exception: {0}")]
     Other(String),
 }
 
-/// Settings that belong to the node although the cluster might have them: commands and paths.
+/// Commands and paths. They go into the node's local configuration, although the dynamic one could hold them.
 const LOCAL_SETTINGS: [&str; 8] = [
     "archive_command",
     "restore_command",
@@ -46,7 +46,8 @@ const LOCAL_SETTINGS: [&str; 8] = [
     "config_file",
 ];
 
-/// Connection options that go into the superuser's section: name, variable, default of a parsed DSN, since which server.
+/// The connection options for the superuser's section. Each has its name, its variable, its default if a DSN is given, and the first major
+/// version that supports it.
 const OPTIONS: [(&str, &str, Option<&str>, u32); 10] = [
     ("sslmode", "PGSSLMODE", Some("prefer"), 0),
     ("sslcert", "PGSSLCERT", None, 0),
@@ -69,7 +70,7 @@ struct Login {
     options: BTreeMap<String, String>,
 }
 
-/// What the instance told about itself.
+/// The details read from the running instance.
 #[derive(Debug, Clone)]
 struct Instance {
     version: PgVersion,
@@ -83,7 +84,7 @@ struct Instance {
 /// Makes the configuration. `prompt` asks the user for a password when neither DSN nor environment has one.
 ///
 /// # Errors
-/// See [`GenerateError`]; all of them end with status 1.
+/// Returns a [`GenerateError`] if the DSN or the environment is invalid, or the instance cannot be inspected as a superuser. The exit status is 1.
 pub(super) async fn generate(
     dsn: Option<&str>,
     environment: &dyn Environment,
@@ -122,7 +123,7 @@ fn login(dsn: Option<&str>, variables: &BTreeMap<String, String>) -> Result<Logi
             port: part("port", "PGPORT").unwrap_or_default(),
             dbname: part("dbname", "PGDATABASE"),
         },
-        // Patroni: its own variables were meant to stand behind libpq's, and never did (§10).
+        // Patroni meant its own variables to be a fallback for libpq's, but they never were (§10). Here they are.
         user: part("user", "PGUSER").or_else(|| named("PATRONI_SUPERUSER_USERNAME")),
         password: part("password", "PGPASSWORD")
             .or_else(|| named("PATRONI_SUPERUSER_PASSWORD"))
@@ -230,7 +231,7 @@ async fn settings(
     session: &Session,
     version: PgVersion,
 ) -> Result<BTreeMap<String, String>, SqlError> {
-    // What this session, its role or its database has of its own says nothing about the server; its files do.
+    // Settings of this session, its role or its database do not describe the server, so take those values from the configuration files.
     let files = match version.0 >= 90_500 {
         true => "SELECT name, setting FROM pg_catalog.pg_file_settings WHERE applied",
         false => "SELECT NULL::text AS name, NULL::text AS setting",
@@ -290,7 +291,7 @@ fn is_hba_line(line: &str, version: PgVersion) -> bool {
     }
 }
 
-/// The directory of the running server's program, from the process of postmaster.pid.
+/// Returns the directory of the running server's binary, found through the process ID in postmaster.pid.
 fn bin_dir(data_dir: &Path) -> std::io::Result<Option<PathBuf>> {
     let file = std::fs::read_to_string(data_dir.join("postmaster.pid"))?;
     let pid = file

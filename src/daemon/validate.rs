@@ -1,7 +1,7 @@
-//! `--validate-config`: what the daemon says of a configuration, warnings included, and what it would find outside of itself.
+//! `--validate-config`: reports the errors and warnings that the daemon would give for a configuration, including problems in its surroundings.
 //!
-//! Nothing here has an opinion of its own about a setting: `Config::load` reads it, and the parts that use a file, a certificate or a
-//! program at the daemon's start look at it in the same way. Only the connections are tried for this alone. It changes nothing.
+//! This module has no rules of its own for settings. `Config::load` reads them, and files, certificates and programs are checked by the same
+//! code that uses them when the daemon starts. Only the connection attempts are specific to validation. Nothing is changed.
 
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::Path;
@@ -26,14 +26,14 @@ pub struct Options {
     pub print: bool,
 }
 
-/// What is tried outside of this process.
+/// The checks that reach outside this process.
 pub trait Probes {
     /// Whether a TCP connection to this address succeeds.
     fn connects(&self, address: &HostPort) -> bool;
     /// The version of the programs that would serve the data directory.
     ///
     /// # Errors
-    /// Why they cannot be used.
+    /// Fails if the programs cannot be used, with the reason.
     fn programs(&self, settings: &Settings) -> Result<PgVersion, String>;
 }
 
@@ -82,9 +82,9 @@ fn in_runtime<T>(work: impl Future<Output = T>) -> Result<T, String> {
 /// The outcome of a validation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Validation {
-    /// What keeps the daemon from its work, one line each. Empty = valid.
+    /// The problems that would keep the daemon from working, one line each. The configuration is valid if there are none.
     pub errors: Vec<String>,
-    /// What it takes, and says a word about.
+    /// The problems that the daemon would accept with a warning.
     pub warnings: Vec<String>,
     /// The merged local configuration; for standard output.
     pub document: Option<String>,
@@ -141,7 +141,7 @@ pub fn run(
     }
 }
 
-/// What a start would come upon.
+/// Collects the problems that the daemon would meet at start-up.
 struct Trial<'a> {
     config: &'a Config,
     probes: &'a dyn Probes,
@@ -169,7 +169,7 @@ impl Trial<'_> {
         let opened = in_runtime(async { dcs::open_client(config, &identity).map(drop) });
         let opened = opened.unwrap_or_else(|error| Err(anyhow::Error::msg(error)));
         if matches!(config.dcs, DcsSection::Kubernetes(_)) {
-            // The way to it is found in the pod.
+            // This is only a warning, because the connection details for Kubernetes exist only inside the pod.
             self.warnings
                 .extend(opened.err().map(|error| causes::line(&error)));
         } else {
@@ -191,7 +191,7 @@ impl Trial<'_> {
             Err(error @ DirectoryError::NotADirectory { .. }) => {
                 self.errors.push(format!("postgresql.data_dir: {error}"));
             }
-            // Who validates may be somebody else than who starts.
+            // This is only a warning, because the daemon may run as a different user than the validation.
             Ok(_) | Err(_) => {
                 let writable = obstacle::writable(data_dir);
                 self.warnings
@@ -226,8 +226,8 @@ impl Trial<'_> {
         }
     }
 
-    /// The daemon waits for a store that does not answer. One server of several is enough for it; the other nodes of an embedded store may
-    /// start later.
+    /// Checks that the store is reachable, because otherwise the daemon would wait for it. One server of several is enough. For the embedded
+    /// store none is needed, because its other nodes may start later.
     fn store(&mut self) {
         let (section, servers) = (self.config.dcs.name(), self.config.dcs.servers());
         let is_reached = |server: &String| {
@@ -270,7 +270,7 @@ impl Trial<'_> {
     }
 }
 
-/// The merged configuration as Patroni prints it, and what this program adds where the environment alone configures it.
+/// Renders the merged configuration as Patroni prints it. If it comes from the environment alone, the values that this program computes are added.
 fn document(loaded: &Loaded) -> String {
     let mut document = loaded.config.local.0.clone();
     if loaded.is_from_environment() {
@@ -342,7 +342,7 @@ mod tests {
     use super::*;
     use crate::config::FakeEnvironment;
 
-    /// Ports below 1000 answer; PostgreSQL 17.
+    /// Fake probes, for which ports below 1000 answer and PostgreSQL is version 17.
     struct Fake;
 
     impl Probes for Fake {
@@ -395,7 +395,7 @@ postgresql:
         ] {
             assert_eq!(validated(taken), Validation::default(), "{taken}");
         }
-        // A member that is no node of the embedded store.
+        // This member is not itself a node of the embedded store.
         let client = validated("etcd3:\nraft: {partner_addrs: ['127.0.0.1:1', '127.0.0.1:2000']}");
         assert_eq!(client.errors, Vec::<String>::new());
         assert_eq!(client.warnings, ["raft: 127.0.0.1:2000 is not reachable"]);

@@ -52,7 +52,7 @@ enum Piece {
 }
 
 impl Form {
-    /// The form that settings ask for, and what in them cannot be followed.
+    /// Builds the format from the settings. Also returns a warning for each part of them that is invalid.
     pub(super) fn new(
         format: &LogFormat,
         dateformat: Option<&str>,
@@ -90,7 +90,7 @@ impl Form {
         (form, warnings)
     }
 
-    /// One line, with its end.
+    /// Renders a record as one line, including its newline.
     pub(super) fn render(&self, record: &Record) -> String {
         let mut line = match &self.layout {
             Layout::Plain(pieces) => {
@@ -100,7 +100,7 @@ impl Form {
                         Piece::Text(text) => line.push_str(text),
                         Piece::Field { name, left, width } => {
                             let shown = match self.value(record, name) {
-                                // The one field that others have a part in.
+                                // The message is the only field that can contain text from outside, so it is escaped.
                                 Value::String(text) if name == "message" => {
                                     in_log(text.trim_end()).into_owned()
                                 }
@@ -196,7 +196,7 @@ impl Piece {
     }
 }
 
-/// `%(name)-8s` and `%%`; whatever is neither stands for itself.
+/// Parses a template with `%(name)-8s` and `%%`. Everything else is literal text.
 fn pieces(template: &str) -> Vec<Piece> {
     let mut pieces = Vec::new();
     let mut text = String::new();
@@ -225,7 +225,7 @@ fn pieces(template: &str) -> Vec<Piece> {
     pieces
 }
 
-/// One `%(name)` with flags, width, precision and conversion; and what follows it.
+/// Parses one `%(name)` with its flags, width, precision and conversion. Also returns the rest of the text.
 fn field(text: &str) -> Option<(Piece, &str)> {
     let (name, rest) = text.strip_prefix("%(")?.split_once(')')?;
     let end = rest.find(|c: char| c.is_ascii_alphabetic())?;

@@ -1,5 +1,5 @@
-//! Log lines on their way out: a bounded queue and the thread that empties it. Whoever reads the log may stop reading; the loop
-//! must not wait for it (spec/configuration.md §3.2, `max_queue_size`).
+//! A bounded queue of log lines, and the thread that writes them. The log's reader may stop reading, and the loop must not wait for it
+//! (spec/configuration.md §3.2, `max_queue_size`).
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ impl Sink {
             Sink::Writer(writer) => writer.write_all(line),
         };
         if written.is_err() && matches!(self, Sink::File(_)) {
-            // A full disk, say. Nobody is left to tell when standard error is gone as well.
+            // The disk may be full, so fall back to standard error. If that fails too, there is nowhere left to report it.
             let _ = std::io::stderr().write_all(line);
         }
     }
@@ -43,7 +43,7 @@ enum Entry {
 pub struct Backlog {
     /// Waiting to be written.
     pub queued: usize,
-    /// Dropped because too many waited.
+    /// Dropped because the queue was full.
     pub lost: u64,
 }
 
@@ -72,7 +72,7 @@ impl Queue {
                             waiting.fetch_sub(1, Ordering::Relaxed);
                         }
                         Entry::Sink(new) => sink = new,
-                        // Whoever asked may have given up.
+                        // The caller may have stopped waiting.
                         Entry::Flush(done) => drop(done.send(())),
                     }
                 }
@@ -88,18 +88,18 @@ impl Queue {
         Ok(queue)
     }
 
-    /// Another bound; 0 = none.
+    /// Sets the limit on queued lines. 0 means no limit.
     pub(super) fn limit_to(&self, limit: usize) {
         let limit = if limit == 0 { usize::MAX } else { limit };
         self.limit.store(limit, Ordering::Relaxed);
     }
 
-    /// Lines from now on go there.
+    /// Sends all later lines to this sink.
     pub(super) fn redirect(&self, sink: Sink) {
         let _ = self.sender.send(Entry::Sink(sink));
     }
 
-    /// Takes a line, or drops and counts it. `Some(n)`: n lines were dropped of which nobody has been told, and there is room again.
+    /// Queues a line, or drops and counts it if the queue is full. Once there is room again, returns the number of drops not yet reported.
     pub(super) fn push(&self, line: String) -> Option<u64> {
         if self.is_full() {
             self.lost.fetch_add(1, Ordering::Relaxed);
@@ -112,7 +112,6 @@ impl Queue {
         (lost > told).then_some(lost - told)
     }
 
-    /// As many lines wait as may.
     pub(super) fn is_full(&self) -> bool {
         self.queued.load(Ordering::Relaxed) >= self.limit.load(Ordering::Relaxed)
     }
@@ -124,7 +123,7 @@ impl Queue {
         }
     }
 
-    /// Waits until everything is written, at most so long.
+    /// Waits until all lines are written, for at most `limit`.
     pub(super) fn flush(&self, limit: Duration) {
         let (done, finished) = mpsc::channel();
         if self.sender.send(Entry::Flush(done)).is_ok() {
@@ -139,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes once it may.
+    /// A writer that blocks while the test holds its lock.
     #[derive(Clone, Default)]
     struct Gate(Arc<Mutex<Vec<u8>>>);
 

@@ -1,8 +1,8 @@
-//! Messages that come again and again: a condition that lasts for hours must leave the log readable, and nothing new may be lost in it.
+//! Limits repeated messages. A condition that lasts for hours must leave the log readable, without hiding new messages.
 //!
-//! Messages that differ in nothing but numbers are one matter. Each matter has an allowance that grows back with time; what goes beyond it is
-//! counted instead of written, and the count is told with the next line of that matter, or when it has ended. So is the number of different
-//! warnings from one place in the code. Pure: the time is an argument.
+//! Messages that differ only in numbers form one topic. Each topic has an allowance of lines that refills over time. Messages beyond it are
+//! counted instead of written, and the count is reported with the topic's next line, or when the topic has ended. The warnings from one place in
+//! the code are limited in the same way, however they differ. This module is pure: the time is an argument.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use std::time::Duration;
 use crate::config::LogLevel;
 use crate::types::Moment;
 
-/// A matter that has not come up for so long has ended; the next time it is new.
+/// A topic that has not occurred for this long has ended, and counts as new the next time.
 const QUIET: Duration = Duration::from_secs(300);
 /// How many warnings one place in the code may have, however different they are.
 const OF_ONE_PLACE: Allowance = Allowance {
     most: 30,
     every: Duration::from_secs(120),
 };
-/// How often it is told how many more there were.
+/// How often the number of suppressed warnings from one place is reported.
 const REMINDER: Duration = Duration::from_secs(600);
 
-/// So many lines at once, and one more each time that `every` has passed.
+/// A token bucket: up to `most` lines at once, refilled by one line per `every`.
 #[derive(Debug, Clone, Copy)]
 struct Allowance {
     most: u32,
     every: Duration,
 }
 
-/// How often one matter is written. Changes of state are told more patiently than trouble that goes on.
+/// Returns the allowance of one topic. Changes of state (info) get a larger one than lasting problems (warnings and errors).
 fn allowance(level: LogLevel) -> Allowance {
     let (most, minutes) = match level {
         LogLevel::Debug | LogLevel::Info => (10, 5),
@@ -64,7 +64,7 @@ impl Left {
     }
 }
 
-/// What is written about again and again, or was.
+/// A recent message, together with all that differ from it only in numbers.
 #[derive(Debug)]
 struct Topic {
     left: Left,
@@ -78,7 +78,7 @@ struct Topic {
 #[derive(Debug)]
 struct CallSite {
     left: Left,
-    /// Different messages that were not written, and since when.
+    /// The number of messages on new topics that were suppressed since `since`.
     held: u64,
     since: Moment,
     text: String,
@@ -88,21 +88,21 @@ struct CallSite {
 /// What to do with a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Write it; so many like it were held back since the last one.
+    /// Write the message. The value is how many like it were suppressed since the last one.
     Write(u64),
     /// The line is counted instead of written.
     Hold,
 }
 
-/// One place has no more matters than this: the output of a program may be different in each line.
+/// The limit on topics for one place in the code, because a program's output may differ in every line.
 const MATTERS_MAX: usize = 1000;
 
-/// Everything that has been written lately.
+/// The recently logged messages, by their place in the code.
 #[derive(Debug, Default)]
 pub(super) struct Repeats(BTreeMap<String, CallSite>);
 
 impl Repeats {
-    /// `place`: where in the code the message comes from.
+    /// Decides whether a message is written. `place` identifies where in the code it comes from.
     pub(super) fn weigh(
         &mut self,
         place: &str,
@@ -124,7 +124,7 @@ impl Repeats {
             return Verdict::Write(0);
         };
         let (shape, allowance) = (without_numbers(text), allowance(level));
-        // The output of a program is told line by line, and is no trouble.
+        // The limit per place applies only from warnings up, because a program's output is logged line by line and is not a problem.
         let is_trouble = level >= LogLevel::Warning;
         if let Some(matter) = place.matters.get_mut(&shape) {
             matter.last = now;
@@ -160,7 +160,7 @@ impl Repeats {
         Verdict::Write(0)
     }
 
-    /// What has ended and what is left to tell, at this moment.
+    /// Forgets the topics that have ended, and returns the summary lines that are due.
     pub(super) fn settle(&mut self, now: Moment) -> Vec<(LogLevel, String)> {
         let mut lines = Vec::new();
         self.0.retain(|_, place| {
@@ -188,7 +188,7 @@ impl Repeats {
     }
 }
 
-/// The text with a `#` for each number, position, time and WAL file in it. Names and addresses stay: they tell one thing from another.
+/// Replaces each number, position, time and WAL file name with `#`. Names and addresses stay, because they distinguish topics.
 fn without_numbers(text: &str) -> String {
     let is_part = |c: char| c.is_alphanumeric() || "_./:-+%".contains(c);
     let mut shape = String::with_capacity(text.len());
@@ -224,7 +224,7 @@ mod tests {
         Moment(Duration::from_secs(secs))
     }
 
-    /// The lines of so many hours in which something says this every `every` seconds.
+    /// Returns the lines written during `hours` hours in which `say` is logged every `every` seconds.
     fn hours(
         hours: u64,
         every: u64,

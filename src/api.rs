@@ -112,7 +112,7 @@ pub struct Settings {
     pub http_extra_headers: Vec<(String, String)>,
     /// Added to answers over TLS. These override `http_extra_headers`.
     pub https_extra_headers: Vec<(String, String)>,
-    /// Backlog of the listening socket; at least 1024 is used.
+    /// The backlog of the listening socket. At least 4096 is used.
     pub request_queue_size: u32,
     /// `original`, `productonly` or `minimal`, in any case.
     pub server_tokens: String,

@@ -1,6 +1,6 @@
-//! An error and what caused it, as one line for people.
+//! Formats an error and its causes as one line for users.
 
-/// The error with its causes, each said once: some repeat theirs.
+/// Joins an error with its causes. A cause is skipped if the line already contains it, because some errors include their cause's text.
 #[must_use]
 pub fn line(error: &anyhow::Error) -> String {
     let mut line = String::new();

@@ -30,28 +30,28 @@ pub fn wall() -> WallTime {
     WallTime(chrono::Utc::now().timestamp_millis())
 }
 
-/// The time between two beats.
+/// The time between two beats. Periodic timers are aligned to beats, so that they wake the runtime together.
 pub const BEAT: Duration = Duration::from_millis(1024);
 
 /// When the runtime's timers began to count.
 static BEGAN: OnceLock<Instant> = OnceLock::new();
 
-/// How exactly that has to be known. The timers count in whole milliseconds: a beat that is taken for one earlier falls into the slot
-/// before its own, and wakes the runtime twice.
+/// How precisely `BEGAN` must be known. The timers count in whole milliseconds. A beat that is computed one millisecond early falls into the
+/// previous slot, and wakes the runtime twice.
 const EXACT: Duration = Duration::from_millis(1);
 
-/// Builds the runtime whose timers the beats go by.
+/// Builds the runtime to whose timers the beats are aligned.
 ///
 /// # Errors
-/// Those of the builder.
+/// Fails if the builder fails.
 pub fn runtime(builder: &mut Builder) -> io::Result<Runtime> {
     let (runtime, began) = timed(builder)?;
     let _ = BEGAN.set(began);
     Ok(runtime)
 }
 
-/// A runtime, and when its timers began to count, which tokio does not tell. Building one takes long on a cold start, and the second
-/// attempt does not.
+/// Builds a runtime and measures when its timers began to count, which tokio does not expose. On a cold start the first build is too slow for an
+/// exact measurement, so it is repeated.
 #[expect(clippy::disallowed_methods, reason = "this is the clock")]
 fn timed(builder: &mut Builder) -> io::Result<(Runtime, Instant)> {
     let mut attempts = 1..5;
@@ -65,10 +65,10 @@ fn timed(builder: &mut Builder) -> io::Result<(Runtime, Instant)> {
     }
 }
 
-/// The next beat after a pause: half of the pause later at most, or 64 ms. For what is done again and again, and not at an exact time.
+/// Returns the first beat after `pause`. It is later by at most half of the pause, or by 64 ms. Use it for periodic work that needs no exact time.
 ///
-/// An idle node does hardly anything but wake up. What waits for a beat wakes it together with the rest, and only once: tokio keeps timers in
-/// slots of 64 ms, 4096 ms and so on, and one inside a slot wakes the runtime at the slot's beginning, too.
+/// An idle node does little but wake up. Timers that wait for a beat wake it together, and only once. tokio keeps timers in slots of 64 ms, 4096
+/// ms and so on, and a timer inside a slot also wakes the runtime at the slot's beginning.
 #[must_use]
 pub fn beat(pause: Duration) -> tokio::time::Instant {
     let mut every = BEAT;
@@ -78,7 +78,7 @@ pub fn beat(pause: Duration) -> tokio::time::Instant {
     next(every, pause)
 }
 
-/// Every beat, from the next one on; those that are missed are left out.
+/// Returns an interval that ticks on every beat from the next one on. Missed beats are skipped.
 #[must_use]
 pub fn beats() -> tokio::time::Interval {
     beats_every(BEAT)
@@ -106,7 +106,7 @@ fn next_after(
     let earliest = (now.into_std() + pause).saturating_duration_since(began);
     let count = earliest.as_micros().div_ceil(every.as_micros());
     let count = u32::try_from(count).unwrap_or(u32::MAX);
-    // The timers count in whole milliseconds, upwards, from `BEGAN` give or take half of one.
+    // The timers round up to whole milliseconds, counted from `BEGAN` give or take half a millisecond.
     let at = began + every * count - Duration::from_micros(500);
     tokio::time::Instant::from_std(at).max(now)
 }
@@ -125,11 +125,11 @@ mod tests {
             for _ in 0..BEATS {
                 let now = tokio::time::Instant::now();
                 let every = Duration::from_millis(64);
-                // Further away than a slot, or it is in its own from the beginning.
+                // The timer must be more than a slot away, or it would be in its final slot from the start.
                 let at = next_after(began, now, every, every * 2);
                 tokio::time::sleep_until(at).await;
             }
-            // Setting a timer wakes it, too.
+            // Setting a timer wakes the runtime too.
             assert!(parked() - before <= 2 * BEATS, "{}", parked() - before);
         });
     }

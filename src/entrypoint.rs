@@ -1,7 +1,8 @@
-//! What `docker-entrypoint.sh` does with its words, as the image `postgres` understands them: those of the server start a member with these
-//! settings, any others are a command of their own.
+//! Interprets the arguments of `docker-entrypoint.sh` as the image `postgres` does. Server options start a member with those settings, and
+//! anything else is run as a command.
 //!
-//! Pure: [`read`] says what to run, `main` runs it. The settings become variables, so that they are read and checked like all others.
+//! This module is pure: [`read`] decides what to run, and `main` runs it. The settings become environment variables, so that they are read and
+//! checked like all others.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,15 +16,15 @@ use crate::config::{Fault, SERVER_OPTIONS, TEST_CLUSTER_MEMBERS, env};
 /// What to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
-    /// A member, with these variables besides those that are there.
+    /// A member, with these variables added to the environment.
     Member(Vec<(String, String)>),
-    /// A test cluster, whose members get these variables besides those that are there.
+    /// A test cluster, whose members get these variables added to their environment.
     TestCluster(Vec<(String, String)>),
     /// A command that runs in place of the entry point.
     Command(Vec<OsString>),
 }
 
-/// Words after which the server answers and ends.
+/// Options with which `postgres` does one task and exits, instead of starting a server.
 const QUESTIONS: [&str; 9] = [
     "-?",
     "--help",
@@ -36,7 +37,7 @@ const QUESTIONS: [&str; 9] = [
     "--check",
 ];
 
-/// Where a setting of a member that is no parameter has its place.
+/// Server settings that map to a variable of their own instead of a PostgreSQL parameter.
 const PLACES: [(&str, &str); 2] = [
     ("config_file", "PATRONI_POSTGRESQL_CUSTOM_CONF"),
     ("data_directory", "PATRONI_POSTGRESQL_DATA_DIR"),
@@ -44,10 +45,10 @@ const PLACES: [(&str, &str); 2] = [
 const LISTEN: &str = "PATRONI_POSTGRESQL_LISTEN";
 const LOCAL: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
 
-/// Reads the words; `variables`: the environment, which they are laid over.
+/// Interprets the arguments. `variables` is the environment, which the arguments override.
 ///
 /// # Errors
-/// An option that a member cannot take.
+/// Fails if an option is malformed or is not one that a member can take.
 pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<Entry, Fault> {
     let text = |word: &OsString| word.to_string_lossy().into_owned();
     let first = words.first().map(text).unwrap_or_default();
@@ -135,7 +136,7 @@ fn settings(words: &[String]) -> Result<Vec<(String, String)>, Fault> {
     Ok(found)
 }
 
-/// What must agree in a cluster goes to its first configuration, the rest to this member.
+/// Converts settings to variables. Those that must be equal across the cluster go into its initial configuration, and the rest apply to this member.
 fn as_variables(
     settings: Vec<(String, String)>,
     variables: &BTreeMap<String, String>,
@@ -176,7 +177,7 @@ fn as_variables(
     }
     if !local.is_empty() {
         let given = variables.get(LOCAL).map_or("", String::as_str);
-        // What cannot be read is a fault of its own as soon as the member reads it.
+        // An existing value that is not a valid map is replaced, without an error.
         let mut merged = match env::dict(given) {
             Ok(Value::Object(merged)) => merged,
             _ => Map::new(),

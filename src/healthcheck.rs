@@ -1,4 +1,4 @@
-//! `howdah healthcheck`: one GET to the local REST API, and with `--watch` what the image's HEALTHCHECK does. No runtime, no store, no PostgreSQL.
+//! `howdah healthcheck`: one GET to the local REST API, or with `--watch` the image's HEALTHCHECK. It uses no async runtime, store or PostgreSQL.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,10 +14,10 @@ use crate::peers::{ClientSettings, tls};
 /// Time for connecting, and for each read and write.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
 
-/// GETs `/<endpoint>` (`liveness` unless there is a reason) from the listener of these settings.
+/// Sends `GET /<endpoint>`, usually `liveness`, to the listener of these settings.
 ///
 /// # Errors
-/// Why the node does not count as healthy, for people; exit with 1.
+/// Fails if the node does not count as healthy, with the reason for the user. The caller exits with 1.
 pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
     let (host, port) = local_address(&settings.listen)
         .ok_or_else(|| format!("{:?} is not host:port (restapi.listen)", settings.listen))?;
@@ -37,14 +37,14 @@ pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
     Err(failure)
 }
 
-/// How [`watch`] looks.
+/// The timing of [`watch`].
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// For how long at most.
+    /// The longest time that one check runs.
     pub limit: Duration,
-    /// Between two looks at a member that has not been ready yet.
+    /// The interval between polls of a member that has not been ready yet.
     pub before: Duration,
-    /// Between two looks at one that has.
+    /// The interval between polls once the member has been ready.
     pub after: Duration,
 }
 
@@ -58,25 +58,26 @@ impl Default for Pace {
     }
 }
 
-/// What a check leaves for the next one.
+/// The states that a check leaves in its note file for the next one.
 const WELL: &str = "ready once";
 const LOOKING: &str = "looking";
 
-/// One check of a container. It ends as soon as the member has once been ready, and only then is the container healthy. From then on it is while
-/// the agent lives; a check goes on looking for as long as all is well, because starting a program costs a hundred times what a question does.
+/// Runs one health check of a container. The container becomes healthy when the member is first ready, and that check ends at once. After that
+/// it is healthy as long as the agent is alive. Those later checks keep polling while all is well, because starting a program costs a hundred
+/// times as much as a request.
 ///
-/// `ask` puts the question of that name; `note` is a file that lives as long as the container runs. A check that finds there that the one before it
-/// was cut off has less time than it thought, and answers at once.
+/// `ask` queries the endpoint of that name. `note` is a file that lasts as long as the container runs. If it shows that the previous check was
+/// cut off, the time limit is shorter than assumed, and this check answers at once.
 ///
 /// # Errors
-/// Why the container does not count as healthy.
+/// Fails if the container does not count as healthy, with the reason.
 pub fn watch(
     ask: impl Fn(&str) -> Result<(), String>,
     note: &Path,
     pace: Pace,
 ) -> Result<(), String> {
     let end = clock::now() + pace.limit;
-    // A file that cannot be written costs the memory, not the answer.
+    // If the file cannot be written, only the state for the next check is lost, not this result.
     let leave = |text: &str| drop(fs::write(note, text));
     let found = fs::read_to_string(note).unwrap_or_default();
     if found.is_empty() {
@@ -216,7 +217,7 @@ mod tests {
         assert!(run(&settings, "liveness").is_err());
     }
 
-    /// Answers of a member, in order; the last one stays.
+    /// Mocks a member that gives these answers in order, and then repeats the last one.
     fn member(answers: &[bool]) -> (Cell<usize>, impl Fn(&Cell<usize>) -> Result<(), String>) {
         let answers = answers.to_vec();
         let ask = move |asked: &Cell<usize>| {
@@ -247,12 +248,12 @@ mod tests {
         };
         assert!(!check(&[false], "readiness").0);
         assert_eq!(check(&[false, false, true], "readiness"), (true, 3));
-        // It goes on looking, and tells what it sees.
+        // Once the member has been ready, a check keeps polling and reports what it sees.
         let (well, asked) = check(&[true], "liveness");
         assert!(well && asked > 1);
         assert_eq!(check(&[true, false], "liveness"), (false, 2));
         assert_eq!(check(&[false], "liveness"), (false, 1));
-        // Whoever cut the last one off gets an answer in time.
+        // After a check was cut off, the next one answers at once.
         fs::write(&note, LOOKING).unwrap();
         assert_eq!(check(&[true], "liveness"), (true, 1));
     }

@@ -1,5 +1,5 @@
-//! The helper programs that configurations name (spec/packaging.md §2), under Patroni's names for them: a callback that tags EC2
-//! instances, and two ways to create a replica from a backup. None of them knows the cluster; each does one thing and ends.
+//! The helper programs that configurations refer to, under Patroni's names (spec/packaging.md §2): a callback that tags EC2 instances, and two
+//! ways to create a replica from a backup. None of them knows the cluster. Each does one thing and exits.
 
 mod aws;
 mod barman;
@@ -23,7 +23,7 @@ pub enum Helper {
 }
 
 impl Helper {
-    /// By the name of the link (`patroni_aws`) or of the subcommand (`aws`).
+    /// Finds a helper by the name of its link (`patroni_aws`) or its subcommand (`aws`).
     #[must_use]
     pub fn named(name: &str) -> Option<Helper> {
         match name.strip_prefix("patroni_").unwrap_or(name) {
@@ -35,14 +35,14 @@ impl Helper {
     }
 }
 
-/// Where a helper says what it does, a line each.
+/// Receives a helper's messages, one line per call.
 type Say<'a> = dyn FnMut(&str) + Send + 'a;
 
-/// Runs a helper; `arguments` without the program's name. Returns the exit status.
+/// Runs a helper and returns the exit status. `arguments` excludes the program's name.
 pub fn main(helper: Helper, arguments: &[String], environment: &dyn Environment) -> u8 {
     let variables = environment.variables();
     let mut say = |line: &str| {
-        // Nobody is left to tell when standard error is gone.
+        // If standard error is closed, there is nowhere to report that.
         let _ = writeln!(std::io::stderr(), "{}", printable::on_terminal(line));
     };
     if helper == Helper::WaleRestore {
@@ -64,7 +64,7 @@ pub fn main(helper: Helper, arguments: &[String], environment: &dyn Environment)
     }
 }
 
-/// A command line of options with a value, flags, and words that are neither.
+/// A parsed command line: options with a value, flags, and positional arguments.
 #[derive(Debug, Default, PartialEq)]
 struct Parsed {
     options: BTreeMap<String, String>,
@@ -72,8 +72,8 @@ struct Parsed {
 }
 
 impl Parsed {
-    /// `--name value` and `--name=value`; `_` and `-` in names are the same. Options that are not `known` are left out: Patroni appends
-    /// its own, which not every helper wants. `flags` take no value.
+    /// Parses `--name value` and `--name=value`, treating `_` and `-` in names alike. `flags` take no value. Options that are not `known` are
+    /// ignored, because Patroni appends its own, which not every helper needs.
     fn new(arguments: &[String], known: &[&str], flags: &[&str]) -> Result<Parsed, String> {
         let mut parsed = Parsed::default();
         let mut arguments = arguments.iter();

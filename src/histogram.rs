@@ -24,7 +24,7 @@ impl Histogram {
         self.sum = self.sum.saturating_add(took);
     }
 
-    /// Each bound in seconds with the number of durations up to it; without the last bucket.
+    /// Returns each bound in seconds with the number of durations up to it. The last, unbounded bucket is left out.
     pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let mut total = 0;
         BOUNDS_MS

@@ -1,6 +1,6 @@
 //! JSON on one line as Patroni prints it: `", "` between items, `": "` after keys, ASCII only. Scripts grep it that way.
 //!
-//! Documents in the store are compact instead; they are `cluster::wire`'s business.
+//! Documents in the store are compact instead, and `cluster::wire` writes them.
 
 use std::io;
 

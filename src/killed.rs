@@ -1,17 +1,19 @@
-//! Processes that have been killed and have not ended yet, because a disk does not answer them.
+//! Detects processes that have been killed but have not ended yet, because they are waiting for a hanging disk.
 //!
-//! SIGKILL cannot be caught, blocked or ignored (signal(7)). While a process waits uninterruptibly in a system call it does not act on it; but
-//! the kernel looks for signals before it lets a process return to its own code (`exit_to_user_mode_loop` calls `arch_do_signal_or_restart`,
-//! and `get_signal` ends the process there), so not one instruction of the program runs after that call, whenever the disk answers. Nor is
-//! there a new child: `copy_process` gives up while a fatal signal is pending. A server of which every process has SIGKILL pending therefore
-//! tells no client anything any more. Its last write may still reach the disk, so nothing may start on its files before it has ended.
+//! SIGKILL cannot be caught, blocked or ignored (signal(7)). A process that waits uninterruptibly in a system call does not act on it. But the
+//! kernel checks for signals before a process returns to its own code: `exit_to_user_mode_loop` calls `arch_do_signal_or_restart`, and
+//! `get_signal` ends the process there. So no instruction of the program runs after that call, whenever the disk answers. The process cannot
+//! create a child either, because `copy_process` fails while a fatal signal is pending.
+//!
+//! A server whose processes all have SIGKILL pending therefore sends nothing more to any client. Its last write may still reach the disk, so
+//! nothing may start on its files before it has ended.
 
 use std::fs;
 
 /// SIGKILL among the pending signals, as `/proc` shows them: bit n - 1 for signal n.
 const KILL: u64 = 1 << 8;
 
-/// Whether this process has SIGKILL pending (proc_pid_status(5)); `false` also when there is none.
+/// Whether this process has SIGKILL pending (proc_pid_status(5)). Also returns `false` if there is no such process.
 #[must_use]
 pub fn is_pending(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| shows_it(&status))
@@ -19,7 +21,7 @@ pub fn is_pending(pid: i32) -> bool {
 
 fn shows_it(status: &str) -> bool {
     let signals = |line: &str| {
-        // Of the thread, and of the whole process.
+        // `SigPnd` has the thread's pending signals, and `ShdPnd` those of the whole process.
         let (name, signals) = line.split_once(':')?;
         let pending = matches!(name, "SigPnd" | "ShdPnd");
         pending.then(|| u64::from_str_radix(signals.trim(), 16).ok())?

@@ -34,7 +34,7 @@ pub const QUIT_LEAD: Duration = Duration::from_millis(500);
 /// How long before its deadline init sends SIGKILL to everything that is left.
 pub const KILL_LEAD: Duration = Duration::from_millis(200);
 
-/// How long before the members may replace a silent leader its init freezes PostgreSQL. An overloaded container has run 2.6 s late.
+/// The leader's init freezes PostgreSQL this long before the members may replace a silent leader. An overloaded container was seen to run 2.6 s late.
 pub const FREEZE_LEAD: Duration = Duration::from_secs(3);
 /// The smallest `silence_failover_timeout`.
 pub const SHORTEST_MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,14 +63,14 @@ pub fn renewal_interval(ttl: Duration, loop_wait: Duration) -> Duration {
     loop_wait.min(ttl / 3)
 }
 
-/// The age from which a turn renews the lease. Every event causes a turn, and a renewal in each would be a new event for all members.
+/// The age from which a turn renews the lease. Every event causes a turn, and renewing in each turn would cause a new event for all members.
 #[must_use]
 pub fn earliest_renewal(ttl: Duration, loop_wait: Duration) -> Duration {
     renewal_interval(ttl, loop_wait) / 2
 }
 
-/// How long a lease counts from when it was requested. `kept` says that the store keeps the key for the whole `ttl`, whatever happens to
-/// this member and to the server it talks to.
+/// How long a lease is valid, counted from when it was requested. `kept` means that the store keeps the key for the whole `ttl`, whatever
+/// happens to this member and to the server it talks to.
 ///
 /// A store that may end a lease earlier is relied on for as long as Patroni relies on any store: one interval and `retry_timeout` after the
 /// last renewal (spec/ha.md §5.13). Then the stop begins.

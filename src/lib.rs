@@ -1,6 +1,6 @@
-//! Howdah: PostgreSQL high availability as one binary that is a container's PID 1. Modules in reading order; ARCHITECTURE.md is the map.
+//! Howdah: PostgreSQL high availability as one binary that is a container's PID 1. The modules are in reading order, and ARCHITECTURE.md is the map.
 //!
-//! Without the feature `node` only what decides is left. It needs no runtime, no network and no PostgreSQL, and the simulator nothing else.
+//! Without the feature `node`, only the decision logic is built. It needs no runtime, network or PostgreSQL, and it is all that the simulator needs.
 
 #![cfg_attr(
     not(feature = "all-stores"),
@@ -12,8 +12,8 @@
     )
 )]
 
-/// Threads for calls that return in their own time; each is made when it is needed. The C library looks names up on them, and a name server that says
-/// nothing holds one for up to 20 s. Several lookups a second of a lost member's name must leave room for disks and for other names.
+/// The limit on threads for blocking calls, which are created on demand. The C library resolves names on them, and a silent name server blocks
+/// one for up to 20 s. Several lookups a second of a lost member's name must leave threads for disk access and for other names.
 #[cfg(feature = "node")]
 pub const BLOCKING_THREADS: usize = 512;
 

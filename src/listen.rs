@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
-/// Binds `host:port`; empty host or `*` = all addresses, dual-stack if the kernel can.
+/// Binds `host:port`. An empty host or `*` means all addresses, dual-stack if the kernel supports it.
 pub(crate) fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {
     let (host, port) = listen
         .rsplit_once(':')
@@ -33,7 +33,7 @@ pub(crate) fn bind(listen: &str, queue: u32) -> anyhow::Result<TcpListener> {
     Err(failure)
 }
 
-/// Accepted sockets inherit the keep-alive settings from the listening one.
+/// Binds one address and listens on it. Accepted sockets inherit its keep-alive settings.
 pub(crate) fn bind_one(address: SocketAddr, queue: u32) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() {
         AddressFamily::INET
@@ -55,7 +55,7 @@ pub(crate) fn bind_one(address: SocketAddr, queue: u32) -> io::Result<TcpListene
     sockopt::set_tcp_keepcnt(&socket, 3)?;
     sockopt::set_tcp_user_timeout(&socket, 10_000)?;
     net::bind(&socket, &address)?;
-    // Upstream's default queue of 5 drops bursts of health checks, which then wait a second for the retransmission.
+    // Patroni's default backlog of 5 drops bursts of health checks, which then wait a second for the retransmission.
     let queue = i32::try_from(queue).unwrap_or(i32::MAX).max(4096);
     net::listen(&socket, queue)?;
     Ok(TcpListener::from(socket))

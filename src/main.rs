@@ -1,11 +1,12 @@
 //! Picks the program by subcommand or by the name it was called with, and turns results into exit statuses.
 //!
-//! `howdah [CONFIG]`, `patroni [CONFIG]`: the daemon. As PID 1, and everywhere in the image, it is init first, and the agent is its child.
-//! `docker-entrypoint.sh …`: what the image `postgres` takes there (`entrypoint`).
-//! `howdah ctl …`, `patronictl …`: the command line. `howdah raft-controller`, `patroni_raft_controller`: a witness.
-//! `howdah router`: routes connections on a machine without a member.
-//! `howdah cluster`: a whole cluster on one machine, for tests.
-//! `howdah aws`, `patroni_aws` and their like: the programs of `helpers`.
+//! - `howdah [CONFIG]`, `patroni [CONFIG]`: the daemon. As PID 1, and always in the image, it runs as init, with the agent as its child.
+//! - `docker-entrypoint.sh …`: takes the same arguments as the entry point of the image `postgres` (`entrypoint`).
+//! - `howdah ctl …`, `patronictl …`: the command line.
+//! - `howdah raft-controller`, `patroni_raft_controller`: a witness.
+//! - `howdah router`: routes connections on a machine without a member.
+//! - `howdah cluster`: a whole cluster on one machine, for tests.
+//! - `howdah aws`, `patroni_aws` and similar: the programs of `helpers`.
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, Write as _};
@@ -40,7 +41,7 @@ enum Program {
     Entrypoint(Vec<OsString>),
 }
 
-/// By the name of the link it was called through, else by the first argument.
+/// Picks the program by the name of the link it was called through, or else by the first argument.
 fn program(mut arguments: impl Iterator<Item = OsString>) -> Program {
     let called = arguments.next().unwrap_or_default();
     let name = Path::new(&called)
@@ -120,7 +121,7 @@ fn main() -> ExitCode {
 }
 
 fn complain(text: &str) {
-    // Nobody is left to tell when standard error is gone.
+    // If standard error is closed, there is nowhere to report that.
     let _ = writeln!(std::io::stderr(), "{}", printable::on_terminal(text));
 }
 
@@ -133,13 +134,14 @@ fn answer(question: Question) -> ExitCode {
     ))
 }
 
-/// As PID 1, in the image, or where the guard or a router is asked for, init comes first and runs this again as its child.
+/// Runs the daemon. As PID 1, in the image, or if the guard or a router is configured, this process becomes init and runs the agent as its child.
 fn run_daemon(given: &[OsString], config: Option<&Path>) -> ExitCode {
-    // Otherwise nothing is read or touched before init stands.
+    // Except for root's check below, nothing is read or changed before init is running.
     let guarded = init::is_guarded();
     let mut container = container();
     if !guarded && (std::process::id() == 1 || container.is_some()) {
-        // Root hands the volume over: the one that the configuration names, and not for a node that is not going to start.
+        // Root changes the owner of the volume. Load the configuration first, to find the right volume and to leave it alone if the node cannot
+        // start.
         if rustix::process::geteuid().is_root() {
             let loaded = match Config::load(config, &ProcessEnvironment) {
                 Ok(loaded) => loaded,
@@ -155,7 +157,7 @@ fn run_daemon(given: &[OsString], config: Option<&Path>) -> ExitCode {
         Ok(loaded) => loaded,
         Err(faults) => return refuse(&faults),
     };
-    // A router runs beside the agent, which only init can see to.
+    // Only init can run a router beside the agent.
     if !guarded
         && (loaded.config.guard == GuardMode::On || router::fingerprint(&loaded.config).is_some())
     {
@@ -169,7 +171,7 @@ fn refuse(faults: &Faults) -> ExitCode {
     ExitCode::from(EXIT_BAD_CONFIGURATION)
 }
 
-/// Becomes what the container was started for.
+/// Replaces this process with the program that the container was started for.
 fn enter(words: &[OsString]) -> ExitCode {
     let mut command = match entrypoint::read(words, &ProcessEnvironment.variables()) {
         Ok(Entry::Member(variables)) => {
@@ -192,14 +194,14 @@ fn enter(words: &[OsString]) -> ExitCode {
     let error = command.exec();
     let program = command.get_program().to_string_lossy();
     complain(&format!("cannot run {program}: {error}"));
-    // As a shell has it.
+    // These are the exit statuses that a shell uses.
     ExitCode::from(match error.kind() {
         ErrorKind::NotFound => 127,
         _ => 126,
     })
 }
 
-/// Puts init before the agent.
+/// Becomes init, which starts the agent as its child.
 fn supervise(given: &[OsString], container: Option<init::Container>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,
@@ -218,8 +220,8 @@ fn supervise(given: &[OsString], container: Option<init::Container>) -> ExitCode
     })
 }
 
-/// The image's layout, where this runs in one: it says so by environment, since PID 1 may be another program (`docker run --init`, a
-/// pod with one process namespace). An image of somebody else's that names the data directory is taken for one if this is its PID 1.
+/// Returns the image's layout if this runs in the image. A variable marks the image, since PID 1 may be another program (`docker run --init`, or
+/// a pod with a shared process namespace). A third-party image counts too, if it sets the data directory and this process is its PID 1.
 fn container() -> Option<init::Container> {
     let mut variables = ProcessEnvironment.variables();
     let named = variables
@@ -280,7 +282,7 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     builder
         .enable_all()
         .max_blocking_threads(howdah::BLOCKING_THREADS)
-        // Longer than a turn with the default settings: no thread is started in each.
+        // This is longer than the default time between turns, so that each turn does not start a new thread.
         .thread_keep_alive(Duration::from_secs(15));
     let runtime = match howdah::clock::runtime(&mut builder) {
         Ok(runtime) => runtime,
@@ -312,7 +314,7 @@ fn command_line(arguments: Vec<OsString>) -> ExitCode {
     if let Err(error) = ctl::watch_for_interrupts() {
         complain(&format!("cannot catch Ctrl-C: {error}"));
     }
-    // Without a log the command is as good.
+    // The command also works if the log cannot be installed.
     let _log = telemetry::install(&ctl::log_settings(&ProcessEnvironment));
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -340,7 +342,7 @@ fn command_line(arguments: Vec<OsString>) -> ExitCode {
     ExitCode::from(status)
 }
 
-/// A program of ours beside this process, and the configuration file that it was started with.
+/// A member or router that runs beside this process, and the configuration file that it was started with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Beside {
     Member(Option<PathBuf>),
@@ -348,7 +350,7 @@ enum Beside {
 }
 
 impl Beside {
-    /// By its command line; `None`: another program.
+    /// Recognises a member or router by its command line. Returns `None` for any other program.
     fn read(words: Vec<OsString>) -> Option<Beside> {
         let called = Path::new(words.first()?).file_name()?;
         if called != "howdah" && called != "patroni" {
@@ -356,7 +358,7 @@ impl Beside {
         }
         let (request, kind): (_, fn(_) -> _) = match program(words.into_iter()) {
             Program::Daemon(name, arguments) => (daemon::parse(name, &arguments), Beside::Member),
-            // The one that init has started belongs to a member.
+            // A router that init has started belongs to a member.
             Program::Router(arguments)
                 if arguments.first().is_none_or(|it| it != init::BESIDE_AGENT) =>
             {
@@ -370,7 +372,8 @@ impl Beside {
         }
     }
 
-    /// What this container or machine was started for: the image's check knows only the environment, and a file may say where to ask.
+    /// Finds the member or router that runs in this container or on this machine. The image's health check has only the environment, but the
+    /// address to ask may be in that program's configuration file.
     fn find() -> Option<Beside> {
         use std::os::unix::ffi::OsStringExt as _;
         let processes = std::fs::read_dir("/proc").ok()?;
@@ -379,7 +382,7 @@ impl Beside {
             let words = std::fs::read(process.join("cmdline")).ok()?;
             let words = words.strip_suffix(b"\0")?.split(|byte| *byte == 0);
             let words = words.map(|word| OsString::from_vec(word.to_vec()));
-            // Another user's directory is not told; a file's full path needs none.
+            // The working directory of another user's process cannot be read, but an absolute path does not need it.
             let place = std::fs::read_link(process.join("cwd")).unwrap_or_default();
             let whole = |file: PathBuf| place.join(file);
             Some(match Beside::read(words.collect())? {
@@ -394,8 +397,8 @@ impl Beside {
     }
 }
 
-/// `howdah healthcheck [ENDPOINT | --watch]`: asks the local REST API, by default whether this node is alive and well; a witness is asked at the
-/// embedded store's port, and a router beside no member at that of its page.
+/// `howdah healthcheck [ENDPOINT | --watch]`: queries the local REST API, by default for liveness. A witness is checked at the embedded store's
+/// port, and a router without a member at the port of its page.
 fn health_check(arguments: &[OsString]) -> ExitCode {
     let beside = Beside::find();
     let (is_router, file) = match &beside {
@@ -404,7 +407,7 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
         None => (false, None),
     };
     let load = |file: Option<&Path>| Config::load_for(Purpose::Client, file, &ProcessEnvironment);
-    // The daemon goes on with its old configuration where the file has become unusable.
+    // Fall back to the environment if the file has become invalid, because the daemon then keeps running with its old configuration.
     let loaded = load(file).or_else(|faults| load(None).map_err(|_| faults));
     let loaded = match loaded {
         Ok(loaded) => loaded,
@@ -421,7 +424,7 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
     } else {
         howdah::api::Settings::from_config(&loaded.config)
     };
-    // A witness has no REST API; the image's check must not call it ill for that.
+    // A witness has no REST API, and must not fail the image's health check for that reason.
     let ask = |endpoint: &str| {
         healthcheck::run(&settings, endpoint).or_else(|silent| {
             howdah::witness::check(&loaded.config).map_err(|error| format!("{silent}; {error}"))
@@ -463,7 +466,7 @@ fn route(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// PgBouncer, which is to end with the router that starts it.
+/// Replaces this process with PgBouncer, set up to end together with the router that started it.
 fn become_pooler(parent: &str, words: &[OsString]) -> ExitCode {
     let started = howdah::pooler::leash(parent).and_then(|()| {
         let (program, arguments) = words.split_first().context("no program is named")?;
@@ -529,7 +532,7 @@ mod tests {
         assert_eq!(called(&["howdah", "router"]), Program::Router(Vec::new()));
     }
 
-    /// Whom the health check asks, and which file says where.
+    /// This decides which program the health check asks, and which file has its address.
     #[test]
     fn a_program_of_ours_is_known_by_its_command_line() {
         let file = || Some(PathBuf::from("/etc/patroni.yml"));

@@ -1,5 +1,5 @@
-//! What keeps a node from starting and may go away by itself: a port that another process still has, a volume that is not writable
-//! yet. The node says so once and tries again, so that nobody has to start it anew.
+//! Waits at start-up for problems that may go away by themselves, such as a port that another process still holds or a volume that is not
+//! writable yet. The node logs the problem once and retries, so that it does not have to be restarted.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,10 +14,10 @@ use crate::causes;
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Makes attempts until one succeeds, or fails for good. Each new cause is a line in the log.
+/// Retries until an attempt succeeds or fails permanently. Each new cause is logged once.
 ///
 /// # Errors
-/// What no waiting helps against.
+/// Returns the first error that waiting cannot fix.
 pub async fn outlast<T, F>(mut attempt: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
@@ -51,16 +51,16 @@ fn may_pass(error: &anyhow::Error) -> bool {
                 | ErrorKind::PermissionDenied
                 | ErrorKind::ReadOnlyFilesystem
                 | ErrorKind::StorageFull
-                // Another process has it locked.
+                // Another process holds a lock on the file.
                 | ErrorKind::WouldBlock
         )
     })
 }
 
-/// Whether this process could write in a directory, or make it.
+/// Checks that this process could write in a directory, or create it.
 ///
 /// # Errors
-/// What to do about this directory; never about another one, which may be the whole system's.
+/// Fails if it could not. The message suggests a change of owner only for this directory, never for an ancestor, which may be a system directory.
 pub fn writable(dir: &Path) -> anyhow::Result<()> {
     let Some((place, found)) = dir
         .ancestors()
@@ -78,7 +78,7 @@ pub fn writable(dir: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// `place`: the nearest directory that exists; `owner`: whose it is.
+/// Returns advice for an unwritable `dir`. `place` is its nearest existing ancestor or `dir` itself, and `owner` is the owner of `place`.
 fn remedy(dir: &Path, place: &Path, owner: u32, me: u32, why: ErrorKind) -> String {
     let (shown, nearest) = (dir.display(), place.display());
     if why != ErrorKind::PermissionDenied {
@@ -139,7 +139,7 @@ mod tests {
     fn a_directory_is_writable_where_its_nearest_ancestor_is() {
         let dir = tempfile::tempdir().unwrap();
         assert!(writable(&dir.path().join("not/there")).is_ok());
-        // Also for root.
+        // This path is not writable even for root.
         let error = format!(
             "{:#}",
             writable(Path::new("/proc/sys/nothing")).unwrap_err()

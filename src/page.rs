@@ -1,4 +1,4 @@
-//! The page that shows the cluster to people: one file without anything else to fetch. What it shows comes from whoever serves it, as
+//! The web page that shows the cluster. It is a single file with no external resources. Its data comes from the server that serves it, as
 //! server-sent events at the same path.
 
 use std::sync::LazyLock;
@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 const PAGE: &str = include_str!("page.html");
 
-/// What the page may do: run the one script that is in it, and talk to the node it came from.
+/// The content security policy. The page may only run its own script and connect to the node it came from.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let script = PAGE
         .split_once("<script>")
@@ -24,13 +24,13 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The caller is a browser that wants a page. Probes say nothing, or that they take anything; some libraries of programs ask for HTML
-/// (Java's own), but none for what every browser names beside it.
+/// Whether the caller is a browser that wants a page. Probes send no `Accept` header or accept anything. Some HTTP libraries, such as Java's,
+/// ask for HTML, but not for XHTML as well, which every browser does.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     accepts(headers, "text/html") && accepts(headers, "application/xhtml+xml")
 }
 
-/// The caller wants what the page shows, as events.
+/// Whether the caller asks for server-sent events.
 pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
     accepts(headers, "text/event-stream")
 }

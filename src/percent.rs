@@ -1,4 +1,4 @@
-//! Percent-encoding, as in addresses and forms (RFC 3986 §2.1).
+//! Percent-encoding, as in URLs and forms (RFC 3986 §2.1).
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -9,7 +9,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// One name or value.
+/// Encodes one name or value.
 pub(crate) fn encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
@@ -20,7 +20,7 @@ pub(crate) fn path_encoded(text: &str) -> String {
     utf8_percent_encode(text, IN_PATHS).to_string()
 }
 
-/// What is no code stays as it is; invalid UTF-8 is replaced.
+/// Decodes text. A `%` that starts no valid escape stays as it is, and invalid UTF-8 is replaced.
 pub(crate) fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }

@@ -1,22 +1,22 @@
-//! Text that others chose, where people read it: names, settings, messages of PostgreSQL, of a store and of other members may hold
-//! characters that a terminal obeys instead of showing them, and line breaks that would begin a line of the log's. They are shown as their
-//! number. What programs read (JSON, YAML, tab-separated text) is left as it is.
+//! Escapes text from outside before users read it. Names, settings, and messages from PostgreSQL, a store or other members may contain control
+//! characters that a terminal would interpret, or line breaks that would forge a log line. These are shown as escape sequences. Output for
+//! programs (JSON, YAML, tab-separated text) is left unchanged.
 
 use std::borrow::Cow;
 
-/// For a terminal: line breaks and tabs stay, for what we print has them.
+/// Escapes text for a terminal. Line breaks and tabs stay, because our own output contains them.
 #[must_use]
 pub fn on_terminal(text: &str) -> Cow<'_, str> {
     escaped(text, |c| c != '\n' && c != '\t')
 }
 
-/// For one line of a log.
+/// Escapes text for one line of a log, including its line breaks and tabs.
 #[must_use]
 pub fn in_log(text: &str) -> Cow<'_, str> {
     escaped(text, |_| true)
 }
 
-/// C0, DEL and C1, what ends a line in some programs, and what turns the direction of what follows.
+/// Whether `c` is a control character (C0, DEL or C1), a Unicode line or paragraph separator, or a bidirectional control.
 fn is_obeyed(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

@@ -1,16 +1,15 @@
-//! What of the program stays in memory while nothing happens. Starting, cloning and failing over run through several megabytes of
-//! code that an idle node does not need again for days; the kernel keeps such pages mapped until memory is short.
+//! Reduces the resident memory of an idle node. Starting, cloning and failing over run through several megabytes of code that is not needed
+//! again for days. The kernel keeps such pages mapped until memory is short.
 
 use std::fs;
 
-/// Gives the kernel back the program's code pages, of this executable and its libraries, and the tables that the loader has read in them.
-/// What runs next comes back from the file or the page cache, sixteen pages at a time, at about a microsecond each: for a moment in which
-/// nothing is urgent.
+/// Releases the code pages of this executable and its libraries, and the tables in them that the loader has read. Code that runs next is faulted
+/// back in from the file or the page cache, sixteen pages at a time, at about a microsecond each. So call this when nothing is urgent.
 ///
-/// Both are mapped from files, privately, and never written to (the program is position-independent and has no relocations there),
-/// so nothing is lost. Without `/proc` this does nothing.
+/// The code and the tables are private file mappings that are never written to (the program is position-independent and has no relocations
+/// there), so nothing is lost. Without `/proc` this does nothing.
 ///
-/// Not for init: what fences PostgreSQL must run when memory is short and the disk does not answer.
+/// Init must not call this, because the code that fences PostgreSQL has to run even when memory is short and the disk hangs.
 pub fn forget_code() {
     let Ok(maps) = fs::read_to_string("/proc/self/maps") else {
         return;
@@ -20,8 +19,8 @@ pub fn forget_code() {
     }
 }
 
-/// The addresses of a line of `/proc/self/maps` (proc_pid_maps(5)), if it is code from a file or the file's beginning. Other parts that
-/// are read-only now may be what the loader has written to.
+/// Returns the address range of a line of `/proc/self/maps` (proc_pid_maps(5)), if it maps a file's code or the file's beginning. Other
+/// read-only mappings are skipped, because the loader may have written to them.
 fn unwritten(line: &str) -> Option<(usize, usize)> {
     let mut fields = line.split_ascii_whitespace();
     let (start, end) = fields.next()?.split_once('-')?;
@@ -44,7 +43,7 @@ fn unwritten(line: &str) -> Option<(usize, usize)> {
 mod advise {
     use rustix::mm::{Advice, madvise};
 
-    /// The kernel may refuse (locked memory): then the pages stay, which harms nobody.
+    /// Releases the pages. The kernel may refuse, as for locked memory, and then they harmlessly stay resident.
     pub(super) fn not_needed(start: usize, length: usize) {
         // SAFETY: `start` and `length` come from a line of /proc/self/maps of a private file mapping that [`super::unwritten`]
         // has accepted. Pages of one that were never written to have the file's content before and after; no library is ever unloaded here.

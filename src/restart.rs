@@ -1,4 +1,4 @@
-//! A restart of PostgreSQL that people ask for: of which servers, and when (spec/rest-api.md §12.3, spec/ha.md §10.2).
+//! A requested restart of PostgreSQL: its conditions and its schedule (spec/rest-api.md §12.3, spec/ha.md §10.2).
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::types::{PgVersion, Role, WallTime};
 /// Which servers a restart is for (spec/rest-api.md §12.3); all given conditions must hold.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct RestartConditions {
-    /// The remembered role equals this.
+    /// Only if the role that the agent remembers is this one.
     pub role: Option<Role>,
-    /// The server is older than this; the text as given, and its number.
+    /// Only if the server is older than this version, given as the original text and as a number.
     pub below_version: Option<(String, PgVersion)>,
     /// Only if a restart is pending.
     pub only_pending: bool,
-    /// Patience for the start; `None` = `primary_start_timeout`.
+    /// The timeout for the start, or `None` for `primary_start_timeout`.
     pub timeout: Option<Duration>,
 }
 
 impl RestartConditions {
-    /// Adds the condition that a request spells so.
+    /// Adds a condition from a key and value of a request.
     ///
     /// # Errors
-    /// What is wrong with it, for the person who asked.
+    /// Fails if the key is unknown or the value is invalid, with a message for the user.
     pub fn add(&mut self, key: &str, value: &Value) -> Result<(), String> {
         match key {
             "role" => self.role = Some(parse_role(value)?),
@@ -46,7 +46,7 @@ impl RestartConditions {
         Ok(())
     }
 
-    /// Whether a restart is wanted now.
+    /// Whether all conditions hold for a server in this state.
     #[must_use]
     pub fn hold(&self, role: Role, server: Option<PgVersion>, pending: bool) -> bool {
         self.role.is_none_or(|wanted| wanted == role)
@@ -64,17 +64,17 @@ pub struct ScheduledRestart {
     pub at: WallTime,
     /// The restart happens only if the server meets these conditions.
     pub conditions: RestartConditions,
-    /// Start time of the postmaster at scheduling; a later start cancels it.
+    /// The postmaster's start time when the restart was scheduled. A later start cancels the restart.
     pub postmaster_start_time: Option<PgTimestamp>,
     /// The document as accepted (`schedule` and the filters, verbatim), without `postmaster_start_time`.
     pub document: Map<String, Value>,
 }
 
-/// In a published document: the server that is meant.
+/// The key in a published document that identifies the postmaster to restart, by its start time.
 const STARTED: &str = "postmaster_start_time";
 
 impl ScheduledRestart {
-    /// As the member's document tells it.
+    /// Returns the restart as it appears in the member document.
     #[must_use]
     pub fn published(&self) -> Map<String, Value> {
         let mut document = self.document.clone();
@@ -85,7 +85,7 @@ impl ScheduledRestart {
         document
     }
 
-    /// What [`Self::published`] told: an agent that is started again goes on with it. `None` if it cannot be understood.
+    /// Reads the output of [`Self::published`], so that a restarted agent keeps the schedule. Returns `None` if the document is invalid.
     #[must_use]
     pub fn read(mut document: Map<String, Value>) -> Option<Self> {
         let time = |value: &Value| match value.as_str().and_then(timestamps::parse)? {
@@ -119,10 +119,10 @@ fn parse_role(value: &Value) -> Result<Role, String> {
     }
 }
 
-/// `X.Y` (10 and later) or `X.Y.Z`, as PostgreSQL numbers it.
+/// Parses a PostgreSQL version, `X.Y` (10 and later) or `X.Y.Z`. Returns the text and its number.
 ///
 /// # Errors
-/// What is wrong with it, for the person who wrote it.
+/// Fails if the value is not such a version, with a message for the user.
 pub fn parse_version(value: &Value) -> Result<(String, PgVersion), String> {
     let format_error =
         |text: &str| format!("Invalid PostgreSQL version format: X.Y or X.Y.Z is accepted: {text}");

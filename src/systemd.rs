@@ -1,4 +1,4 @@
-//! What systemd is told when it started this process with `Type=notify` (spec/packaging.md §4). Without its socket: nothing.
+//! Notifies systemd if it started this process with `Type=notify` (spec/packaging.md §4). Without its socket, nothing is sent.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -18,14 +18,14 @@ pub enum Notice {
     Stopping,
 }
 
-/// Where to tell it.
+/// Sends notices to systemd's socket.
 #[derive(Debug, Clone, Default)]
 pub struct Notifier {
     socket: Option<String>,
 }
 
 impl Notifier {
-    /// `NOTIFY_SOCKET`, if set: a path, or `@` and a name in the abstract namespace.
+    /// `socket` is the value of `NOTIFY_SOCKET`, if set: a path, or `@` and a name in the abstract namespace.
     #[must_use]
     pub fn new(socket: Option<String>) -> Notifier {
         Notifier {
@@ -33,7 +33,7 @@ impl Notifier {
         }
     }
 
-    /// Tells it. systemd that does not listen is no reason to stop.
+    /// Sends a notice. A failure is only logged, because it is no reason to stop.
     pub fn tell(&self, notice: Notice) {
         if let Err(error) = self.send(notice) {
             tracing::debug!("cannot notify systemd: {error}");

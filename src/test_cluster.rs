@@ -1,7 +1,7 @@
 //! `howdah cluster`: a whole cluster on one machine, for tests, with faults on request.
 //!
 //! The members and the router are ordinary processes of this program and do not know that they are being tested. This process starts them
-//! (`supervisor`), carries every connection between them (`network`), and takes requests for faults over HTTP (`control`). It needs no privilege.
+//! (`supervisor`), proxies every connection between them (`network`), and takes requests for faults over HTTP (`control`). It needs no privileges.
 
 mod arguments;
 mod client;
@@ -38,7 +38,7 @@ use variables::Variables;
 /// Runs `howdah cluster` with the words that follow it, and returns the exit status. `container` is the image's layout, if this runs in it.
 ///
 /// # Errors
-/// The cluster cannot start or a request fails. For settings that cannot be used the error is [`Faults`].
+/// Fails if the cluster cannot start or a request fails. For invalid settings the error is [`Faults`].
 pub fn main(
     words: &[OsString],
     environment: &dyn Environment,
@@ -94,7 +94,7 @@ fn add_server_settings(
     Ok(())
 }
 
-/// The directory in which the cluster is kept; `None` asks for a temporary one.
+/// Returns the directory in which the cluster is kept, or `None` for a temporary one.
 fn place(start: &Start, container: Option<&init::Container>) -> anyhow::Result<Option<PathBuf>> {
     let Some(container) = container else {
         return Ok(start.directory.clone());
@@ -173,7 +173,7 @@ fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// What a person needs to know once the cluster is ready.
+/// Returns the message that is printed once the cluster is ready.
 fn greeting(variables: &Variables, directory: &Directory, is_in_image: bool) -> String {
     let [writes, reads] = variables.urls(&directory.layout);
     let page = variables::from_here(&variables.control);
@@ -191,6 +191,6 @@ fn greeting(variables: &Variables, directory: &Directory, is_in_image: bool) -> 
 }
 
 fn say(text: &str) {
-    // The cluster goes on when nobody reads its output.
+    // The cluster keeps running even if its output is closed.
     let _ = writeln!(std::io::stdout(), "{}", crate::printable::on_terminal(text));
 }

@@ -1,4 +1,4 @@
-//! Times as people give them (spec/rest-api.md §12.6, spec/ctl.md §3) and as we print them.
+//! Parses times given by users (spec/rest-api.md §12.6, spec/ctl.md §3), and formats times for output.
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime};
 
@@ -8,7 +8,7 @@ use crate::types::WallTime;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PgTimestamp(pub i64);
 
-/// A time with, or still without, its zone.
+/// A parsed time, with or without a zone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed {
     /// A time with its zone.
@@ -78,7 +78,7 @@ fn parse_offset(zone: &str) -> Option<FixedOffset> {
     FixedOffset::east_opt(sign * (hours * 3600 + minutes * 60))
 }
 
-/// ISO 8601 as upstream prints it: `2030-01-01T00:00:00+00:00`, six fraction digits unless zero.
+/// Formats ISO 8601 as Patroni does: `2030-01-01T00:00:00+00:00`, with six fraction digits unless they are zero.
 #[must_use]
 pub fn iso(time: DateTime<FixedOffset>) -> String {
     let format = if time.timestamp_subsec_micros() == 0 {

@@ -1,6 +1,6 @@
-//! TLS, whoever speaks it: which certificates are believed, which are shown, and the files they come from.
+//! TLS for all connections: which certificates are trusted, which are presented, and the files they come from.
 //!
-//! What the settings of a store, of the members' API or of PostgreSQL mean in these terms is said where those settings are read.
+//! The TLS settings of a store, of the members' API and of PostgreSQL are mapped to these types where they are read.
 
 #[cfg_attr(
     not(feature = "all-stores"),

@@ -1,5 +1,5 @@
-//! The cluster as people see it: what `GET /cluster` and `patronictl list` show (spec/rest-api.md §8, spec/ctl.md §5).
-//! A pure reading of one snapshot.
+//! The cluster as users see it in `GET /cluster` and `patronictl list` (spec/rest-api.md §8, spec/ctl.md §5). These are pure functions of one
+//! snapshot.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +16,15 @@ use crate::{peers, timestamps};
 /// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterRole {
-    /// Holds the lock.
+    /// Holds the leader key.
     Leader,
-    /// Holds the lock of a standby cluster.
+    /// Holds the leader key of a standby cluster.
     StandbyLeader,
     /// Listed as synchronous.
     SyncStandby,
     /// Listed as voter.
     QuorumStandby,
-    /// Everyone else.
+    /// Any other member.
     Replica,
 }
 
@@ -54,17 +54,17 @@ impl ClusterRole {
     }
 }
 
-/// A position and its distance from the leader's, `None` = unknown.
+/// A WAL position and its lag behind the leader in bytes, or `None` if it is unknown.
 pub type Distance = Option<(Lsn, u64)>;
 
-/// Distances of a member that is not the leader.
+/// The lag of a member that is not the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
-    /// Of what it has received.
+    /// The received position and its lag.
     pub receive: Distance,
-    /// Of what it has replayed.
+    /// The replayed position and its lag.
     pub replay: Distance,
-    /// Of the larger of both, as it publishes it.
+    /// The greater of the received and replayed positions, as the member publishes it, and its lag.
     pub any: Distance,
 }
 
@@ -86,7 +86,7 @@ pub struct Row {
     pub tags: Map<String, Value>,
     /// The member to stream from.
     pub replicatefrom: Option<MemberName>,
-    /// Distances; `None` for the leader.
+    /// The member's lag, or `None` for the leader.
     pub lag: Option<Lag>,
 }
 
@@ -103,7 +103,7 @@ pub fn explanation(explanation: &Explanation, role: Option<Role>, told_by: &Memb
     })
 }
 
-/// The members other than `me`, as `me` sees them and by what they answered.
+/// Explains the members other than `me`, from the snapshot and from their answers.
 #[must_use]
 pub fn explanations(cluster: &Cluster, me: &MemberName, answers: &[Peer]) -> Vec<Value> {
     let others = cluster.members.values().filter(|member| member.name != *me);
@@ -116,7 +116,7 @@ pub fn explanations(cluster: &Cluster, me: &MemberName, answers: &[Peer]) -> Vec
         .collect()
 }
 
-/// The dynamic configuration says: standby cluster (spec/rest-api.md §4, SC).
+/// Whether the dynamic configuration makes this a standby cluster (spec/rest-api.md §4, SC).
 #[must_use]
 pub fn is_standby_cluster(cluster: &Cluster) -> bool {
     let section = setting(cluster, "standby_cluster").and_then(Value::as_object);
@@ -127,7 +127,7 @@ pub fn is_standby_cluster(cluster: &Cluster) -> bool {
     })
 }
 
-/// The dynamic configuration says: paused.
+/// Whether the dynamic configuration pauses the cluster.
 #[must_use]
 pub fn is_paused(cluster: &Cluster) -> bool {
     setting(cluster, "pause")
@@ -249,7 +249,7 @@ pub fn document(cluster: &Cluster, scope: &str) -> Map<String, Value> {
     out
 }
 
-/// Time (ISO 8601), from and to of a scheduled switchover.
+/// Returns the time (ISO 8601), the leader and the candidate of a scheduled switchover.
 #[must_use]
 pub fn scheduled_switchover(
     cluster: &Cluster,
@@ -305,7 +305,7 @@ fn member_document(row: &Row) -> Value {
                     put(&lag, json!(bytes));
                     put(&lsn, json!(position.to_string()));
                 }
-                // In Patroni's order, which is another one then.
+                // Patroni has the keys in the opposite order when the position is unknown.
                 None => {
                     put(&lsn, json!("unknown"));
                     put(&lag, json!("unknown"));

@@ -1,4 +1,4 @@
-//! The vocabulary: small types that are parsed once at the border and trusted inside.
+//! Basic types. Their values are parsed once, where they enter the program, and are trusted after that.
 //!
 //! Nothing here does I/O, reads a clock or knows a wire format beyond the text form of one value.
 
@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A text that is not what it should be: which kind of value, and the text.
+/// The error for a text that is not a valid value of the expected kind.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a valid {kind}")]
 pub struct Malformed {
@@ -115,10 +115,10 @@ impl fmt::Display for SystemId {
 pub struct MemberName(Arc<str>);
 
 impl MemberName {
-    /// Any non-empty text; the DCS may hold names that this program would not accept for itself.
+    /// Accepts any non-empty text, because the store may hold names that this program would not accept for itself.
     ///
     /// # Errors
-    /// An empty name.
+    /// Fails if the name is empty.
     pub fn new(name: impl Into<Arc<str>>) -> Result<Self, Malformed> {
         let name = name.into();
         if name.is_empty() {
@@ -139,14 +139,14 @@ impl MemberName {
         self.folded() == other.folded()
     }
 
-    /// What is the same for two names that PostgreSQL takes for the same standby.
+    /// Returns a form of the name that is equal for all names that PostgreSQL treats as the same standby.
     #[must_use]
     pub fn folded(&self) -> String {
         self.application_name().to_lowercase()
     }
 
-    /// The name by which PostgreSQL knows this member as a standby: it cuts an `application_name` after 63 bytes and replaces what is not
-    /// printable ASCII, so such a name gets another one, which stays as it is and belongs to nobody else.
+    /// Returns the name by which PostgreSQL knows this member as a standby. PostgreSQL truncates an `application_name` to 63 bytes and replaces
+    /// anything but printable ASCII. A name that it would alter is therefore mapped to one that it leaves alone, made unique by a hash.
     #[must_use]
     pub fn application_name(&self) -> Cow<'_, str> {
         const LONGEST: usize = 63;
@@ -155,7 +155,7 @@ impl MemberName {
             return Cow::Borrowed(&self.0);
         }
         let beginning = self.0.chars().map(|c| if is_kept(c) { c } else { '_' });
-        // Of the name as it is compared.
+        // Hash the lower-case name, because names are compared case-insensitively.
         let hash = hash(&self.0.to_lowercase());
         let beginning: String = beginning.take(LONGEST - 17).collect();
         Cow::Owned(format!("{beginning}_{hash:016x}"))
@@ -177,7 +177,7 @@ impl MemberName {
         slot
     }
 
-    /// A slot that no other name makes, for a member whose [`MemberName::slot_name`] is another one's, too.
+    /// Returns a unique slot name, for a member whose [`MemberName::slot_name`] collides with another member's.
     #[must_use]
     pub fn slot_of_its_own(&self) -> String {
         let mut slot = self.slot_name();
@@ -186,7 +186,7 @@ impl MemberName {
     }
 }
 
-/// FNV-1a: the same in every release.
+/// Hashes with FNV-1a, so that the result is the same in every release.
 fn hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -207,7 +207,7 @@ impl FromStr for MemberName {
     }
 }
 
-/// What a store calls the version of one document (etcd revision, Consul index, znode version, resourceVersion).
+/// A store's version of one document (etcd revision, Consul index, znode version, resourceVersion).
 ///
 /// Opaque: it is only handed back to the store that gave it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -218,10 +218,10 @@ pub struct Revision(pub u64);
 pub struct PgVersion(pub u32);
 
 impl PgVersion {
-    /// The first release of a major given as PostgreSQL's `PG_VERSION` file spells it: `17`, `9.6`.
+    /// Parses a major version as written in `PG_VERSION` (`17`, `9.6`), and returns its first release.
     ///
     /// # Errors
-    /// Text that is no version.
+    /// Fails if the text is not a version.
     pub fn from_major(text: &str) -> Result<Self, Malformed> {
         let err = || malformed("PostgreSQL version", text);
         let mut parts = text.trim().split('.');
@@ -233,8 +233,8 @@ impl PgVersion {
         Ok(PgVersion(first * 10_000 + second * 100))
     }
 
-    /// What a program says of itself: `postgres (PostgreSQL) 15.4 (Debian 15.4-1)`, `postgres (PostgreSQL) 9.6.24`,
-    /// `postgres (PostgreSQL) 18beta1`.
+    /// Finds the version in a program's `--version` output, such as `postgres (PostgreSQL) 15.4 (Debian 15.4-1)`, `postgres (PostgreSQL) 9.6.24`
+    /// or `postgres (PostgreSQL) 18beta1`.
     #[must_use]
     pub fn in_output(text: &str) -> Option<Self> {
         let version = text
@@ -254,7 +254,7 @@ impl PgVersion {
         ))
     }
 
-    /// `17`, `9.6`.
+    /// Returns the major version as text, such as `17` or `9.6`.
     #[must_use]
     pub fn major(self) -> String {
         if self.0 >= 100_000 {
@@ -264,14 +264,14 @@ impl PgVersion {
         }
     }
 
-    /// The first release of the same major: what its data directory and its files are like.
+    /// Returns the first release of the same major version, which determines the format of the data directory and its files.
     #[must_use]
     pub fn first_of_major(self) -> Self {
         let releases = if self.0 >= 100_000 { 10_000 } else { 100 };
         PgVersion(self.0 / releases * releases)
     }
 
-    /// Whether this is `major` or later; `major` as in `from_major` (`at_least(13)`; for the old ones `PgVersion(90_600)`).
+    /// Whether this is version `major` or later, as in `at_least(13)`. For a version before 10, compare with a value such as `PgVersion(90_600)`.
     #[must_use]
     pub fn at_least(self, major: u32) -> bool {
         self.0 >= major * 10_000
@@ -287,7 +287,7 @@ pub enum Role {
     /// The promote command was accepted, PostgreSQL has not left recovery yet.
     Promoted,
     Primary,
-    /// Holds the lock of a standby cluster.
+    /// Holds the leader key of a standby cluster.
     StandbyLeader,
     /// Was primary; is being or has been stopped.
     Demoted,
@@ -324,7 +324,7 @@ pub enum ReplicationState {
 
 /// A moment on the clock that also counts while the machine sleeps (CLOCK_BOOTTIME), as time since boot.
 ///
-/// All deadlines use it. Only `clock` and the simulator make one from nothing.
+/// All deadlines use it. Only `clock` and the simulator create one from scratch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(pub Duration);
 
@@ -370,7 +370,7 @@ mod tests {
         let known = |name: &str| {
             let name = MemberName::new(name).unwrap();
             let known = name.application_name().into_owned();
-            // Read back from the server it is the same member.
+            // The name that is read back from the server matches the same member.
             assert!(MemberName::new(known.as_str()).unwrap().matches(&name));
             known
         };

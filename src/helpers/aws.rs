@@ -1,8 +1,8 @@
 //! `patroni_aws {on_start|on_stop|on_role_change} ROLE CLUSTER`: tags the EC2 instance it runs on, and its volumes, with the role.
 //!
-//! Who the instance is comes from its metadata service (version 2, with a session token); the tags go to EC2's query API in requests
-//! signed with signature version 4. Credentials: the usual variables, else those of the role that a web identity may take, as pods in EKS have
-//! one, else those of the instance's role.
+//! The instance's identity comes from its metadata service (version 2, with a session token). The tags go to EC2's query API, in requests signed
+//! with signature version 4. The credentials come from the usual variables, or else from a web identity's role (as for pods in EKS), or else
+//! from the instance's role.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use crate::percent;
 
 use super::Say;
 
-/// How long EC2's API is tried.
+/// How long calls to EC2's API are retried.
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
-/// Time for one answer.
+/// The timeout for one request.
 const ANSWER: Duration = Duration::from_secs(10);
 const METADATA: &str = "http://169.254.169.254";
 const API_VERSION: &str = "2016-11-15";
@@ -31,7 +31,7 @@ const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
 
 type Variables = BTreeMap<String, String>;
 
-/// Wrong arguments end with 1; otherwise 0, also when nothing could be tagged: a tag is not worth a failed callback.
+/// Returns 1 for wrong arguments and otherwise 0, even if nothing could be tagged, because a tag is not worth a failed callback.
 pub(super) async fn run(
     arguments: &[String],
     variables: &Variables,
@@ -91,7 +91,7 @@ pub(super) async fn run(
     }
 }
 
-/// The instance, its volumes; how many those were.
+/// Tags the instance and its volumes. Returns the number of volumes.
 async fn tag(
     client: &Client,
     variables: &Variables,
@@ -142,7 +142,7 @@ async fn tag(
     Ok(volumes.len())
 }
 
-/// Each volume once, though the answer names it again in its attachment.
+/// Extracts the volume IDs without duplicates. The response repeats each one in its attachment.
 fn volumes(answer: &str) -> Vec<String> {
     let mut found: Vec<String> = answer
         .split("<volumeId>")
@@ -154,7 +154,7 @@ fn volumes(answer: &str) -> Vec<String> {
     found
 }
 
-/// What the metadata service says of this machine.
+/// This machine's identity, from the metadata service.
 struct Instance {
     id: String,
     region: String,
@@ -206,7 +206,7 @@ impl Instance {
         answer(client, &self.metadata, request).await
     }
 
-    /// Where a service is reached, as it is configured or as AWS names it.
+    /// Returns the URL of a service: the configured one, or else AWS's default for the region.
     fn endpoint(&self, variables: &Variables, service: &str) -> String {
         let own = format!("AWS_ENDPOINT_URL_{}", service.to_uppercase());
         let configured = variables.get(&own).or(variables.get("AWS_ENDPOINT_URL"));
@@ -221,7 +221,7 @@ impl Instance {
         format!("https://{service}.{}.amazonaws.com{country}", self.region)
     }
 
-    /// The keys of the role that a token in a file stands for. The request needs no signature: the token is the proof.
+    /// Exchanges the web identity token in a file for the role's keys. The request needs no signature, because the token authenticates it.
     async fn keys_of_web_identity(
         &self,
         client: &Client,
@@ -302,7 +302,7 @@ impl Instance {
     }
 }
 
-/// The body of a 200.
+/// Sends a request and returns the body. Any status other than 200 is an error.
 async fn answer(
     client: &Client,
     url: &str,
@@ -370,7 +370,7 @@ impl Api<'_> {
     }
 }
 
-/// What signature version 4 covers of a POST to `/` without a query.
+/// The parts of a POST to `/`, without a query, that signature version 4 covers.
 struct Signed<'a> {
     content_type: &'a str,
     host: &'a str,
@@ -429,7 +429,7 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
             mac.update(text.as_bytes());
             mac.finalize().into_bytes().to_vec()
         }
-        // Keys of any length are taken.
+        // This cannot happen, because HMAC accepts keys of any length.
         Err(_) => Vec::new(),
     }
 }
@@ -472,7 +472,7 @@ mod tests {
         );
     }
 
-    /// Plays the metadata service and EC2 at once, and keeps what it was asked. The first `faults` calls of the API fail.
+    /// Mocks both the metadata service and EC2, and records the requests. The first `faults` calls of the API fail.
     async fn stand_in(faults: usize) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

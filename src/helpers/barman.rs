@@ -1,5 +1,5 @@
-//! `patroni_barman`: asks pg-backup-api for a recovery (`recover`: a bootstrap or replica method), or for another configuration of a
-//! Barman server (`config-switch`: a callback).
+//! `patroni_barman`: asks pg-backup-api for a recovery (`recover`, a bootstrap or replica method), or to switch the configuration of a Barman
+//! server (`config-switch`, a callback).
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -18,13 +18,13 @@ Usage: patroni_barman --api-url URL [--cert-file FILE] [--key-file FILE] [--retr
   recover --barman-server NAME --ssh-command COMMAND --data-directory DIR [--backup-id latest] [--loop-wait 10]
   config-switch --barman-server NAME {--barman-model NAME | --reset} --switch-when {promoted|demoted|always} ACTION ROLE CLUSTER";
 
-/// Also when the API does not answer at all.
+/// The exit status if the API reports a problem or does not answer at all.
 const API_NOT_OK: u8 = 254;
 const NO_COMMAND: u8 = 255;
 const WRONG_USAGE: u8 = 2;
-/// Time for one answer.
+/// The timeout for one request.
 const ANSWER: Duration = Duration::from_secs(30);
-/// Seconds between two looks at a change of the configuration, unless `--loop-wait` says otherwise.
+/// The seconds between two polls of a configuration switch, unless `--loop-wait` is given.
 const SWITCH_WAIT: u64 = 5;
 
 const KNOWN: [&str; 13] = [
@@ -161,7 +161,7 @@ fn recovery(parsed: &Parsed) -> Result<(&str, Value, Duration), String> {
     ))
 }
 
-/// `config-switch`.
+/// The arguments of `config-switch`.
 struct Switch<'a> {
     server: &'a str,
     request: Value,
@@ -217,7 +217,7 @@ impl Switch<'_> {
 struct Api {
     client: Client,
     url: String,
-    /// What the URL has after its host.
+    /// The path part of the URL.
     base: String,
     pause: Duration,
     attempts: u32,
@@ -249,7 +249,7 @@ impl Api {
         })
     }
 
-    /// A request whose answer got lost is repeated only where that does no harm.
+    /// Sends a GET, or a POST if there is a body, with retries. A POST whose response was lost is not repeated, because it may have taken effect.
     async fn call(&self, path: &str, body: Option<&Value>) -> Result<String, String> {
         let mut left = self.attempts;
         loop {
@@ -291,7 +291,7 @@ impl Api {
         }
     }
 
-    /// Starts an operation and waits for its end: whether it was done or has failed.
+    /// Starts an operation and waits for it to end. Returns whether it succeeded.
     async fn operate(&self, server: &str, request: &Value, wait: Duration) -> Result<bool, String> {
         let path = format!("servers/{server}/operations");
         let parse = |text: &str| {
@@ -302,7 +302,7 @@ impl Api {
             .get("operation_id")
             .and_then(Value::as_str)
             .ok_or_else(|| format!("{path}: there is no operation_id in {started}"))?;
-        // Barman goes on writing whatever becomes of an answer: only a row of bad ones ends the wait.
+        // Barman keeps writing even if a poll fails, so only several bad responses in a row end the wait.
         let mut left = self.attempts;
         loop {
             let answer = self.call(&format!("{path}/{id}"), None).await;
@@ -338,8 +338,8 @@ mod tests {
     use super::super::tests::words;
     use super::*;
 
-    /// Plays pg-backup-api: an operation is in progress when it is first looked at, then two answers are no good, and then it is `last`.
-    /// One that is `LOST` never has a good answer again.
+    /// Mocks pg-backup-api. The first poll finds an operation in progress, the next two get bad responses, and later ones get the status `last`.
+    /// With `LOST`, all later responses are bad too.
     async fn stand_in(well: &'static str, last: &'static str) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/base", listener.local_addr().unwrap());

@@ -1,5 +1,5 @@
-//! `patroni_wale_restore`: creates a replica from the latest backup of WAL-E, or of WAL-G where only that is installed, unless so much WAL
-//! has been written since that a base backup is the shorter way.
+//! `patroni_wale_restore`: creates a replica from the latest backup of WAL-E, or of WAL-G if only that is installed. It declines if so much WAL
+//! has been written since the backup that a base backup would be faster.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,7 @@ const DO_NOT_RETRY: u8 = 2;
 const USAGE: &str = "\
 Usage: patroni_wale_restore --scope NAME --datadir DIR --connstring DSN --envdir DIR [--retries 1] [--threshold_megabytes 10240]
        [--threshold_backup_size_percentage 30] [--use_iam 0|1] [--no_leader 0|1]";
-/// How often the leader is asked for its position.
+/// The number of attempts to query the leader's position.
 const LOOKS: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 /// The size of WAL-E's segments.
@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &[String], variables: &Variables, say: &mut Say<'_>
 /// The latest backup.
 #[derive(Debug, PartialEq)]
 struct Backup {
-    /// Where it begins in the WAL.
+    /// The WAL position at which the backup begins.
     start: u64,
     bytes: u64,
 }
@@ -194,7 +194,7 @@ impl Restore {
         command
     }
 
-    /// Where the server behind `connstring` is in its WAL.
+    /// Queries the WAL position of the server at `connstring`.
     fn leader_position(&self, say: &mut Say<'_>) -> Option<u64> {
         if self.connstring.is_empty() {
             return None;
@@ -211,7 +211,8 @@ impl Restore {
                 .env_clear()
                 .envs(&self.environment)
                 .stdin(Stdio::null());
-            // A pooler may refuse them. What keeps a superuser from calling somebody's functions is in the query, too.
+            // The last attempt omits the options, because a pooler may refuse them. The query itself also keeps a superuser from calling other
+            // users' functions.
             if look < LOOKS {
                 psql.env("PGOPTIONS", options(&[]));
             }
@@ -229,12 +230,12 @@ impl Restore {
         None
     }
 
-    /// A backup need not hold the directory for WAL, and that of a server whose WAL lay elsewhere has a link to there, which may lead
-    /// nowhere here.
+    /// Creates the WAL directory if it is missing. A backup need not contain it. If the server kept its WAL elsewhere, the backup has a symbolic
+    /// link instead, which may be dangling here.
     fn mend_wal_directory(&self) -> std::io::Result<()> {
         let data = Path::new(&self.datadir);
         let version = fs::read_to_string(data.join("PG_VERSION")).unwrap_or_default();
-        // "9.6", and one number since 10.
+        // `PG_VERSION` has two numbers up to 9.6, and one from version 10 on.
         let name = if version.trim().starts_with("9.") {
             "pg_xlog"
         } else {
@@ -252,7 +253,7 @@ impl Restore {
     }
 }
 
-/// What a program printed, if it ended well.
+/// Runs a program and returns its standard output if it succeeds.
 fn output(mut command: Command) -> Result<String, String> {
     let output = command
         .stderr(Stdio::inherit())
@@ -269,7 +270,7 @@ fn output(mut command: Command) -> Result<String, String> {
     }
 }
 
-/// What `envdir` does: a file is a variable, its first line the value; an empty file removes it.
+/// Applies a directory as `envdir` does: each file sets a variable to its first line, and an empty file removes the variable.
 fn with_envdir(variables: &Variables, folder: &Path) -> Result<Variables, String> {
     let trouble = |why: std::io::Error| format!("--envdir {}: {why}", folder.display());
     let mut all = variables.clone();
@@ -290,7 +291,7 @@ fn with_envdir(variables: &Variables, folder: &Path) -> Result<Variables, String
     Ok(all)
 }
 
-/// The last row of a table with a heading, separated by tabs.
+/// Reads the latest backup from WAL-E's list, which is the last row of a tab-separated table with a heading.
 fn latest_of_wal_e(listed: &str) -> Option<Backup> {
     let mut lines = listed.lines().filter(|line| !line.trim().is_empty());
     let heading: Vec<&str> = lines.next()?.split('\t').map(str::trim).collect();
@@ -300,7 +301,7 @@ fn latest_of_wal_e(listed: &str) -> Option<Backup> {
         row.get(at).copied()
     };
     let segment = cell("wal_segment_backup_start")?;
-    // Timeline, then the high and the low part of the segment's number; all of them count (P5). The offset is decimal.
+    // The name has the timeline, then the high and low parts of the segment number. Every digit of the number counts (P5). The offset is decimal.
     let part = |digits: std::ops::Range<usize>| u64::from_str_radix(segment.get(digits)?, 16).ok();
     let offset: u64 = cell("wal_segment_offset_backup_start")?.parse().ok()?;
     Some(Backup {
@@ -311,7 +312,7 @@ fn latest_of_wal_e(listed: &str) -> Option<Backup> {
     })
 }
 
-/// The youngest of a JSON array.
+/// Reads the latest backup from WAL-G's list, which is a JSON array.
 fn latest_of_wal_g(listed: &str) -> Option<Backup> {
     let backups: Vec<Value> = serde_json::from_str(listed).ok()?;
     let youngest = backups.iter().max_by_key(|backup| {
@@ -346,7 +347,7 @@ mod tests {
         assert_eq!(latest_of_wal_g("[]"), None);
     }
 
-    /// Programs of that name, in a folder of their own that is all of `PATH` besides the system's.
+    /// A directory with fake programs. It comes first in `PATH`, followed only by the system's directories.
     struct Stage(tempfile::TempDir);
 
     impl Stage {
@@ -391,7 +392,7 @@ mod tests {
         }
     }
 
-    /// Lists one backup, and restores one whose WAL lay elsewhere.
+    /// Installs a fake `wal-e` that lists one backup, and restores it with a dangling link for the WAL directory.
     fn wal_e(stage: &Stage, status: u8) {
         let (list, data) = (stage.path("list"), stage.path("data"));
         fs::write(&list, LIST).unwrap();

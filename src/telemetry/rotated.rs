@@ -9,10 +9,10 @@ use anyhow::Context as _;
 
 const NAME: &str = "patroni.log";
 
-/// Whether the file could be opened.
+/// Checks that the log file could be opened, without creating it.
 ///
 /// # Errors
-/// A directory that is missing or not writable.
+/// Fails if the directory is missing, or if it or the file is not writable.
 pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
     use rustix::fs::Access;
     let path = dir.join(NAME);
@@ -41,7 +41,7 @@ pub(super) struct Rotated {
 
 impl Rotated {
     /// # Errors
-    /// A directory that is missing or not writable.
+    /// Fails if the directory is missing, or if it or the file is not writable.
     pub(super) fn open(
         dir: &Path,
         keep: u32,
@@ -88,7 +88,7 @@ impl Rotated {
     }
 }
 
-/// The umask has no say in a mode that was asked for.
+/// Opens the file for appending. An explicit `mode` is applied regardless of the umask.
 fn create(path: &Path, mode: Option<u32>) -> io::Result<File> {
     let file = OpenOptions::new().create(true).append(true).open(path)?;
     if let Some(mode) = mode {

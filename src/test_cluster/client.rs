@@ -1,4 +1,4 @@
-//! Sends a command such as `howdah cluster kill leader` to the test cluster that runs.
+//! Sends a command such as `howdah cluster kill leader` to the running test cluster.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::arguments::{Request, Victim};
 use super::control::TIMEOUT;
 use super::variables::from_here;
 
-/// Returns what to print.
+/// Sends the request and returns the text to print.
 pub(super) async fn ask(control: &HostPort, request: &Request) -> anyhow::Result<String> {
     let (method, path) = match request {
         Request::Kill(victim) => inject("kill", victim, None),

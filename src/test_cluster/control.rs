@@ -1,7 +1,7 @@
 //! The test cluster's HTTP port: faults, health checks, and the router's page.
 //!
-//! Every route that changes something begins with `/faults`. A real member may listen on the same port number, and must not take a request
-//! that went astray for one of its own, as it would `/restart` or `/switchover`.
+//! Every route that changes something begins with `/faults`. A real member may listen on the same port number, and it would carry out a
+//! misdirected request to a path such as `/restart` or `/switchover`.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

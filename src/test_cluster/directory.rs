@@ -24,7 +24,7 @@ const LONGEST_PATH: usize = 80;
 pub(super) struct Service {
     /// The port on which the member listens.
     pub(super) own: u16,
-    /// The port that the member tells others, behind which `network` forwards to `own`.
+    /// The port that the member advertises to others. `network` forwards it to `own`.
     pub(super) advertised: u16,
 }
 

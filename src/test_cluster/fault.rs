@@ -1,4 +1,4 @@
-//! What can be done to a member, and how a request names it.
+//! The faults that can be injected into a member, and how requests name them.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -27,7 +27,7 @@ const SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// How long a listener waits after it has run out of descriptors.
 pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 64 << 10;
-/// How many chunks may be on their way in one direction before the sender has to wait.
+/// How many chunks may be in flight in one direction before the sender has to wait.
 const CHUNKS_IN_FLIGHT: usize = 32;
 
 /// What is wrong with a member's link. The variants are ordered from the mildest to the worst.
@@ -39,17 +39,17 @@ pub(super) enum Link {
 
 #[derive(Clone, Default)]
 struct State {
-    /// The members with a bad link, each with the first of its processes.
+    /// The members with an impaired link, each with its root process.
     impaired: BTreeMap<Member, (Link, ProcessId)>,
-    /// The members that were killed. Their ports refuse connections, which is how the others tell death from silence.
+    /// The members that were killed. Their ports refuse connections, which is how the others distinguish a dead member from a silent one.
     dead: BTreeSet<Member>,
     connections: BTreeMap<Ends, Caller>,
 }
 
-/// Who opened a connection. That is only looked up while a link is bad, because it takes milliseconds.
+/// The origin of a connection. It is looked up only while a link is impaired, because the lookup takes milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Caller {
-    /// Nothing passes until `find_callers` has looked.
+    /// The origin is not known yet. No data passes until `find_callers` has looked it up.
     Pending,
     Member(Member),
     /// The router, a client, or a member that had a good link.
@@ -86,7 +86,7 @@ impl Network {
         Ok(network)
     }
 
-    /// Gives a bad link to the member whose processes descend from `root`.
+    /// Impairs the link of the member whose processes descend from `root`.
     pub(super) fn impair(&self, member: Member, root: ProcessId, link: Link) {
         self.0.send_modify(|state| {
             state.impaired.insert(member, (link, root));
@@ -221,7 +221,7 @@ impl Connection {
         tokio::select! {
             biased;
             _ = self.passable() => {}
-            // A real network would not have let this connection come about, so nothing of it may arrive later.
+            // A real network would not have established this connection, so none of its data may arrive later.
             () = abandoned(&client) => return Ok(()),
         }
         let socket = TcpSocket::new_v4()?;
@@ -263,7 +263,7 @@ impl Connection {
         }
     }
 
-    /// Carries one direction until it ends. Reading goes on while earlier chunks are delayed, so that their delays do not add up.
+    /// Forwards one direction until it ends. Reading continues while earlier chunks are delayed, so that their delays do not add up.
     async fn pump(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
         let (queue, mut queued) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let read = async move {

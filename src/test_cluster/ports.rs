@@ -1,4 +1,4 @@
-//! What the kernel does and knows about loopback ports: reserving them, and which process has connected from which.
+//! Reserves loopback ports, and finds out which process has connected from which port.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

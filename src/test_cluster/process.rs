@@ -17,9 +17,9 @@ use crate::init::ProcessId;
 /// A longer line is split, so that a script cannot fill this process's memory.
 const LONGEST_LINE: u64 = 64 << 10;
 
-/// Where the output of the members goes, each line behind its member's name.
+/// The destination of the members' output. Each line is prefixed with its member's name.
 pub(super) enum Log {
-    /// This process's own standard output and error, which tools that wait for the image `postgres` tell apart.
+    /// This process's own standard output and error. They stay separate, because tools that wait for the image `postgres` distinguish them.
     Streams,
     File(Arc<File>, PathBuf),
 }
@@ -84,12 +84,12 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// The first of its processes; `None` once that has ended.
+    /// Returns the program's root process, or `None` once that has ended.
     pub(super) fn root(&self) -> Option<ProcessId> {
         ProcessId::of(self.pid.as_raw_nonzero().get())
     }
 
-    /// Whether all that it has printed is in the log.
+    /// Whether all of the program's output has reached the log.
     pub(super) fn is_logged(&self) -> bool {
         self.readers.iter().all(|reader| reader.is_finished())
     }
@@ -119,7 +119,7 @@ impl Program {
     }
 }
 
-/// Replaces this process by `howdah WORDS`, which is told to stop when `parent` dies. Returns only if that fails.
+/// Replaces this process with `howdah WORDS`, which gets SIGTERM when `parent` dies. Returns only if that fails.
 pub(super) fn run_below(parent: i32, words: &[OsString]) -> anyhow::Error {
     let tied = system::set_parent_process_death_signal(Some(Signal::TERM));
     if tied.is_err() || Pid::as_raw(system::getppid()) != parent {
@@ -148,10 +148,10 @@ pub(super) fn tree(root: ProcessId) -> Vec<ProcessId> {
     found
 }
 
-/// Does something to each process of a tree, also to those that are forked meanwhile, and returns them.
+/// Applies `action` to each process of a tree, including those forked meanwhile, and returns the processes.
 fn for_each(root: ProcessId, mut action: impl FnMut(ProcessId)) -> Vec<ProcessId> {
     let mut done = Vec::new();
-    // A busy server forks without end. After a few rounds its new processes have inherited what was done to their parents.
+    // A busy server never stops forking. After a few rounds, its new processes have inherited the effect from their parents.
     for _ in 0..8 {
         let mut new = tree(root);
         new.retain(|process| !done.contains(process));
@@ -176,14 +176,14 @@ pub(super) fn thaw(root: ProcessId) {
     }
 }
 
-/// Freezes the processes first, so that none of them reacts to the death of another.
+/// Kills a process tree. It freezes the processes first, so that none of them reacts to the death of another.
 pub(super) fn kill(root: ProcessId) {
     for process in freeze(root).into_iter().rev() {
         process.signal(Signal::KILL);
     }
 }
 
-/// Lets every write to a file fail, or succeed again. The limit on file sizes does that to one member without filling the disk that all share.
+/// Makes every write to a file fail, or succeed again. It uses the file size limit, which affects one member without filling the shared disk.
 pub(super) fn fail_writes(root: ProcessId, fail: bool) -> io::Result<()> {
     let usual = system::getrlimit(Resource::Fsize);
     let limit = Rlimit {

@@ -22,7 +22,7 @@ use super::say;
 use super::survey::{Api, Role, Survey};
 use super::variables::Variables;
 
-/// The pause between two looks at something that is waited for.
+/// The interval between two polls of a condition.
 const POLL: Duration = Duration::from_millis(50);
 /// A program that has ended by itself is started again after this time.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ impl Supervisor {
         variables: &Variables,
         log: Log,
     ) -> anyhow::Result<Supervisor> {
-        // The processes of a killed member must be reaped, or PostgreSQL takes its former postmaster for alive.
+        // The processes of a killed member must be reaped, or PostgreSQL would consider its former postmaster still alive.
         system::set_child_subreaper(Some(system::getpid()))?;
         // The network needs two descriptors for each connection.
         let mut files = system::getrlimit(Resource::Nofile);
@@ -247,7 +247,7 @@ impl Supervisor {
         !has_fault && self.api.is_healthy(survey).await
     }
 
-    /// Waits for two healthy looks in a row: right after a fault has ended, the members may not have reacted to it yet.
+    /// Waits for two healthy surveys in a row, because right after a fault has ended the members may not have reacted to it yet.
     async fn await_health(&self) {
         let mut was_healthy = false;
         loop {
@@ -303,7 +303,7 @@ impl Supervisor {
         }
     }
 
-    /// Carries a request out once the cluster has started. Returns the member that it hit, and what happened in words.
+    /// Carries out a request once the cluster has started. Returns the affected member and a description of what happened.
     pub(super) async fn perform(
         &self,
         action: Action,

@@ -1,4 +1,4 @@
-//! Asks the members what they are, and tells them to restart or switch over. The requests bypass `network`.
+//! Asks the members for their roles, and sends them restarts and switchovers. The requests bypass `network`.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ impl Survey {
             .filter_map(move |(member, role)| (role == wanted).then_some(member))
     }
 
-    /// The leader, unless two members say that they are: one that has just been thawed may not know yet that it was replaced.
+    /// Returns the leader, unless two members claim that role. One that has just been thawed may not know yet that it was replaced.
     pub(super) fn leader(&self) -> Option<Member> {
         let mut leaders = self.with_role(Role::Leader);
         leaders.next().filter(|_| leaders.next().is_none())

@@ -18,7 +18,7 @@ pub(super) fn listen(directory: &Path, port: u16) -> anyhow::Result<UnixListener
     let path = path_in(directory, port);
     let is_live = std::os::unix::net::UnixStream::connect(&path).is_ok();
     ensure!(!is_live, "another server listens on {}", path.display());
-    // A socket from an earlier run may be in the way; if it cannot be removed, `bind` says so.
+    // Remove a socket left by an earlier run. If that fails, `bind` reports the error.
     let _ = std::fs::remove_file(&path);
     UnixListener::bind(&path).with_context(|| format!("cannot listen on {}", path.display()))
 }

@@ -49,7 +49,7 @@ pub(super) struct Variables {
     given: Texts,
     /// The PostgreSQL parameters that the user has set for each member.
     parameters: Map<String, Value>,
-    /// Where faults are asked for.
+    /// The address that takes requests for faults.
     pub(super) control: HostPort,
     /// Where clients reach the primary and the replicas.
     client_ports: [HostPort; 2],
@@ -233,7 +233,7 @@ impl Variables {
         if self.is_set("PATRONI_POOLER_LISTEN") {
             defaults.push(("PATRONI_POOLER_PASSWORD", &layout.secret));
         }
-        // A single variable would win over what the user has written into this document.
+        // A default given as its own variable would override what the user has set in this document.
         let first = text(&self.given, "PATRONI_BOOTSTRAP_DCS").and_then(|it| env::dict(it).ok());
         let is_chosen = |key: &str| {
             self.is_set(&format!("PATRONI_{}", key.to_uppercase()))
@@ -278,7 +278,7 @@ impl Variables {
             || self.is_set("PATRONI_BOOTSTRAP_PG_HBA")
             || self.is_set("POSTGRES_HOST_AUTH_METHOD");
         if !self.is_in_image && !names_access {
-            // The rules of the image `postgres` trust 127.0.0.1, which on a host is every other user.
+            // The rules of the image `postgres` trust 127.0.0.1, which on a host would let in every local user.
             let lines = [
                 "local all all trust",
                 "local replication all trust",

@@ -1,5 +1,5 @@
-//! What a server says of a client's certificate. With TLS 1.3 it says so after the handshake, and whoever speaks HTTP over the connection only
-//! sees it end.
+//! Captures the alert with which a server rejects a client's certificate. In TLS 1.3 it arrives after the handshake, and the HTTP client only
+//! sees the connection end.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::mutex::lock;
 
-/// The last such word on any connection of a client, until somebody asks.
+/// The latest certificate alert on any of a client's connections. It is kept until it is taken.
 #[derive(Debug, Default)]
 pub(crate) struct Alert(Mutex<Option<String>>);
 
@@ -27,12 +27,12 @@ impl Alert {
     }
 
     fn last(&self) -> std::sync::MutexGuard<'_, Option<String>> {
-        // Replaced whole: a panic elsewhere leaves it usable.
+        // The value is replaced whole, so it stays usable after a panic elsewhere.
         lock(&self.0)
     }
 }
 
-/// Whether these words of a failed connection say that the server does not accept this client's certificate, or wants one.
+/// Whether this error message means that the server rejects the client's certificate, or requires one.
 pub(crate) fn is_turned_away(words: &str) -> bool {
     let alerts = [
         "AccessDenied",
@@ -48,7 +48,7 @@ pub(crate) fn is_turned_away(words: &str) -> bool {
     alert.is_some_and(|(_, alert)| alerts.iter().any(|it| alert.starts_with(it)))
 }
 
-/// A connection that keeps such a word.
+/// A connection that records certificate alerts.
 pub(crate) struct Heeding<S> {
     pub(super) stream: S,
     pub(super) alert: Arc<Alert>,

@@ -1,4 +1,4 @@
-//! How much is asked of a server's certificate.
+//! Relaxed verification of a server's certificate.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ impl Check {
         Arc::new(Check { chain, provider })
     }
 
-    /// Asks of a certificate what `chain` asks, but for the name of the server that shows it.
+    /// Verifies a certificate with `chain`, but ignores the server's name.
     pub(crate) fn any_name(
         chain: Arc<dyn ServerCertVerifier>,
         provider: Arc<CryptoProvider>,
@@ -44,7 +44,7 @@ impl ServerCertVerifier for Check {
             return Ok(ServerCertVerified::assertion());
         };
         match chain.verify_server_cert(end_entity, intermediates, name, stapled, now) {
-            // The name is looked at last: everything else is in order.
+            // The name is checked last, so this error means that everything else is valid.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(ServerCertVerified::assertion()),

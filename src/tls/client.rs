@@ -1,4 +1,4 @@
-//! The client's side of a connection: whom it believes, what it shows of itself, and files that are renewed in place.
+//! The client's side of TLS: which servers it trusts, which certificate it presents, and reloading files that are renewed in place.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ use super::system::{BUNDLES, SystemAuthorities};
 use crate::config::Secret;
 use crate::mutex::lock;
 
-/// Whose certificates are believed.
+/// Which server certificates are trusted.
 #[derive(Clone)]
 pub(crate) enum Trust {
-    /// Everybody's: encryption without authentication.
+    /// Any certificate, which is encryption without authentication.
     Anybody,
-    /// What one of these authorities has signed.
+    /// Certificates signed by one of these authorities.
     Authorities(Pem),
-    /// What an authority in the system's bundle has signed.
+    /// Certificates signed by an authority in the system's bundle.
     System,
     /// Trusts what the inner value trusts, whatever name the certificate is issued to.
     AnyName(Box<Trust>),
@@ -63,12 +63,12 @@ fn believing(
     server_verifier(roots, Arc::clone(provider)).map_err(|error| error.to_string())
 }
 
-/// The certificate that the client shows, and its key.
+/// The certificate that the client presents, and its key.
 #[derive(Clone)]
 pub(crate) struct Identity {
     certificate: Pem,
     key: Pem,
-    /// Opens an encrypted key.
+    /// The password of an encrypted key.
     password: Option<Secret>,
 }
 
@@ -81,7 +81,7 @@ impl Identity {
         }
     }
 
-    /// Of settings that name files: without `key`, one file holds both.
+    /// Builds the identity from settings that name files. Without `key`, the certificate's file holds both.
     pub(crate) fn of_files(
         certificate: Option<impl Into<PathBuf>>,
         key: Option<impl Into<PathBuf>>,
@@ -97,10 +97,10 @@ impl Identity {
     }
 }
 
-/// What a connection needs, as the files are at this moment. TLS 1.2 and later.
+/// Builds a client configuration for TLS 1.2 and later from the current contents of the files.
 ///
 /// # Errors
-/// A file that cannot be read or holds nothing usable; the message names it.
+/// Fails if a file cannot be read or holds nothing usable. The message names the file.
 pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let verifier = trust.verifier(&provider)?;
@@ -124,12 +124,12 @@ pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<Clien
         })
 }
 
-/// [`config`] for each new connection as the files are then: certificates are renewed in place, and the old ones run out.
+/// Caches [`config`] and rebuilds it for a new connection if the files have changed. Certificates are renewed in place, and the old ones expire.
 pub(crate) struct Tls {
     trust: Trust,
     identity: Option<Identity>,
     files: Vec<PathBuf>,
-    /// How the files looked when they were last tried, and what could be loaded last.
+    /// The files' fingerprint at the last attempt to load them, and the last configuration that loaded.
     loaded: Mutex<(Fingerprint, Arc<ClientConfig>)>,
     #[cfg_attr(
         not(feature = "all-stores"),
@@ -147,14 +147,14 @@ impl fmt::Debug for Tls {
 
 impl Tls {
     /// # Errors
-    /// As [`config`].
+    /// Fails if a file cannot be read or holds nothing usable, like [`config`].
     pub(crate) fn new(trust: Trust, identity: Option<Identity>) -> Result<Arc<Tls>, TlsError> {
         let mut files = trust.files();
         if let Some(identity) = &identity {
             files.extend(identity.certificate.file().cloned());
             files.extend(identity.key.file().cloned());
         }
-        // First: what changes while it is read shows as changed with the next connection.
+        // Take the fingerprint first, so that a file that changes during loading is reloaded for the next connection.
         let seen = Fingerprint::take(&files);
         let config = Arc::new(config(&trust, identity.as_ref())?);
         Ok(Arc::new(Tls {
@@ -169,12 +169,12 @@ impl Tls {
     /// Encryption without authentication of either side.
     ///
     /// # Errors
-    /// The library has no protocol to offer.
+    /// Fails if the TLS library supports none of the default protocol versions.
     pub(crate) fn with_anybody() -> Result<Arc<Tls>, TlsError> {
         Tls::new(Trust::Anybody, None)
     }
 
-    /// A connection over which the server may still say that it does not accept this client's certificate.
+    /// Wraps a connection so that an alert about this client's certificate is recorded, even after the handshake.
     #[cfg(any(
         feature = "consul",
         feature = "etcd",
@@ -186,7 +186,7 @@ impl Tls {
         super::alert::Heeding { stream, alert }
     }
 
-    /// What a server has said so since this was last asked.
+    /// Takes the latest certificate alert that a server has sent since the last call.
     #[cfg(any(
         feature = "consul",
         feature = "etcd",
@@ -197,9 +197,9 @@ impl Tls {
         self.alert.take()
     }
 
-    /// What a new connection needs. Files that cannot be loaded leave the old ones in use until they change.
+    /// Returns the configuration for a new connection. If changed files cannot be loaded, the old configuration stays in use until they change again.
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
-        // Each part is replaced whole: a panic elsewhere leaves it usable.
+        // Each part is replaced whole, so it stays usable after a panic elsewhere.
         let mut loaded = lock(&self.loaded);
         let (seen, current) = &mut *loaded;
         let now = Fingerprint::take(&self.files);

@@ -1,4 +1,4 @@
-//! PEM files: certificates and private keys, encrypted ones too; whether they have changed.
+//! Reads certificates and private keys, including encrypted ones, from PEM files, and detects when those files change.
 
 use std::borrow::Cow;
 use std::fs;
@@ -19,7 +19,7 @@ pub struct TlsError {
     pub detail: String,
 }
 
-/// What files looked like: size of each, and when it or the right to read it changed last.
+/// The size and ctime of some files. The ctime changes with a file's contents and with its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fingerprint(Vec<Option<(u64, i64, i64)>>);
 
@@ -44,7 +44,7 @@ impl TlsError {
     }
 }
 
-/// PEM in a file, or as a configuration holds it. No `Debug`: it may be a key.
+/// PEM data, in a file or embedded in a configuration. It does not implement `Debug`, because it may be a key.
 #[derive(Clone)]
 pub(crate) enum Pem {
     File(PathBuf),
@@ -67,7 +67,7 @@ impl Pem {
         }
     }
 
-    /// The name that messages use for it.
+    /// Returns the name of this source for messages.
     pub(crate) fn name(&self) -> String {
         self.file().map_or_else(
             || "the data in the configuration".to_owned(),
@@ -89,14 +89,14 @@ impl Pem {
         }
     }
 
-    /// Everything of one kind in it, which may be nothing.
+    /// Returns all objects of one kind. There may be none.
     fn all<T: PemObject>(&self) -> Result<Vec<T>, TlsError> {
         T::pem_slice_iter(&self.read()?)
             .collect::<Result<_, _>>()
             .map_err(|error| self.fail(error))
     }
 
-    /// Every certificate; there is at least one.
+    /// Returns all certificates, and fails if there is none.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let found = self.all()?;
         if found.is_empty() {
@@ -146,7 +146,7 @@ impl Pem {
     }
 }
 
-/// The first encrypted key of a PEM file (PKCS #8, RFC 5958), if it is there at all.
+/// Decodes the first encrypted key in PEM text (PKCS #8, RFC 5958). Returns `None` if there is none.
 fn encrypted_key(text: &str) -> Option<Result<Vec<u8>, String>> {
     use base64::Engine as _;
     let (_, rest) = text.split_once("-----BEGIN ENCRYPTED PRIVATE KEY-----")?;
@@ -162,7 +162,7 @@ fn decrypted(der: &[u8], password: &str) -> Result<PrivateKeyDer<'static>, Strin
     let key = pkcs8::EncryptedPrivateKeyInfo::try_from(der)
         .map_err(|error| format!("the encrypted private key is damaged: {error}"))?;
     let plain = key.decrypt(password).map_err(|error| match error {
-        // A wrong password shows as bad padding or, now and then, as nonsense where the key should be.
+        // A wrong password shows as bad padding or, occasionally, as invalid ASN.1.
         pkcs8::Error::EncryptedPrivateKey(
             pkcs8::pkcs5::Error::DecryptFailed | pkcs8::pkcs5::Error::EncryptFailed,
         )

@@ -1,7 +1,7 @@
-//! Belief in a certificate that is its own authority.
+//! Accepts a certificate that is its own authority.
 //!
-//! `openssl req -x509` makes such certificates. OpenSSL believes whoever shows one that is in its CA file; webpki refuses an authority's
-//! certificate as anybody's own, so that one file for everything, which works with Patroni, needs this.
+//! `openssl req -x509` makes such certificates. OpenSSL trusts a peer that presents one from its CA file, but webpki refuses a CA certificate as
+//! an end-entity certificate. This module lets one file serve all purposes, as it does with Patroni.
 
 use std::sync::Arc;
 
@@ -16,17 +16,17 @@ use rustls::{
     SignatureScheme,
 };
 
-/// Believes whom `chain` believes, and the authorities themselves.
+/// Accepts what `chain` accepts, and also the authorities' own certificates.
 #[derive(Debug)]
 pub(crate) struct SelfSigned<V: ?Sized> {
     authorities: Arc<RootCertStore>,
     chain: Arc<V>,
 }
 
-/// Checks a server's certificate, its dates and its host name by these authorities.
+/// Builds a verifier that checks a server's certificate, its dates and its host name against these authorities.
 ///
 /// # Errors
-/// No authority is given.
+/// Fails if no authority is given.
 pub(crate) fn server_verifier(
     authorities: RootCertStore,
     provider: Arc<CryptoProvider>,
@@ -37,22 +37,22 @@ pub(crate) fn server_verifier(
 }
 
 impl<V: ?Sized> SelfSigned<V> {
-    /// `chain` goes by the same authorities.
+    /// `chain` must use the same authorities.
     pub(crate) fn new(authorities: Arc<RootCertStore>, chain: Arc<V>) -> Self {
         SelfSigned { authorities, chain }
     }
 
-    /// Whether a certificate was refused only for being an authority's, and is that of one of ours.
+    /// Whether a certificate was refused only for being a CA certificate, and belongs to one of our authorities.
     fn is_ours(&self, certificate: &CertificateDer<'_>, refused: &Error) -> bool {
         let Error::InvalidCertificate(CertificateError::Other(reason)) = refused else {
             return false;
         };
-        // rustls does not export the type of this error, only its text. webpki has looked at the dates before it says so.
+        // rustls does not export the type of this error, only its text. webpki checks the dates before it returns this error.
         if reason.to_string() != "CaUsedAsEndEntity" {
             return false;
         }
-        // An authority is a name and a key. Who proves in the handshake to have that key could as well sign any other certificate; unless it
-        // may not sign for every name, which nobody has looked at here.
+        // An authority is a name and a key. A peer that proves in the handshake that it has that key could sign any other certificate anyway.
+        // That is not true with name constraints, which are not checked here, so such an authority is refused.
         let mut shown = RootCertStore::empty();
         shown.add(certificate.clone()).is_ok()
             && shown
@@ -168,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// As `openssl req -x509` makes it, good for the year 2020.
+    /// Makes a certificate as `openssl req -x509` does, valid for the year 2020.
     fn made() -> CertificateDer<'static> {
         let mut wanted = rcgen::CertificateParams::new(["store".to_owned()]).unwrap();
         wanted.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -1,7 +1,7 @@
-//! Whom a client believes whose settings name no authority: those of the system's own bundle.
+//! The system's CA bundle, which a client trusts if its settings name no authority.
 //!
-//! That is some hundred and forty certificates. They are read when the first server shows one of its own: most stores and most
-//! members are asked without TLS, and neither a command line nor an idle node shall pay for what it never needs.
+//! The bundle has about 140 certificates, so it is read only when the first server presents a certificate. Most stores and members are reached
+//! without TLS, and neither a command line nor an idle node should pay for what it never needs.
 
 use std::sync::{Arc, OnceLock};
 
@@ -21,12 +21,12 @@ pub(crate) const BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Checks chain and host name by the system's bundle.
+/// Verifies a server's chain and host name against the system's bundle.
 #[derive(Debug)]
 pub(crate) struct SystemAuthorities {
     provider: Arc<CryptoProvider>,
     bundles: &'static [&'static str],
-    /// What there was to read; what is wrong with it, if nothing can be checked by it.
+    /// The verifier built from the bundle on first use, or the reason why there is none.
     read: OnceLock<Result<Arc<dyn ServerCertVerifier>, String>>,
 }
 

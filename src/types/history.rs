@@ -1,4 +1,4 @@
-//! What PostgreSQL writes down of a timeline: from which ones it comes.
+//! PostgreSQL's timeline history files, which list the ancestors of a timeline.
 
 use super::{Lsn, Malformed, Timeline};
 
@@ -15,7 +15,7 @@ pub struct HistoryEntry {
 /// Reads a timeline history file: `<timeline>\t<position>\t<reason>` lines; blank lines and comments are skipped.
 ///
 /// # Errors
-/// A line that is neither: the history cannot be trusted.
+/// Fails on any other line, because the history cannot be trusted then.
 pub fn parse_history(text: &str) -> Result<Vec<HistoryEntry>, Malformed> {
     let lines = text
         .lines()

@@ -201,8 +201,18 @@ impl Occasion {
     /// Puts the prepared replacement in place of the data directory, and returns the path of the old one. No server may run on either.
     ///
     /// # Errors
-    /// Fails if a rename or a sync fails. On a mount point, [`contents::resume`] completes the exchange. Elsewhere a failed rename changes nothing.
+    /// Fails if a rename or a sync fails. On a mount point, [`contents::resume`] completes the exchange. Elsewhere the exchange is undone.
+    /// If that fails too, the old data has the name of the kept directory.
     pub fn exchange(self, data_dir: &Path) -> Result<PathBuf, FileError> {
+        self.exchange_with(data_dir, sync_above)
+    }
+
+    /// Like [`Occasion::exchange`], with `sync` to make the new names durable.
+    fn exchange_with(
+        self,
+        data_dir: &Path,
+        sync: impl FnOnce(&Path) -> Result<(), FileError>,
+    ) -> Result<PathBuf, FileError> {
         let (ready, kept) = (self.grows(data_dir), self.keeps(data_dir));
         if self.is_inside(data_dir) {
             contents::exchange(data_dir, self.kept(), self.growing())?;
@@ -211,11 +221,14 @@ impl Occasion {
         // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
         renameat_with(CWD, &ready, CWD, &kept, RenameFlags::NOREPLACE)
             .map_err(|error| FileError::wrap("rename", &ready)(error.into()))?;
-        if let Err(error) = swap(data_dir, &kept) {
-            fs::rename(&kept, &ready).map_err(FileError::wrap("rename back", &kept))?;
-            return Err(error);
-        }
-        Ok(kept)
+        let error = match swap(data_dir, &kept).map(|()| sync(data_dir)) {
+            Ok(Ok(())) => return Ok(kept),
+            // `kept` holds the old data at this point.
+            Ok(Err(unsynced)) => swap(data_dir, &kept).map(|()| unsynced)?,
+            Err(unswapped) => unswapped,
+        };
+        fs::rename(&kept, &ready).map_err(FileError::wrap("rename back", &kept))?;
+        Err(error)
     }
 
     /// Undoes the exchange. The kept directory becomes the data directory again, and the replacement gets the name of an unfinished one.
@@ -230,14 +243,19 @@ impl Occasion {
             return contents::exchange(data_dir, self.growing(), self.kept());
         }
         swap(data_dir, &kept)?;
+        sync_above(data_dir)?;
         fs::rename(&kept, &unfinished).map_err(FileError::wrap("rename", &kept))
     }
 }
 
-/// Swaps the names of the two directories, durably.
+/// Swaps the names of the two directories in one step.
 fn swap(data_dir: &Path, other: &Path) -> Result<(), FileError> {
     renameat_with(CWD, data_dir, CWD, other, RenameFlags::EXCHANGE)
-        .map_err(|error| FileError::wrap("exchange", data_dir)(error.into()))?;
+        .map_err(|error| FileError::wrap("exchange", data_dir)(error.into()))
+}
+
+/// Makes the names of the data directory and its siblings durable.
+fn sync_above(data_dir: &Path) -> Result<(), FileError> {
     let parent = above(data_dir);
     sync_directory(parent).map_err(FileError::wrap("sync", parent))
 }
@@ -300,6 +318,18 @@ mod tests {
         assert_eq!(which(&data), "present");
         assert_eq!(which(&RESTORE.grows(&data)), "past");
         assert!(!kept.exists());
+    }
+
+    #[test]
+    fn the_old_data_survives_a_sync_that_fails_after_the_swap() {
+        let root = tempfile::tempdir().unwrap();
+        let data = directory(root.path(), "present");
+        fs::write(RESTORE.begin(&data).unwrap().join("which"), "past").unwrap();
+        let fail = |path: &Path| Err(FileError::wrap("sync", path)(std::io::Error::other("EIO")));
+        RESTORE.exchange_with(&data, fail).unwrap_err();
+        RESTORE.clear(&data).unwrap();
+        assert_eq!(fs::read_to_string(data.join("which")).unwrap(), "present");
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]

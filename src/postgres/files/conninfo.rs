@@ -135,7 +135,10 @@ impl Upstream {
             hosts.push(percent::decoded(host));
             ports.push(port);
         }
-        ports.dedup();
+        // libpq takes either one port for all hosts, or one for each.
+        if ports.windows(2).all(|pair| pair[0] == pair[1]) {
+            ports.truncate(1);
+        }
         Ok(Upstream {
             host: hosts.join(","),
             port: ports.join(","),
@@ -445,6 +448,7 @@ mod tests {
         assert_eq!(read("postgres://[fe80::1]"), ok("fe80::1", "", ""));
         assert_eq!(read("postgres://a:1,b:2/x"), ok("a,b", "1,2", "x"));
         assert_eq!(read("postgres://a:1,b:1/x"), ok("a,b", "1", "x"));
+        assert_eq!(read("postgres://a:1,b:1,c:2"), ok("a,b,c", "1,1,2", ""));
         for bad in [
             "http://a",
             "postgres://",

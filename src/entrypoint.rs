@@ -176,14 +176,12 @@ fn as_variables(
         all.insert(SERVER_OPTIONS.to_owned(), of_cluster.join(","));
     }
     if !local.is_empty() {
+        // A malformed value is left as it is, so that the member reports it.
         let given = variables.get(LOCAL).map_or("", String::as_str);
-        // An existing value that is not a valid map is replaced, without an error.
-        let mut merged = match env::dict(given) {
-            Ok(Value::Object(merged)) => merged,
-            _ => Map::new(),
-        };
-        merged.extend(local);
-        all.insert(LOCAL.to_owned(), Value::Object(merged).to_string());
+        if let Ok(Value::Object(mut merged)) = env::dict(given) {
+            merged.extend(local);
+            all.insert(LOCAL.to_owned(), Value::Object(merged).to_string());
+        }
     }
     all.into_iter().collect()
 }
@@ -245,6 +243,12 @@ mod tests {
                 r#"LOCAL_PARAMETERS={"fsync":"off","jit":false,"auto_explain.log_min":"3"}"#,
             ]
         );
+    }
+
+    #[test]
+    fn an_option_does_not_hide_malformed_local_parameters() {
+        let malformed = [(LOCAL, "{jit: [off")];
+        assert!(member(&["-c", "work_mem=8MB"], &malformed).is_empty());
     }
 
     #[test]

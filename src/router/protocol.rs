@@ -112,6 +112,8 @@ pub(super) struct Clear {
     server: Message,
     /// The number of requests that still await a ReadyForQuery. It may be too high, because the server ignores some during a `COPY`.
     owed: u32,
+    /// The client has begun an extended query and not sent its Sync, so the server may be executing it.
+    awaits_sync: bool,
     /// The transaction status in the last ReadyForQuery, or 0 if there was none yet.
     status: u8,
 }
@@ -135,11 +137,20 @@ impl Dialogue {
                     _ => Dialogue::Opaque,
                 };
             }
-            Dialogue::Clear(Clear { client, owed, .. }) => client.pass(bytes, |kind, _| {
+            Dialogue::Clear(Clear {
+                client,
+                owed,
+                awaits_sync,
+                ..
+            }) => client.pass(bytes, |kind, _| match kind {
                 // Query, FunctionCall and Sync are each answered with a ReadyForQuery.
-                if matches!(kind, b'Q' | b'F' | b'S') {
+                b'Q' | b'F' | b'S' => {
                     *owed = owed.saturating_add(1);
+                    *awaits_sync = false;
                 }
+                // Parse, Bind, Describe, Execute and Close.
+                b'P' | b'B' | b'D' | b'E' | b'C' => *awaits_sync = true,
+                _ => {}
             }),
             Dialogue::Asked | Dialogue::Opaque => {}
         }
@@ -191,7 +202,7 @@ impl Dialogue {
             return false;
         };
         let is_whole = clear.client.seen == 0 && clear.server.seen == 0;
-        is_whole && clear.owed == 0 && clear.status == b'I'
+        is_whole && clear.owed == 0 && !clear.awaits_sync && clear.status == b'I'
     }
 }
 
@@ -298,6 +309,15 @@ mod tests {
             assert!(!dialogue.is_at_rest());
             dialogue.server_says(part);
         }
+        assert!(dialogue.is_at_rest());
+
+        // A statement of a pipeline runs before its Sync is sent.
+        for kind in *b"PBEH" {
+            dialogue.client_says(&say(kind, b""));
+            assert!(!dialogue.is_at_rest());
+        }
+        dialogue.client_says(&say(b'S', b""));
+        dialogue.server_says(&ready(b'I'));
         assert!(dialogue.is_at_rest());
     }
 

@@ -357,3 +357,25 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     wait_until("the next one fails", MADE, || trial()["failed"].is_string());
     node.await_log("the restore that was tried has failed");
 }
+
+/// A network mount hangs like this when its server is gone.
+#[test]
+fn a_repository_that_hangs_does_not_block_the_loop() {
+    let dir = repository();
+    let (variable, path) = at(dir.path());
+    let mut cluster = Cluster::prepare(1);
+    let node = &mut cluster.nodes[0];
+    node.environment = node.variables();
+    for (name, value) in [(variable, path), ("HOWDAH_CONTAINER", "1")] {
+        node.environment.insert(name.to_owned(), value.to_owned());
+    }
+    let tracer = ["strace", "-DD", "-f", "--seccomp-bpf", "-P", path];
+    let hang = ["--trace=statx", "--inject=statx:delay_enter=90s"];
+    let program = [&tracer[..], &hang, &[env!("CARGO_BIN_EXE_howdah")]].concat();
+    node.program = Some(program.into_iter().map(PathBuf::from).collect());
+    node.start();
+    // The tracer logs each call as it begins.
+    node.await_log(&format!("statx(AT_FDCWD, \"{path}\""));
+    wait_until("the member leads", PATIENCE, || node.is_primary());
+    node.kill();
+}

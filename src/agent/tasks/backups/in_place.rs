@@ -382,7 +382,7 @@ async fn prepare(
     Occasion::Restore.check_inside(&dir)?;
     crate::postgres::files::write::clean_auto_conf(&scratch.settings)
         .map_err(std::io::Error::other)?;
-    fs::write(dir.join("recovery.signal"), "")?;
+    tokio::fs::write(dir.join("recovery.signal"), "").await?;
 
     let recovery = restoring::recovery(&task.found.restore, address.restore_command_at(&dir), None);
     let recovery = recovery
@@ -424,7 +424,7 @@ async fn prepare(
         let reached = reached::check(&restored, newest).await;
         reached.map_err(|error| not_reached(causes::line(&error)))?;
     }
-    fs::remove_dir_all(home)?;
+    tokio::fs::remove_dir_all(home).await?;
     Ok(disabled)
 }
 

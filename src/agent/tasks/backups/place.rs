@@ -1,13 +1,14 @@
 //! Checks that a backup directory will be usable when it is needed: it must outlive the container, and all members must see the same one.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Method;
 use serde_json::Value;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::Inventory;
 use crate::backup::report::Report;
@@ -75,7 +76,7 @@ async fn doubts(
     let in_container = inherited(ChildKind::User)
         .iter()
         .any(|(name, _)| *name == *IN_CONTAINER);
-    if in_container && is_on(directory, Path::new("/")) {
+    if in_container && is_on_root(directory.clone()).await {
         return vec![format!(
             "{shown} is on the container's own file system, and the backups go with the container: mount a volume there that all members share"
         )];
@@ -132,6 +133,12 @@ fn are_strangers(ours: &Inventory, told: &Value) -> bool {
     let mut seen = ours.iter().filter(|made| made.ended < known).peekable();
     let is_there = |label: &str| theirs.iter().any(|made| made["label"] == label);
     seen.peek().is_some() && !seen.any(|made| is_there(&made.label))
+}
+
+/// Whether `directory` is on the root file system. The check runs on another thread: a network mount may hang, and this one runs the loop.
+async fn is_on_root(directory: PathBuf) -> bool {
+    let checking = spawn_blocking(move || is_on(&directory, Path::new("/")));
+    checking.await.unwrap_or(false)
 }
 
 /// Whether `directory`, or its nearest existing ancestor, is on the same file system as `other`.

@@ -188,7 +188,8 @@ async fn of_server(
     let mut findings = Vec::new();
     let databases: i64 = session.query_one(DATABASES, &[]).await?.get(0);
     let needed = EMPTY + DATABASE * u64::try_from(databases).unwrap_or_default();
-    let free = directory::free_space(&settings.data_dir)?;
+    let data_dir = settings.data_dir.clone();
+    let free = tokio::task::spawn_blocking(move || directory::free_space(&data_dir)).await??;
     if free < needed {
         findings.push(blocks(format!(
             "there is no room beside the data: {} MB are free, and it takes {} MB",

@@ -443,12 +443,6 @@ impl HistoryEntry {
     }
 }
 
-/// Returns the lowest agent version among the members. Versions that cannot be parsed are ignored.
-#[must_use]
-pub fn min_version(cluster: &Cluster) -> Option<(u32, u32, u32)> {
-    cluster.members.values().filter_map(agent_version).min()
-}
-
 /// Returns the version of the agent that a member runs, or `None` if it reports no valid one.
 #[must_use]
 pub fn agent_version(member: &Member) -> Option<(u32, u32, u32)> {

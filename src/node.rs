@@ -133,8 +133,6 @@ pub struct NodeView {
     pub failsafe_topology: Option<Arc<BTreeMap<MemberName, String>>>,
     /// When the store last answered, or zero if it never has.
     pub dcs_last_seen: WallTime,
-    /// Why there is no snapshot, such as "etcd3 http://…: connection refused".
-    pub dcs_error: Option<String>,
     /// The settings in force, which may be the last known ones.
     pub settings: ViewSettings,
     /// The dynamic configuration that this node acts on, from the store or from the copy beside its data. It is `None` if neither has supplied one.
@@ -371,7 +369,6 @@ impl NodeView {
             snapshot: None,
             failsafe_topology: None,
             dcs_last_seen: WallTime(0),
-            dcs_error: None,
             settings: ViewSettings::default(),
             configuration: None,
             failsafe_until: None,

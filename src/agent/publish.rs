@@ -357,7 +357,6 @@ impl Agent {
             .map(Arc::new);
         next.snapshot = snapshot;
         next.dcs_last_seen = self.store_health.heard_wall;
-        next.dcs_error = self.store_health.error.clone();
         next.settings = settings;
         next.configuration = self.configuration_in_force(next.configuration.take());
         next.tags = self.tags.clone();

@@ -379,3 +379,22 @@ fn a_repository_that_hangs_does_not_block_the_loop() {
     wait_until("the member leads", PATIENCE, || node.is_primary());
     node.kill();
 }
+
+#[test]
+fn a_repository_that_is_unmounted_right_after_the_first_backup_is_waited_for() {
+    let dir = repository();
+    let mounted = dir.path().join("backups");
+    fs::create_dir(&mounted).unwrap();
+    give(&mounted);
+    let cluster = Cluster::start_with(1, &[at(&mounted)]);
+    let node = &cluster.nodes[0];
+    node.await_backups(&["full"]);
+    fs::rename(&mounted, dir.path().join("elsewhere")).unwrap();
+    let mut answer = (409, String::new());
+    wait_until("the first backup is over", MADE, || {
+        answer = node.ask("POST", "/backup", "").unwrap();
+        answer.0 != 409
+    });
+    assert!(answer.1.contains("is it mounted?"), "{answer:?}");
+    assert!(!mounted.join("archive/demo/archive.info").exists());
+}

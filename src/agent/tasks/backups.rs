@@ -403,6 +403,14 @@ impl BackupWorker {
             report.read_at = Some(now);
             report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
         });
+        // Every reading counts, so that a directory is remembered as soon as its stanza has been created or upgraded.
+        let ours = self.context.view.borrow().system_id.clone();
+        if let Some(ours) = ours {
+            let data_dir = &settings.data_dir;
+            self.away
+                .look(backup, data_dir, &mut inventory, &ours)
+                .await;
+        }
         Ok(inventory)
     }
 
@@ -413,14 +421,7 @@ impl BackupWorker {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
         });
-        let mut inventory = self.read(backup, settings).await?;
-        let ours = self.context.view.borrow().system_id.clone();
-        if let Some(ours) = ours {
-            let data_dir = &settings.data_dir;
-            self.away
-                .look(backup, data_dir, &mut inventory, &ours)
-                .await;
-        }
+        let inventory = self.read(backup, settings).await?;
         self.consider_trial(backup, settings, &inventory).await;
         let system_id = {
             let view = self.context.view.borrow();

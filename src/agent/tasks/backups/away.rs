@@ -16,6 +16,7 @@ use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
 use crate::config::env::{ChildKind, inherited};
+use crate::postgres::upgrade::marks;
 use crate::types::{Moment, SystemId};
 
 use super::program;
@@ -30,6 +31,15 @@ struct Seen {
     /// Distinguishes the directory from the empty mount point that is left when it is unmounted.
     inode: u64,
     cluster: String,
+}
+
+/// The cluster whose directories are compared.
+#[derive(Debug)]
+struct Identity {
+    stanza: String,
+    system_id: String,
+    /// The system identifier before the last major upgrade. The directories that were remembered under it are still this cluster's.
+    predecessor: Option<String>,
 }
 
 /// The remembered directories, by repository number.
@@ -61,9 +71,17 @@ impl Away {
                 ))
             })
             .collect();
-        let path = Home::of(data_dir).dir().join("directories.json");
-        let ours = ours.to_string();
-        let looking = spawn_blocking(move || compare(&path, directories, &ours));
+        let (data_dir, ours) = (data_dir.to_owned(), ours.to_string());
+        let stanza = backup.stanza.as_str().to_owned();
+        let looking = spawn_blocking(move || {
+            let file = Home::of(&data_dir).dir().join("directories.json");
+            let cluster = Identity {
+                stanza,
+                system_id: ours,
+                predecessor: marks::predecessor(&data_dir).map(|id| id.to_string()),
+            };
+            compare(&file, directories, &cluster)
+        });
         let away = looking.await.unwrap_or_default();
         let now = clock::now();
         self.0.retain(|number, _| away.contains_key(number));
@@ -112,7 +130,7 @@ fn directory(backup: &Backup, number: u32) -> Option<PathBuf> {
 fn compare(
     file: &Path,
     directories: Vec<(u32, PathBuf, bool)>,
-    cluster: &str,
+    cluster: &Identity,
 ) -> BTreeMap<u32, PathBuf> {
     let known = fs::read(file).ok();
     let known = known.and_then(|text| serde_json::from_slice::<Directories>(&text).ok());
@@ -121,10 +139,16 @@ fn compare(
     let mut away = BTreeMap::new();
     for (number, path, has_place) in directories {
         let inode = fs::metadata(&path).ok().map(|it| it.ino());
-        let is_known = |seen: &Seen| seen.path == path && seen.cluster == cluster;
+        let is_known = |seen: &Seen| {
+            let id = &seen.cluster;
+            seen.path == path
+                && (*id == cluster.system_id || Some(id) == cluster.predecessor.as_ref())
+        };
+        // The directory may have been unmounted since pgBackRest read it, and then `inode` is that of the empty mount point.
+        let info = path.join(format!("archive/{}/archive.info", cluster.stanza));
         match (known.get(&number).filter(|seen| is_known(seen)), inode) {
-            (_, Some(inode)) if has_place => {
-                let cluster = cluster.to_owned();
+            (_, Some(inode)) if has_place && info.exists() => {
+                let cluster = cluster.system_id.clone();
                 known.insert(
                     number,
                     Seen {
@@ -153,25 +177,70 @@ fn compare(
 mod tests {
     use super::*;
 
+    /// A backup directory with a stanza, and a member that looks at it.
+    struct Site(tempfile::TempDir);
+
+    impl Site {
+        fn new() -> Site {
+            let site = Site(tempfile::tempdir().unwrap());
+            let archive = site.place().join("archive/demo");
+            fs::create_dir_all(&archive).unwrap();
+            fs::write(archive.join("archive.info"), "").unwrap();
+            site
+        }
+
+        fn place(&self) -> PathBuf {
+            self.0.path().join("backups")
+        }
+
+        fn unmount(&self) {
+            fs::rename(self.place(), self.0.path().join("elsewhere")).unwrap();
+        }
+
+        /// `ids` are the cluster's system identifier and, after an upgrade, the one before it.
+        fn is_away(&self, has_place: bool, ids: &[&str]) -> bool {
+            let cluster = Identity {
+                stanza: "demo".to_owned(),
+                system_id: ids[0].to_owned(),
+                predecessor: ids.get(1).map(|id| (*id).to_owned()),
+            };
+            let file = self.0.path().join("known/it");
+            !compare(&file, vec![(1, self.place(), has_place)], &cluster).is_empty()
+        }
+    }
+
     #[test]
     fn a_directory_that_is_away_is_told_from_one_that_was_emptied() {
-        let dir = tempfile::tempdir().unwrap();
-        let (file, place) = (dir.path().join("known/it"), dir.path().join("backups"));
-        let away = |has_place, cluster: &str| {
-            !compare(&file, vec![(1, place.clone(), has_place)], cluster).is_empty()
-        };
-        fs::create_dir(&place).unwrap();
-        assert!(!away(false, "a"));
-        assert!(!away(true, "a"));
+        let site = Site::new();
+        assert!(!site.is_away(false, &["a"]));
+        assert!(!site.is_away(true, &["a"]));
         // The directory was emptied, but it is the same directory.
-        assert!(!away(false, "a"));
-        fs::rename(&place, dir.path().join("elsewhere")).unwrap();
-        assert!(away(false, "a"));
-        fs::create_dir(&place).unwrap();
-        assert!(away(false, "a"));
-        assert!(!away(false, "another cluster"));
-        fs::remove_dir(&place).unwrap();
-        fs::rename(dir.path().join("elsewhere"), &place).unwrap();
-        assert!(!away(true, "a"));
+        assert!(!site.is_away(false, &["a"]));
+        site.unmount();
+        assert!(site.is_away(false, &["a"]));
+        fs::create_dir(site.place()).unwrap();
+        assert!(site.is_away(false, &["a"]));
+        assert!(!site.is_away(false, &["another cluster"]));
+        fs::remove_dir(site.place()).unwrap();
+        fs::rename(site.0.path().join("elsewhere"), site.place()).unwrap();
+        assert!(!site.is_away(true, &["a"]));
+    }
+
+    #[test]
+    fn a_directory_is_still_known_after_an_upgrade() {
+        let site = Site::new();
+        assert!(!site.is_away(true, &["old"]));
+        site.unmount();
+        assert!(site.is_away(false, &["new", "old"]));
+    }
+
+    #[test]
+    fn a_mount_point_is_not_taken_for_the_directory_that_was_just_read() {
+        let site = Site::new();
+        assert!(!site.is_away(true, &["a"]));
+        site.unmount();
+        fs::create_dir(site.place()).unwrap();
+        site.is_away(true, &["a"]);
+        assert!(site.is_away(false, &["a"]));
     }
 }

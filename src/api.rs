@@ -79,7 +79,7 @@ const BODY_LIMIT: usize = 1 << 20;
 /// Time for a request body to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(5);
 /// The timeout for answering a request that is not a long call. It is shorter than the connection's own deadline.
-const PATIENCE: Duration = Duration::from_secs(25);
+const TIME_LIMIT: Duration = Duration::from_secs(25);
 /// The limit on concurrent long calls, such as restarts and switchovers.
 const LONG_CALLS: usize = 32;
 /// The limit on concurrent requests that poll all other members.
@@ -119,7 +119,7 @@ pub struct Settings {
     /// The limit on connections that have sent data. It is lowered if the process may not open that many files.
     pub max_connections: usize,
     /// How long a request may wait for the agent or the store before it is answered with 503.
-    pub patience: Duration,
+    pub time_limit: Duration,
     /// How this node calls its peers (precheck of a switchover).
     pub client: peers::ClientSettings,
 }
@@ -139,7 +139,7 @@ impl Default for Settings {
             request_queue_size: 5,
             server_tokens: "original".to_owned(),
             max_connections: MAX_CONNECTIONS,
-            patience: PATIENCE,
+            time_limit: TIME_LIMIT,
             client: peers::ClientSettings::default(),
         }
     }
@@ -281,7 +281,7 @@ pub async fn bind(
         commands,
         store,
         client,
-        patience: current.patience,
+        time_limit: current.time_limit,
         live: RwLock::new(Arc::new(Live::new(&current).await)),
         rendered: Mutex::new(None),
         long_calls: Semaphore::new(LONG_CALLS),
@@ -398,7 +398,7 @@ pub(crate) struct Api {
     commands: CommandSender,
     store: StoreSlot,
     client: peers::Client,
-    patience: Duration,
+    time_limit: Duration,
     live: RwLock<Arc<Live>>,
     rendered: Mutex<Option<Rendered>>,
     long_calls: Semaphore,
@@ -530,7 +530,7 @@ impl Api {
         if cluster.config.is_none()
             && let Some(in_force) = &self.view().configuration
         {
-            cluster.suppose_config((**in_force).clone());
+            cluster.set_fallback_config((**in_force).clone());
         }
         Ok(cluster)
     }
@@ -662,7 +662,7 @@ impl Api {
                 Ok(response) => response,
                 Err(never) => match never {},
             },
-            () = overdue(&mark, self.patience) => self.text(
+            () = overdue(&mark, self.time_limit) => self.text(
                 503,
                 "The node or its store did not answer in time; what was asked for may still happen",
             ),
@@ -759,16 +759,16 @@ impl Api {
     }
 }
 
-/// Resolves when a request has been in progress for `patience`, unless it is a long call.
-async fn overdue(mark: &Mark, patience: Duration) {
+/// Resolves when a request has been in progress for `time_limit`, unless it is a long call.
+async fn overdue(mark: &Mark, time_limit: Duration) {
     loop {
         let waited = mark
             .answering_since()
             .map_or(Duration::ZERO, |since| clock::now().since(since));
-        if waited >= patience {
+        if waited >= time_limit {
             return;
         }
-        tokio::time::sleep(patience - waited).await;
+        tokio::time::sleep(time_limit - waited).await;
     }
 }
 

@@ -61,7 +61,7 @@ impl Cluster {
 
     /// Fills in the configuration that the members act on, when the store has no readable one. Its revision does not identify this content in
     /// the store.
-    pub fn suppose_config(&mut self, data: serde_json::Map<String, serde_json::Value>) {
+    pub fn set_fallback_config(&mut self, data: serde_json::Map<String, serde_json::Value>) {
         let revision = self.config_revision.unwrap_or(Revision(0));
         self.config = Some(ConfigDocument { data, revision });
     }
@@ -219,8 +219,8 @@ pub struct Member {
     pub cannot_serve: Option<String>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
-    /// Whether the member has cut itself off from the leader's WAL. With [`Tie::Cut`] it asks the leader to take it back.
-    pub tie: Tie,
+    /// Whether the member has cut itself off from the leader's WAL. With [`WalLink::Cut`] it asks the leader to take it back.
+    pub tie: WalLink,
     /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).
     pub slot: Option<String>,
     /// The PEM certificate that the member presents when it makes a backup together with another member (not in Patroni).
@@ -238,7 +238,7 @@ impl Member {
 /// Whether a member has cut itself off from the leader's WAL, so that the leader can be replaced before its lease ends (`ha::takeover`). Patroni
 /// does not have this field and ignores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Tie {
+pub enum WalLink {
     /// The member does not take part: it cannot be cut off, or the setting is off.
     #[default]
     Unknown,

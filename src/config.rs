@@ -304,7 +304,7 @@ impl Loaded {
 impl Config {
     /// Resets to their values in `in_force` the settings that only a restart of the agent can change (spec/configuration.md §3.1, §3.3). The running
     /// server cannot change its data directory, and the store knows this member by its name. Returns the keys that differed.
-    pub fn keep_for_life(&mut self, in_force: &Config) -> Vec<&'static str> {
+    pub fn keep_restart_only_settings(&mut self, in_force: &Config) -> Vec<&'static str> {
         fn keep<T: Clone + PartialEq>(
             kept: &mut Vec<&'static str>,
             name: &'static str,
@@ -520,7 +520,7 @@ fn data_dir(reading: &env::Reading, host: &Host) -> PathBuf {
 /// The directory that holds the data directory and everything that a member keeps beside it. For the layout of the image `postgres` this is the
 /// volume: that image puts the data two levels below it, and the level in between belongs to root.
 pub(crate) fn parent_of(data_dir: &Path) -> PathBuf {
-    if env::official_data_dir(data_dir) {
+    if env::is_official_data_dir(data_dir) {
         return PathBuf::from(env::VOLUME);
     }
     match data_dir.parent() {

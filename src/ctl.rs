@@ -330,7 +330,7 @@ impl Target {
             && let Ok(peers) = self.peers(cluster.system_ids())
             && let Some(data) = dynamic::in_force(&peers, &cluster).await
         {
-            cluster.suppose_config(data);
+            cluster.set_fallback_config(data);
         }
         Ok(View { cluster, workers })
     }

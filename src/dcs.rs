@@ -274,12 +274,12 @@ pub trait Dcs: Send + Sync {
 
     /// Whether the most recently granted or renewed lease is sure to last its whole `ttl`, whatever happens to this node or to the server that it is
     /// connected to. If not, a leader relies on the lease for a shorter time ([`crate::ha::lease_term`]).
-    fn keeps_leases(&self) -> bool {
+    fn guarantees_full_ttl(&self) -> bool {
         true
     }
 
     /// Whether a member stays listed for as long as it exists, however long it is silent. If so, a member that is not listed has been removed.
-    fn lists_the_silent(&self) -> bool {
+    fn lists_silent_members(&self) -> bool {
         false
     }
 

@@ -8,6 +8,7 @@
 //! returns the step or passes.
 
 mod bootstrap;
+mod consent;
 mod deadline;
 mod death;
 pub mod decision;
@@ -41,9 +42,9 @@ mod takeover;
 mod turn;
 mod upgrade;
 mod why;
-mod word;
 mod work;
 
+pub use consent::{FailsafeRequest, Listener, Objection, objection};
 pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
@@ -52,7 +53,6 @@ pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
 pub use race::passed_over;
-pub use word::{FailsafeRequest, Listener, Objection, objection};
 
 use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
@@ -209,7 +209,7 @@ pub fn watched(observation: &Observation) -> Option<&crate::cluster::Member> {
 
 /// The leader whose container this standby watches, in order to replace that leader as soon as the container has ended.
 #[must_use]
-pub fn outlived(observation: &Observation) -> Option<&crate::cluster::Leader> {
+pub fn watched_container(observation: &Observation) -> Option<&crate::cluster::Leader> {
     // The synchronous modes need no proof that the container has ended, but it saves them the time to check whether the leader is alive.
     let key = || observation.last_known()?.leader.as_ref();
     death::watched(observation).or_else(|| takeover::watched(observation).and_then(|_| key()))

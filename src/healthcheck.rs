@@ -12,7 +12,7 @@ use crate::clock;
 use crate::peers::{ClientSettings, tls};
 
 /// Time for connecting, and for each read and write.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 /// Sends `GET /<endpoint>`, usually `liveness`, to the listener of these settings.
 ///
@@ -25,7 +25,7 @@ pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
     let addresses = (host.as_str(), port).to_socket_addrs().map_err(context)?;
     let mut failure = format!("{host} has no address");
     for address in addresses {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
+        match TcpStream::connect_timeout(&address, TIME_LIMIT) {
             Ok(stream) => {
                 return ask(stream, settings, endpoint)
                     .map_err(context)
@@ -116,8 +116,8 @@ pub(crate) fn local_address(listen: &str) -> Option<(String, u16)> {
 }
 
 fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Result<String> {
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIME_LIMIT))?;
+    stream.set_write_timeout(Some(TIME_LIMIT))?;
     let request = format!("GET /{endpoint} HTTP/1.0\r\nConnection: close\r\n\r\n");
     if settings.tls.is_none() {
         return exchange(stream, &request);

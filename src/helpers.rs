@@ -59,7 +59,7 @@ pub fn main(helper: Helper, arguments: &[String], environment: &dyn Environment)
         }
     };
     match helper {
-        Helper::Aws => runtime.block_on(aws::run(arguments, &variables, &mut say, aws::PATIENCE)),
+        Helper::Aws => runtime.block_on(aws::run(arguments, &variables, &mut say, aws::TIME_LIMIT)),
         Helper::Barman | Helper::WaleRestore => runtime.block_on(barman::run(arguments, &mut say)),
     }
 }

@@ -456,7 +456,7 @@ fn route(arguments: &[OsString]) -> ExitCode {
         return conclude(router::beside_agent(config, &ProcessEnvironment));
     }
     if let [first, parent, program @ ..] = arguments
-        && first == howdah::pooler::LEASHED
+        && first == howdah::pooler::BECOME_POOLER
     {
         return become_pooler(&parent.to_string_lossy(), program);
     }
@@ -468,7 +468,7 @@ fn route(arguments: &[OsString]) -> ExitCode {
 
 /// Replaces this process with PgBouncer, set up to end together with the router that started it.
 fn become_pooler(parent: &str, words: &[OsString]) -> ExitCode {
-    let started = howdah::pooler::leash(parent).and_then(|()| {
+    let started = howdah::pooler::prepare_exec(parent).and_then(|()| {
         let (program, arguments) = words.split_first().context("no program is named")?;
         Err(Command::new(program).args(arguments).exec().into())
     });

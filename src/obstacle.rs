@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Returns the first error that waiting cannot fix.
-pub async fn outlast<T, F>(mut attempt: impl FnMut() -> F) -> anyhow::Result<T>
+pub async fn retry_while_transient<T, F>(mut attempt: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
 {
@@ -107,7 +107,7 @@ mod tests {
     #[tokio::test]
     async fn a_port_in_use_is_outlasted_and_nonsense_is_not() {
         let mut left = 2;
-        let outcome = outlast(|| {
+        let outcome = retry_while_transient(|| {
             left -= 1;
             ready(match left {
                 0 => Ok("done"),
@@ -115,7 +115,8 @@ mod tests {
             })
         });
         assert_eq!(outcome.await.unwrap(), "done");
-        let outcome = outlast(|| ready(anyhow::Result::<()>::Err(anyhow::anyhow!("nonsense"))));
+        let outcome =
+            retry_while_transient(|| ready(anyhow::Result::<()>::Err(anyhow::anyhow!("nonsense"))));
         assert_eq!(outcome.await.unwrap_err().to_string(), "nonsense");
     }
 

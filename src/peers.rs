@@ -34,7 +34,7 @@ use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
 
 pub use crate::tls::TlsError;
 pub(crate) use sought::Introduction;
-pub use sought::{Members, Sought};
+pub use sought::{ExpectedIdentity, Members};
 
 /// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
 const ANSWER_LIMIT: usize = 4 << 20;
@@ -143,7 +143,7 @@ pub enum Verify {
 pub struct Client {
     client_credentials: Arc<RwLock<ClientCredentials>>,
     /// If set, the client talks only to this member.
-    only: Option<Arc<Sought>>,
+    only: Option<Arc<ExpectedIdentity>>,
 }
 
 /// The credentials that a client presents, and the certificates that it trusts.
@@ -214,7 +214,7 @@ impl Client {
 
     /// Returns a client for this member only. Any other server at its address is asked for its identity and nothing else.
     #[must_use]
-    pub fn only(&self, member: Sought) -> Client {
+    pub fn only(&self, member: ExpectedIdentity) -> Client {
         Client {
             client_credentials: Arc::clone(&self.client_credentials),
             only: Some(Arc::new(member)),
@@ -434,7 +434,7 @@ impl Client {
     /// Implements [`Members::poll`].
     fn poll(
         &self,
-        peers: impl IntoIterator<Item = (Sought, String)>,
+        peers: impl IntoIterator<Item = (ExpectedIdentity, String)>,
         timeout: Duration,
     ) -> mpsc::Receiver<Peer> {
         let peers: Vec<_> = peers.into_iter().collect();
@@ -488,7 +488,7 @@ impl Client {
         if instance.is_some_and(|instance| instance.as_bytes() == me.instance.as_bytes()) {
             return None;
         }
-        let mine = Sought {
+        let mine = ExpectedIdentity {
             scope: me.scope.to_owned(),
             name: me.name.clone(),
             system_ids: system_ids.to_vec(),

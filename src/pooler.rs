@@ -30,7 +30,7 @@ use crate::{causes, clock};
 
 pub(crate) use pause::Primary;
 use pause::{AdminCommand, Pause};
-pub use program::{LEASHED, leash};
+pub use program::{BECOME_POOLER, prepare_exec};
 use settings::Settings;
 
 /// The first and the longest delay before PgBouncer is restarted.
@@ -135,7 +135,7 @@ impl Pooler {
         loop {
             let now = clock::now();
             let primary = *self.primary.borrow_and_update();
-            if !is_ready && home.has_socket(&settings) && program::takes_orders(process.pid()) {
+            if !is_ready && home.has_socket(&settings) && program::accepts_commands(process.pid()) {
                 is_ready = true;
                 announce(&title, &settings, &home);
             }

@@ -38,7 +38,7 @@ use crate::peers::{Client, ClientSettings};
 use crate::pooler::{Pooler, Primary};
 use crate::{causes, clock, listen, telemetry};
 
-use figures::Figures;
+use figures::LiveCounters;
 use follow::Follower;
 use forward::{Forwarder, Limits};
 use routing::{Port, Rules};
@@ -198,7 +198,7 @@ fn run(
         silence: forward::SILENCE,
     };
     let (sender, requests) = mpsc::unbounded_channel();
-    let figures = Arc::new(Figures::default());
+    let figures = Arc::new(LiveCounters::default());
     let (forwarder, route_sender) = Forwarder::new(listeners, limits, figures.clone(), sender)?;
     let (end, ended) = oneshot::channel();
     std::thread::Builder::new()
@@ -306,7 +306,7 @@ async fn serve(status: Status, page: Option<TcpListener>) {
 }
 
 /// Sends the counters to the agent's REST API whenever they have changed. Never returns.
-async fn show(figures: &Figures, client: &Client, agent: Option<&str>) {
+async fn show(figures: &LiveCounters, client: &Client, agent: Option<&str>) {
     let Some(agent) = agent else {
         return std::future::pending().await;
     };

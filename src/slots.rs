@@ -554,7 +554,7 @@ fn advance(slot: &PresentSlot, wanted: &DesiredSlot, version: PgVersion) -> Opti
 /// The member slots that should outlive their member's key, as the leader sees them now: those that it has, and its own, which all others keep for
 /// it. Without its own slot, a leader that is away for long would find no WAL to resume from (spec/dcs.md §2.5: `slots` has the leader's own).
 #[must_use]
-pub fn backed(
+pub fn slots_to_retain(
     members: &[SlotMember],
     me: &MemberName,
     present: &BTreeMap<String, Lsn>,
@@ -1154,7 +1154,7 @@ mod tests {
             ..member("d", None)
         });
         let present = BTreeMap::from(["b_1", "d", "other"].map(|slot| (slot.to_owned(), Lsn(1))));
-        let backed = backed(&members, &name("a"), &present);
+        let backed = slots_to_retain(&members, &name("a"), &present);
         assert_eq!(backed, BTreeSet::from(["a", "b_1"].map(str::to_owned)));
     }
 

@@ -34,7 +34,7 @@ impl Notifier {
     }
 
     /// Sends a notice. A failure is only logged, because it is no reason to stop.
-    pub fn tell(&self, notice: Notice) {
+    pub fn notify(&self, notice: Notice) {
         if let Err(error) = self.send(notice) {
             tracing::debug!("cannot notify systemd: {error}");
         }
@@ -87,13 +87,13 @@ mod tests {
             (Notice::Reloading { at: 5 }, "RELOADING=1\nMONOTONIC_USEC=5"),
             (Notice::Stopping, "STOPPING=1"),
         ] {
-            notifier.tell(notice);
+            notifier.notify(notice);
             assert_eq!(heard(&by_path), text);
         }
         let name = format!("howdah-test-{}", std::process::id());
         let by_name =
             UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        Notifier::new(Some(format!("@{name}"))).tell(Notice::Ready);
+        Notifier::new(Some(format!("@{name}"))).notify(Notice::Ready);
         assert_eq!(heard(&by_name), "READY=1");
     }
 
@@ -107,6 +107,6 @@ mod tests {
         );
         let gone = Notifier::new(Some("/nonexistent/notify".to_owned()));
         assert!(gone.send(Notice::Stopping).is_err());
-        gone.tell(Notice::Stopping);
+        gone.notify(Notice::Stopping);
     }
 }

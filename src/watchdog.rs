@@ -329,7 +329,7 @@ impl Watchdog {
 
     /// Whether a dead predecessor left a device counting.
     #[must_use]
-    pub fn is_left(&self) -> bool {
+    pub fn is_armed_by_predecessor(&self) -> bool {
         matches!(self.state, State::Left(_))
     }
 }

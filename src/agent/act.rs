@@ -120,13 +120,15 @@ impl Agent {
         T: Send,
     {
         let budget = self.store_budget();
-        self.patiently(budget, call).await.unwrap_or_else(|waited| {
-            dcs::Write::Unknown(dcs::DcsError {
-                store: self.store.store().to_owned(),
-                detail: format!("no answer within {} ms", waited.as_millis()),
-                refuses: false,
+        self.await_within(budget, call)
+            .await
+            .unwrap_or_else(|waited| {
+                dcs::Write::Unknown(dcs::DcsError {
+                    store: self.store.store().to_owned(),
+                    detail: format!("no answer within {} ms", waited.as_millis()),
+                    refuses: false,
+                })
             })
-        })
     }
 
     fn note<T>(&mut self, what: &str, write: &dcs::Write<T>) {
@@ -199,7 +201,7 @@ impl Agent {
 
     /// How long this member relies on a lease that the store has just granted.
     fn lease_term(&self) -> Duration {
-        crate::ha::lease_term(&self.settings, self.store.keeps_leases())
+        crate::ha::lease_term(&self.settings, self.store.guarantees_full_ttl())
     }
 
     /// Ends the members' failsafe agreement, because the store has confirmed the lease again.
@@ -218,7 +220,7 @@ impl Agent {
 
     /// Keeps init's guard armed while PostgreSQL is or may become a primary, even after the lease is gone. The last deadline stays in force until
     /// PostgreSQL provably cannot accept writes, or the cluster is paused.
-    pub(super) fn tend_guard(&mut self, obs: &Observation) {
+    pub(super) fn update_guard(&mut self, obs: &Observation) {
         if self.settings.pause || !crate::ha::may_write(obs) {
             self.disarm();
         } else if !self.lead.is_promised() {
@@ -281,7 +283,7 @@ impl Agent {
         self.lead.revoke();
         self.publish_not_leader();
         if *why == Why::FailedToStartLeading {
-            self.instance.tell(Known::failed_to_lead);
+            self.instance.run_callback(Known::failed_to_lead);
         }
         if let Some(lsn) = publish {
             self.publish_status(obs, Some(lsn)).await;
@@ -521,7 +523,7 @@ impl Agent {
     async fn ask_peers(&mut self, whom: &[Asked]) -> Vec<Peer> {
         let longest = self.budget(Duration::from_secs(2));
         let members = self.members();
-        let answers = self.patiently(longest * 2, Peers::ask(&members, whom, longest));
+        let answers = self.await_within(longest * 2, Peers::ask(&members, whom, longest));
         answers.await.unwrap_or_else(|_| {
             let silent = |asked: &Asked| Peer::silent(asked.name.clone());
             whom.iter().map(silent).collect()

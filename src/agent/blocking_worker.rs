@@ -50,7 +50,7 @@ impl BlockingWorker {
         };
         // Fail at once if the running operation has already hung for `limit`.
         let hangs = |since| clock::now().since(since) >= limit;
-        if self.at_work_since().is_some_and(hangs) {
+        if self.busy_since().is_some_and(hangs) {
             return Err(late());
         }
         let done = async {
@@ -85,7 +85,7 @@ impl BlockingWorker {
     }
 
     /// Returns when the running operation began, or `None` if the worker is idle.
-    pub(super) fn at_work_since(&self) -> Option<Moment> {
+    pub(super) fn busy_since(&self) -> Option<Moment> {
         *lock(&self.began)
     }
 }
@@ -109,7 +109,7 @@ mod tests {
             old.lock().unwrap().push("old");
         });
         assert_eq!(late.await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(blocking_worker.at_work_since().is_some());
+        assert!(blocking_worker.busy_since().is_some());
         blocking_worker.begin(|| unreachable!("something is at work"));
         let never = blocking_worker.run(Duration::from_millis(10), || {
             unreachable!("given up before")
@@ -129,7 +129,7 @@ mod tests {
         let blocking_worker = BlockingWorker::default();
         let fault = blocking_worker.run(LONG, || panic!("a fault that this test has planted"));
         assert!(fault.await.is_err());
-        assert!(blocking_worker.at_work_since().is_none());
+        assert!(blocking_worker.busy_since().is_none());
         assert_eq!(blocking_worker.run(LONG, || 7).await.unwrap(), 7);
     }
 }

@@ -102,7 +102,7 @@ pub(super) struct Instance {
     /// The agent has determined at least once whether a postmaster runs here.
     looked: bool,
     /// Processes of a dead postmaster may still be running.
-    pub(super) unburied: bool,
+    pub(super) has_leftovers: bool,
     /// The last start did not succeed.
     pub(super) start_failed: bool,
     pub(super) divergence: Divergence,
@@ -156,7 +156,7 @@ impl Instance {
             bootstrapping: false,
             crashed: false,
             looked: false,
-            unburied: true,
+            has_leftovers: true,
             start_failed: false,
             divergence: Divergence::Unchecked,
             missing_wal: None,
@@ -205,7 +205,7 @@ impl Instance {
                 );
             }
             self.starting_since = None;
-            self.unburied = true;
+            self.has_leftovers = true;
         }
         self.sample = None;
         self.refusal = None;
@@ -220,14 +220,15 @@ impl Instance {
     }
 
     /// Ends the leftover processes of a dead postmaster. The node is not down before that. Returns `false` if it takes longer than `limit`.
-    pub(super) async fn bury(&mut self, limit: Duration) -> bool {
-        if self.unburied {
+    pub(super) async fn kill_leftovers(&mut self, limit: Duration) -> bool {
+        if self.has_leftovers {
             let settings = self.plan.effective.settings.clone();
             let runtime = Handle::current();
-            let burying = move || runtime.block_on(crate::postgres::stop::bury(&settings));
-            self.unburied = self.blocking_worker.run(limit, burying).await.is_err();
+            let burying =
+                move || runtime.block_on(crate::postgres::stop::kill_leftovers(&settings));
+            self.has_leftovers = self.blocking_worker.run(limit, burying).await.is_err();
         }
-        !self.unburied
+        !self.has_leftovers
     }
 
     /// Reads the state of the data directory, and keeps the previous state if the disk does not answer within `limit`. Returns `true` if the
@@ -254,7 +255,7 @@ impl Instance {
 
     /// Adopts the postmaster that was found in the data directory. Returns `true` if the postmaster has changed.
     fn find_postmaster(&mut self) -> bool {
-        let runs = |postmaster: &Postmaster| !postmaster.is_doomed();
+        let runs = |postmaster: &Postmaster| !postmaster.is_dead_or_killed();
         if self.postmaster.as_ref().is_some_and(runs) {
             return false;
         }
@@ -604,8 +605,8 @@ impl Instance {
     }
 
     /// Records an event with `happened`, and runs the callback that is due, if one is configured.
-    pub(super) fn tell(&self, happened: impl FnOnce(&mut Known) -> Due) {
-        self.caller.tell(&self.plan, happened);
+    pub(super) fn run_callback(&self, happened: impl FnOnce(&mut Known) -> Due) {
+        self.caller.run_callback(&self.plan, happened);
     }
 
     fn tell_reloaded(&self, standby: bool) {
@@ -614,7 +615,7 @@ impl Instance {
         } else {
             Role::Primary
         };
-        self.tell(|known| known.reloaded(observed));
+        self.run_callback(|known| known.reloaded(observed));
     }
 
     /// Points a running standby at `upstream` by rewriting its configuration and reloading. `role` is passed to the callback.
@@ -633,7 +634,7 @@ impl Instance {
             .layout(self.version(), &StartAs::Standby(upstream), limits);
         self.write(&layout.wanted, limit).await?;
         self.reload()?;
-        self.tell(|known| known.followed(role, Event::OnReload, true));
+        self.run_callback(|known| known.followed(role, Event::OnReload, true));
         if *upstream != Upstream::Nobody {
             let data_dir = self.plan.effective.settings.data_dir.clone();
             let removing = move || former_primary::remove(&data_dir);

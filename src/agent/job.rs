@@ -421,25 +421,25 @@ mod tests {
             checkpoint: false,
             purpose: StopPurpose::Shutdown,
         };
-        let mut patience = RetryBackoff::default();
-        assert_eq!(patience.not_before(&start, at(0)), None);
-        patience.note(&start, true, at(0));
-        assert_eq!(patience.not_before(&start, at(10)), Some(at(1000)));
-        assert_eq!(patience.not_before(&Job::CrashRecovery, at(10)), None);
-        assert_eq!(patience.not_before(&start, at(1000)), None);
-        patience.note(&start, true, at(1000));
-        assert_eq!(patience.not_before(&start, at(1001)), Some(at(3000)));
+        let mut time_limit = RetryBackoff::default();
+        assert_eq!(time_limit.not_before(&start, at(0)), None);
+        time_limit.note(&start, true, at(0));
+        assert_eq!(time_limit.not_before(&start, at(10)), Some(at(1000)));
+        assert_eq!(time_limit.not_before(&Job::CrashRecovery, at(10)), None);
+        assert_eq!(time_limit.not_before(&start, at(1000)), None);
+        time_limit.note(&start, true, at(1000));
+        assert_eq!(time_limit.not_before(&start, at(1001)), Some(at(3000)));
         for _ in 0..8 {
-            patience.note(&start, true, at(3000));
+            time_limit.note(&start, true, at(3000));
         }
-        assert_eq!(patience.not_before(&start, at(3000)), Some(at(13000)));
-        patience.note(&start, false, at(3000));
-        assert_eq!(patience.not_before(&start, at(3000)), None);
-        patience.note(&start, true, at(3000));
-        patience.leader_changed();
-        assert_eq!(patience.not_before(&start, at(3000)), None);
-        patience.note(&stop, true, at(0));
-        assert_eq!(patience.not_before(&stop, at(0)), None);
+        assert_eq!(time_limit.not_before(&start, at(3000)), Some(at(13000)));
+        time_limit.note(&start, false, at(3000));
+        assert_eq!(time_limit.not_before(&start, at(3000)), None);
+        time_limit.note(&start, true, at(3000));
+        time_limit.leader_changed();
+        assert_eq!(time_limit.not_before(&start, at(3000)), None);
+        time_limit.note(&stop, true, at(0));
+        assert_eq!(time_limit.not_before(&stop, at(0)), None);
     }
 
     #[test]
@@ -447,14 +447,14 @@ mod tests {
         let compare = Job::CheckDivergence {
             with: Upstream::Nobody,
         };
-        let mut patience = RetryBackoff::default();
+        let mut time_limit = RetryBackoff::default();
         for (now, until) in [(0, 1000), (1000, 3000), (3000, 7000)] {
             for job in [&Job::CrashRecovery, &compare] {
-                assert_eq!(patience.not_before(job, at(now)), None);
-                patience.note(job, true, at(now));
+                assert_eq!(time_limit.not_before(job, at(now)), None);
+                time_limit.note(job, true, at(now));
             }
             for job in [&Job::CrashRecovery, &compare] {
-                assert_eq!(patience.not_before(job, at(now)), Some(at(until)));
+                assert_eq!(time_limit.not_before(job, at(now)), Some(at(until)));
             }
         }
     }
@@ -464,20 +464,20 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut patience = RetryBackoff::default();
+        let mut time_limit = RetryBackoff::default();
         let mut now = 0;
         for wait in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
-            patience.note(&start, false, at(now));
-            patience.crashed(at(now + 50));
+            time_limit.note(&start, false, at(now));
+            time_limit.crashed(at(now + 50));
             // A second report of the same crash changes nothing.
-            patience.crashed(at(now + 60));
+            time_limit.crashed(at(now + 60));
             now += 50 + wait;
-            assert_eq!(patience.not_before(&start, at(now - 1)), Some(at(now)));
-            assert_eq!(patience.not_before(&start, at(now)), None);
+            assert_eq!(time_limit.not_before(&start, at(now - 1)), Some(at(now)));
+            assert_eq!(time_limit.not_before(&start, at(now)), None);
         }
-        patience.note(&start, false, at(now));
-        patience.crashed(at(now + 20_000));
-        assert_eq!(patience.not_before(&start, at(now + 20_000)), None);
+        time_limit.note(&start, false, at(now));
+        time_limit.crashed(at(now + 20_000));
+        assert_eq!(time_limit.not_before(&start, at(now + 20_000)), None);
     }
 
     #[test]
@@ -485,11 +485,11 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut patience = RetryBackoff::default();
+        let mut time_limit = RetryBackoff::default();
         for now in (0..20_000).step_by(2000) {
-            patience.note(&start, false, at(now));
-            patience.crashed(at(now + 1500));
-            assert_eq!(patience.not_before(&start, at(now + 1500)), None);
+            time_limit.note(&start, false, at(now));
+            time_limit.crashed(at(now + 1500));
+            assert_eq!(time_limit.not_before(&start, at(now + 1500)), None);
         }
     }
 

@@ -69,7 +69,7 @@ pub(super) struct Work {
     pub(super) version: PgVersion,
     pub(super) authority: Authority,
     /// The time limit of the `pre_promote` command.
-    pub(super) patience: Duration,
+    pub(super) time_limit: Duration,
     /// How long clients may take to finish their transactions before a planned stop.
     pub(super) drain_timeout: Duration,
     /// The view that the API answers from.
@@ -109,7 +109,7 @@ impl Work {
                 blocking_worker.settled().await;
             }
             // A killed postmaster may still be exiting, and PostgreSQL does not start until it has.
-            if let Some(last) = self.server.last().filter(Postmaster::is_doomed) {
+            if let Some(last) = self.server.last().filter(Postmaster::is_dead_or_killed) {
                 last.exited().await;
             }
             if let Err(error) = self.lock.take(self.settings()).await {
@@ -158,9 +158,9 @@ impl Work {
     }
 
     /// Notifies the Citus coordinator, if there is one to notify. The job continues whatever the outcome.
-    pub(super) async fn tell_citus(&self, phase: Phase) {
+    pub(super) async fn notify_citus(&self, phase: Phase) {
         if let Some(notifier) = &self.citus {
-            notifier.tell(phase).await;
+            notifier.notify(phase).await;
         }
     }
 

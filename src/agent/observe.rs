@@ -171,7 +171,7 @@ impl Agent {
             return Process::Up;
         }
         let limit = self.budget(FILES_LIMIT);
-        if self.instance.bury(limit).await || self.is_condemned().await {
+        if self.instance.kill_leftovers(limit).await || self.kill_remaining().await {
             Process::Down {
                 crashed: self.instance.crashed,
             }
@@ -330,7 +330,7 @@ impl Agent {
                 );
             }
             // Disarm the guards, so that they do not take this standby for a primary.
-            Job::StartStandby { .. } => self.tend_guard(obs),
+            Job::StartStandby { .. } => self.update_guard(obs),
             Job::Bootstrap
             | Job::Clone { .. }
             | Job::StartPrimary { .. }
@@ -363,7 +363,7 @@ impl Agent {
             lock: self.instance.lock.clone(),
             version: self.instance.version(),
             authority: self.lead.authority().clone(),
-            patience: self.settings.start_patience(),
+            time_limit: self.settings.start_time_limit(),
             drain_timeout: self.dynamic.drain_timeout,
             view: self.view.clone(),
             // In a paused cluster a running primary needs no lease, but one that is started on request does.
@@ -459,7 +459,7 @@ impl Agent {
                 Event::OnRestart
             };
             self.instance
-                .tell(|known| known.followed(standby_role, event, done));
+                .run_callback(|known| known.followed(standby_role, event, done));
         }
         if !done {
             self.settle_restart();
@@ -481,16 +481,16 @@ impl Agent {
             | Job::Replace { .. } => {}
         }
         match job {
-            Job::StartPrimary { .. } => self.instance.tell(Known::started_primary),
+            Job::StartPrimary { .. } => self.instance.run_callback(Known::started_primary),
             Job::CopySlots { .. } => {
                 self.instance
-                    .tell(|known| known.followed(standby_role, Event::OnStart, true));
+                    .run_callback(|known| known.followed(standby_role, Event::OnStart, true));
             }
             Job::Restart {
                 data: Data::Upgraded,
                 ..
             } => {}
-            Job::Restart { .. } => self.instance.tell(Known::restarted),
+            Job::Restart { .. } => self.instance.run_callback(Known::restarted),
             Job::Promote => self.instance.follows = None,
             // A standby that was stopped to be repaired is still known to have diverged.
             Job::Stop { purpose, .. } if *purpose != StopPurpose::Maintenance => {
@@ -546,7 +546,8 @@ impl Agent {
         if self.job.running().is_none() {
             if self.instance.sample.is_some() {
                 let (role, leads) = (self.role, self.lead.is_held());
-                self.instance.tell(|known| known.runs_as(role, leads));
+                self.instance
+                    .run_callback(|known| known.runs_as(role, leads));
             }
             self.follow_role();
             self.read_changed_server_files().await;

@@ -115,14 +115,14 @@ impl Peers {
         loop {
             let waited = clock::now().since(began);
             // Wait for the longest timeout among the members that have not answered yet.
-            let patience = whom
+            let time_limit = whom
                 .iter()
                 .zip(&open)
                 .filter(|(_, open)| **open)
-                .map(|(asked, _)| asked.patience.min(longest))
+                .map(|(asked, _)| asked.time_limit.min(longest))
                 .max();
-            let Some(left) = patience
-                .and_then(|patience| patience.checked_sub(waited))
+            let Some(left) = time_limit
+                .and_then(|time_limit| time_limit.checked_sub(waited))
                 .filter(|left| !left.is_zero())
             else {
                 return answers;

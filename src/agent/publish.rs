@@ -64,7 +64,7 @@ impl Agent {
         }
         // Some stores reveal how long a session lasts only once there is one. Run the next turn at once, because until then the other members assume
         // that this member takes no part in a fast failover.
-        let takes_part = self.settings.silence_limit.is_some() && self.store.keeps_leases();
+        let takes_part = self.settings.silence_limit.is_some() && self.store.guarantees_full_ttl();
         if takes_part && obs.settings.silence_limit.is_none() {
             self.timer.next_turn = soonest;
         }
@@ -179,7 +179,9 @@ impl Agent {
         let value = wire::member_text(&self.member(obs));
         let budget = self.budget(self.settings.retry_timeout.min(Duration::from_secs(2)));
         let sent = clock::now();
-        let written = self.patiently(budget, self.store.put_member(&value)).await;
+        let written = self
+            .await_within(budget, self.store.put_member(&value))
+            .await;
         self.counters.dcs_failures += u64::from(written.as_ref().map_or(true, Write::is_failure));
         match written {
             Ok(Write::Done(())) => {
@@ -246,7 +248,7 @@ impl Agent {
         let value = wire::status_text(&status);
         let budget = self.budget(Duration::from_secs(1));
         let writing = self.store.put(Document::Status, &value, Expect::Anything);
-        let written = self.patiently(budget, writing).await;
+        let written = self.await_within(budget, writing).await;
         self.counters.dcs_failures += u64::from(written.as_ref().map_or(true, Write::is_failure));
         match written {
             Ok(Write::Done(_)) => Outcome::Done,
@@ -278,7 +280,7 @@ impl Agent {
         let members = obs
             .cluster()
             .map(|cluster| self.slot_members(cluster, None));
-        let backed = slots::backed(&members.unwrap_or_default(), &self.me, &present);
+        let backed = slots::slots_to_retain(&members.unwrap_or_default(), &self.me, &present);
         let permanent: BTreeSet<String> = self.dynamic.slots.keys().cloned().collect();
         let (kept, expired) = self
             .retention

@@ -49,7 +49,7 @@ enum Wake {
 impl Agent {
     /// Runs the loop until the agent is told to stop or cannot safely continue.
     pub async fn run(mut self) -> End {
-        self.systemd.tell(Notice::Ready);
+        self.systemd.notify(Notice::Ready);
         loop {
             if let Some(end) = self.turn().await {
                 return self.namesakes.end(end);
@@ -130,14 +130,14 @@ impl Agent {
             Wake::Command(command) => self.accept(command),
             Wake::Reload => {
                 let at = clock::monotonic_micros();
-                self.systemd.tell(Notice::Reloading { at });
+                self.systemd.notify(Notice::Reloading { at });
                 self.reload_local();
-                self.systemd.tell(Notice::Ready);
+                self.systemd.notify(Notice::Ready);
                 true
             }
             Wake::Stop => {
                 if !self.stopping {
-                    self.systemd.tell(Notice::Stopping);
+                    self.systemd.notify(Notice::Stopping);
                     tracing::info!("asked to stop");
                 }
                 self.stopping = true;
@@ -154,7 +154,7 @@ impl Agent {
                 // A stopping leader publishes its position just before it hands the key over. A turn for that change would delay the switchover.
                 let ignores_status = self.lead.is_held() || self.leader_stops(clock::now());
                 let matters = self.last_cluster.as_deref().is_none_or(|last| {
-                    news::is_news_between(Some(&self.me), ignores_status, last, &cluster)
+                    news::should_wake_between(Some(&self.me), ignores_status, last, &cluster)
                 });
                 if !matters {
                     self.remember(cluster);
@@ -195,7 +195,7 @@ impl Agent {
 
     /// Awaits the store or the other members for at most `budget`. Gives up shortly after all other members have fallen silent, because this leader
     /// may then be isolated and its commits at risk. On a timeout, `Err` holds the time waited.
-    pub(super) async fn patiently<F: Future>(
+    pub(super) async fn await_within<F: Future>(
         &self,
         budget: Duration,
         call: F,
@@ -216,7 +216,7 @@ impl Agent {
     pub(super) async fn load(&mut self, freshness: Freshness) -> StoreView {
         let asked = clock::now();
         let budget = self.store_budget();
-        let loading = self.patiently(budget, self.store.load(freshness)).await;
+        let loading = self.await_within(budget, self.store.load(freshness)).await;
         let (error, refuses) = match loading {
             Ok(Ok(cluster)) => {
                 if freshness == Freshness::Latest {
@@ -318,7 +318,7 @@ impl Agent {
         if let Some(why) = before.and_then(|before| ha::passed_over(&obs, &before)) {
             tracing::info!("{why}");
         }
-        self.meet_namesake(&mut obs).await;
+        self.handle_namesake(&mut obs).await;
         let mut end = None;
         let mut why;
         let mut wake_at;
@@ -341,11 +341,11 @@ impl Agent {
             if let Some(cluster) = obs.cluster() {
                 self.monitors
                     .lifeline
-                    .watch(ha::outlived(&obs), cluster, &members);
+                    .watch(ha::watched_container(&obs), cluster, &members);
             }
             let decision = ha::decide(&obs, &self.memory);
             self.memory = decision.memory;
-            self.tell_tie();
+            self.publish_wal_link();
             self.monitors
                 .members_lease
                 .close(self.memory.closed_edition());
@@ -375,7 +375,7 @@ impl Agent {
             self.wake_by(at);
         }
         self.settle_requests();
-        self.tend_guard(&obs);
+        self.update_guard(&obs);
         let gives_up = matches!(end, Some(End::Failure));
         self.finish(began, &obs, &why, gives_up).await;
         if end.is_none() {
@@ -392,7 +392,9 @@ impl Agent {
         let postgres = self.observe_postgres().await;
         let mut settings = self.settings.clone();
         // No fast failover on a store that may end a lease early: the key could be free while its first holder's lease still runs.
-        settings.silence_limit = settings.silence_limit.filter(|_| self.store.keeps_leases());
+        settings.silence_limit = settings
+            .silence_limit
+            .filter(|_| self.store.guarantees_full_ttl());
         Observation {
             me: self.me.clone(),
             now: clock::now(),
@@ -416,7 +418,7 @@ impl Agent {
             failsafe: self.failsafe_view(clock::now()),
             heard: self.heard(),
             agent_since: self.started,
-            ailment: self.serving.ailment(),
+            serving_problem: self.serving.serving_problem(),
             disk_hangs_since: self.disk_hangs_since(),
             silence: self.monitors.leader.silence(),
             death: self.monitors.lifeline.death(),

@@ -102,7 +102,11 @@ impl Agent {
         self.applied.revision = Some(document.revision);
         if !self.applied.compared_initial_settings {
             self.applied.compared_initial_settings = true;
-            let wanted = self.loaded.config.bootstrap.left_to_cluster();
+            let wanted = self
+                .loaded
+                .config
+                .bootstrap
+                .dynamic_without_server_options();
             if let Some(warning) =
                 crate::config::ignored_bootstrap_settings(&wanted, &document.data)
             {
@@ -131,7 +135,9 @@ impl Agent {
         self.inbox.reload_requested = false;
         match self.loaded.reload() {
             Ok(mut loaded) => {
-                let kept = loaded.config.keep_for_life(&self.loaded.config);
+                let kept = loaded
+                    .config
+                    .keep_restart_only_settings(&self.loaded.config);
                 if !kept.is_empty() {
                     let kept = kept.join(", ");
                     tracing::warn!(

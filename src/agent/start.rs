@@ -19,7 +19,7 @@ use crate::config::{self, Config, Environment as _, Loaded};
 use crate::dcs::{self, Identity};
 use crate::init::Guard;
 use crate::node::{Counters, NodeView};
-use crate::obstacle::{self, outlast};
+use crate::obstacle::{self, retry_while_transient};
 use crate::peers;
 use crate::postgres::directory::exchange::contents;
 use crate::postgres::directory::lock::DirectoryLock;
@@ -68,7 +68,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let (api_settings, api_watch) =
         watch::channel(Arc::new(api::Settings::from_config(&loaded.config)));
     let slot: api::StoreSlot = Arc::new(OnceLock::new());
-    let binding = outlast(|| {
+    let binding = retry_while_transient(|| {
         let (settings, views, sender) = (api_watch.clone(), views.clone(), sender.clone());
         api::bind(settings, views, sender, Arc::clone(&slot))
     });
@@ -82,7 +82,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     // Take the directory lock before anything is written to the volume.
     let lock = DirectoryLock::default();
     let (as_configured, _) = Effective::build(&loaded.config, &Dynamic::default(), None);
-    let alone = outlast(|| {
+    let alone = retry_while_transient(|| {
         let (lock, settings) = (lock.clone(), as_configured.settings.clone());
         let runtime = Handle::current();
         // Use a separate thread, so that the API keeps answering if the volume hangs.
@@ -93,7 +93,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         alone = alone => alone?,
         () = signals.stop() => return Ok(End::Clean),
     }
-    let volume = outlast(|| ready(passwords(&mut loaded.config)));
+    let volume = retry_while_transient(|| ready(passwords(&mut loaded.config)));
     let origin = tokio::select! {
         origin = volume => origin?,
         () = signals.stop() => return Ok(End::Clean),
@@ -125,7 +125,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         retry_timeout: dynamic.retry_timeout,
     };
     let store = tokio::select! {
-        store = outlast(|| dcs::open(&config, identity.clone())) => store?,
+        store = retry_while_transient(|| dcs::open(&config, identity.clone())) => store?,
         () = signals.stop() => return Ok(End::Clean),
     };
     if slot.set(Arc::clone(&store)).is_err() {

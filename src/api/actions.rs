@@ -306,7 +306,7 @@ async fn await_leader(
     candidate: Option<MemberName>,
 ) -> Response<Body> {
     let loop_wait = api.view().settings.loop_wait;
-    let patience = 2 * loop_wait.max(Duration::from_secs(10));
+    let time_limit = 2 * loop_wait.max(Duration::from_secs(10));
     let is_led_by_old =
         |cluster: &Cluster| cluster.leader.as_ref().map(|leader| &leader.name) == old.as_ref();
     let outcome = async {
@@ -336,9 +336,9 @@ async fn await_leader(
             }
         }
     };
-    match tokio::time::timeout(patience, outcome).await {
+    match tokio::time::timeout(time_limit, outcome).await {
         Ok(response) => response,
-        Err(_) => api.text(503, &unknown_outcome(action, patience)),
+        Err(_) => api.text(503, &unknown_outcome(action, time_limit)),
     }
 }
 
@@ -410,7 +410,7 @@ pub(super) async fn delete_switchover(State(api): State<Arc<Api>>) -> Answer {
 /// Sends a command and waits for its answer.
 pub(super) async fn ask<T>(
     api: &Api,
-    patience: Option<Duration>,
+    time_limit: Option<Duration>,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<T, Response<Body>> {
     let (reply, answer) = oneshot::channel();
@@ -418,9 +418,9 @@ pub(super) async fn ask<T>(
         api.commands.send(command(reply)).await.ok()?;
         answer.await.ok()
     };
-    let answer = match patience {
+    let answer = match time_limit {
         None => exchange.await,
-        Some(patience) => tokio::time::timeout(patience, exchange)
+        Some(time_limit) => tokio::time::timeout(time_limit, exchange)
             .await
             .ok()
             .flatten(),
@@ -652,8 +652,8 @@ pub(super) async fn citus(State(api): State<Arc<Api>>, request: Request) -> Answ
         let _busy = mark.map(|mark| mark.busy());
         if let Ok(_permit) = api.long_calls.try_acquire() {
             // Always 200 `OK`: the worker goes on whatever happened here.
-            let patience = event.timeout.max(AGENT_DEADLINE);
-            let _ = ask(&api, Some(patience), |reply| Command::Citus {
+            let time_limit = event.timeout.max(AGENT_DEADLINE);
+            let _ = ask(&api, Some(time_limit), |reply| Command::Citus {
                 event,
                 reply,
             })

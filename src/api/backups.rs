@@ -10,9 +10,9 @@ use axum::http::Response;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 
-use crate::backup::inventory::{Kind, Made};
+use crate::backup::inventory::{BackupInfo, Kind};
 use crate::backup::replica::Task;
-use crate::backup::report::{BackupRequest, Backups, Report, Restoration, Taken};
+use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restoring::RestoreSpec;
 use crate::clock;
 use crate::config::restore::{LATEST, TARGETS, Target, is_timeline};
@@ -24,7 +24,7 @@ use super::actions::Answer;
 use super::{Api, Context, Need, read_object};
 
 /// The timeout for the backup worker's answer, which may have to read the repository.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 /// The timeout for the leader's check that a restore target can be reached. The leader archives its WAL before that check.
 const EXAMINATION: Duration = Duration::from_secs(60);
 
@@ -76,7 +76,7 @@ fn restoration(restore: &Restoration) -> Value {
     })
 }
 
-fn entry(made: &Made) -> Value {
+fn entry(made: &BackupInfo) -> Value {
     json!({
         "repository": made.repository,
         "label": made.label,
@@ -127,7 +127,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
             answer.await.ok()
         };
         // On a timeout, answer with the previous report. The document shows how old it is.
-        let _old = tokio::time::timeout(PATIENCE, looking).await.is_err();
+        let _old = tokio::time::timeout(TIME_LIMIT, looking).await.is_err();
     }
     let report = backups.report.borrow().clone();
     Ok(api.json(&document(&report)))
@@ -146,7 +146,10 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             Some(kind.ok_or_else(wrong)?)
         }
     };
-    let taken = submit(&backups, PATIENCE, |reply| BackupRequest::Make(kind, reply)).await;
+    let taken = submit(&backups, TIME_LIMIT, |reply| {
+        BackupRequest::Make(kind, reply)
+    })
+    .await;
     Ok(answer_to(&api, taken))
 }
 
@@ -161,7 +164,11 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
         backups.tasks.send((task, reply)).await.ok()?;
         answer.await.ok()
     };
-    match tokio::time::timeout(PATIENCE, asking).await.ok().flatten() {
+    match tokio::time::timeout(TIME_LIMIT, asking)
+        .await
+        .ok()
+        .flatten()
+    {
         Some(progress) => Ok(api.json(&json!(progress))),
         None => Err(api.text(503, "The backup does not answer in time")),
     }
@@ -233,30 +240,32 @@ fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
 /// Sends a request to the backup worker. Returns `None` if it does not answer in time.
 async fn submit(
     backups: &Backups,
-    patience: Duration,
-    worker_request: impl FnOnce(oneshot::Sender<Taken>) -> BackupRequest,
-) -> Option<Taken> {
+    time_limit: Duration,
+    worker_request: impl FnOnce(oneshot::Sender<RequestOutcome>) -> BackupRequest,
+) -> Option<RequestOutcome> {
     let (reply, answer) = oneshot::channel();
     let asking = async {
         backups.requests.send(worker_request(reply)).await.ok()?;
         answer.await.ok()
     };
-    tokio::time::timeout(patience, asking).await.ok()?
+    tokio::time::timeout(time_limit, asking).await.ok()?
 }
 
-fn answer_to(api: &Api, taken: Option<Taken>) -> Response<Body> {
+fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
     match taken {
-        Some(Taken::Begun(kind)) => api.text(202, &format!("A backup has begun: {}", kind.word())),
-        Some(Taken::Restoring) => api.text(202, "A restore has begun"),
-        Some(Taken::Busy(kind)) => api.text(
+        Some(RequestOutcome::Begun(kind)) => {
+            api.text(202, &format!("A backup has begun: {}", kind.word()))
+        }
+        Some(RequestOutcome::Restoring) => api.text(202, "A restore has begun"),
+        Some(RequestOutcome::Busy(kind)) => api.text(
             409,
             &format!("A backup is being made already: {}", kind.word()),
         ),
-        Some(Taken::NotLeader) => api.text(
+        Some(RequestOutcome::NotLeader) => api.text(
             503,
             "Only the leader makes backups, and only while its PostgreSQL takes writes",
         ),
-        Some(Taken::Trouble(trouble)) => api.text(500, &trouble),
+        Some(RequestOutcome::Trouble(trouble)) => api.text(500, &trouble),
         None => api.text(503, "The repository does not answer in time"),
     }
 }

@@ -22,7 +22,7 @@ use crate::node::Command;
 use super::{Api, Need, error_page, read_object};
 
 /// The timeout for checking a configuration against PostgreSQL.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn get(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
     let cached = api
@@ -148,7 +148,7 @@ async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>>
     let document = data.clone();
     let command = Command::CheckSettings { document, reply };
     api.commands.try_send(command).ok()?;
-    tokio::time::timeout(PATIENCE, answer).await.ok()?.ok()
+    tokio::time::timeout(TIME_LIMIT, answer).await.ok()?.ok()
 }
 
 /// Responds with the configuration as written, and a warning for each value that PostgreSQL rejects.

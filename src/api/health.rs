@@ -238,12 +238,12 @@ fn has_tag(view: &NodeView, tag: &str, wanted: &str) -> bool {
 #[must_use]
 pub fn is_live(view: &NodeView, now: Moment) -> bool {
     let ttl = view.settings.ttl;
-    let patience = if view.role == Role::Primary && view.postmaster_alive {
+    let time_limit = if view.role == Role::Primary && view.postmaster_alive {
         ttl
     } else {
         ttl * 2
     };
-    view.settings.pause || view.counters.turns == 0 || view.next_turn + patience > now
+    view.settings.pause || view.counters.turns == 0 || view.next_turn + time_limit > now
 }
 
 /// `/readiness`: passes for the leader, for a standby that streams with little enough lag, and for a former leader that serves reads without the

@@ -26,7 +26,7 @@ use crate::init::Lifelines;
 use crate::node::Command;
 use crate::peers::lifeline::{HELD, PROTOCOL};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 
 pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> Answer {
     let query = Query::parse(request.uri().query());
@@ -38,7 +38,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
         return Err(api.text(400, what));
     };
     let session = session.to_owned();
-    let lifelines = ask(&api, Some(PATIENCE), |reply| Command::Lifelines {
+    let lifelines = ask(&api, Some(TIME_LIMIT), |reply| Command::Lifelines {
         session,
         reply,
     })

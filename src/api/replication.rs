@@ -12,7 +12,7 @@ use super::actions::{Answer, ask};
 use super::{Api, Need, read_object};
 
 /// Time for PostgreSQL to end a process.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Ends the WAL sender of the standby with the given name.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
@@ -21,7 +21,7 @@ pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Ans
         return Err(api.text(400, "\"standby\" has to name who receives"));
     };
     let standby = standby.to_owned();
-    let ended = ask(&api, Some(PATIENCE), |reply| Command::EndSender {
+    let ended = ask(&api, Some(TIME_LIMIT), |reply| Command::EndSender {
         standby,
         reply,
     })

@@ -27,7 +27,7 @@ use super::{Api, Need, feed, read_object};
 pub(super) const LISTENERS: usize = 128;
 
 /// Time for PostgreSQL to end sessions.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Counters older than this are ignored, because their router is gone.
 const ROUTER_COUNTERS_LIFE: Duration = Duration::from_secs(60);
@@ -62,7 +62,7 @@ pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Ans
         return Err(api.text(400, "These are no sessions"));
     };
     let command = |reply| Command::EndIdle { clients, reply };
-    let ended = ask(&api, Some(PATIENCE), command).await?;
+    let ended = ask(&api, Some(TIME_LIMIT), command).await?;
     Ok(api.text(200, &format!("{ended} sessions ended")))
 }
 

@@ -636,7 +636,7 @@ async fn cluster_and_history() {
 #[tokio::test]
 async fn answers_carry_the_configured_headers() {
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    for (tokens, server_says) in [
+    for (tokens, on_server_bytes) in [
         ("Original", "Howdah/"),
         ("minimal", concat!("Patroni/", "4.1")),
         ("ProductOnly", "Patroni\r\n"),
@@ -651,7 +651,7 @@ async fn answers_carry_the_configured_headers() {
         let answer = server
             .raw("GET /primary HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             .await;
-        let wanted = format!("server: {server_says}");
+        let wanted = format!("server: {on_server_bytes}");
         assert!(answer.contains(&wanted), "{tokens}: {answer}");
         assert!(answer.contains("x-frame-options: DENY\r\n"), "{answer}");
         assert!(!answer.contains("strict-transport") && !answer.contains("bad name"));

@@ -18,7 +18,7 @@ use super::actions::Answer;
 use super::{Api, Context, Need, read_object};
 
 /// The timeout for listing the installed binaries.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// The timeout for the checks before an upgrade. `pg_upgrade` starts a server for them.
 const EXAMINATION: Duration = Duration::from_secs(600);
 /// The timeout for checking the indexes of all databases.
@@ -70,7 +70,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
         answer.await.ok()
     };
     // On a timeout, answer with the previous report.
-    let _old = tokio::time::timeout(PATIENCE, looking).await.is_err();
+    let _old = tokio::time::timeout(TIME_LIMIT, looking).await.is_err();
     let report = upgrades.report.borrow().clone();
     Ok(api.json(&document(&report)))
 }

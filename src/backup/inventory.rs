@@ -37,7 +37,7 @@ impl Kind {
 
 /// One backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Made {
+pub struct BackupInfo {
     /// The number of the repository that holds the backup.
     pub repository: u32,
     /// The backup's name in the repository.
@@ -57,12 +57,12 @@ pub struct Made {
     /// Whether the backup found damaged pages.
     pub damaged: bool,
     /// When a trial restore of this backup last succeeded, with all data readable.
-    pub proven: Option<WallTime>,
+    pub trial_succeeded_at: Option<WallTime>,
     /// When a trial restore of this backup last failed, and why.
-    pub disproven: Option<(WallTime, String)>,
+    pub trial_failure: Option<(WallTime, String)>,
 }
 
-impl Made {
+impl BackupInfo {
     /// The earliest time that can safely be restored from this backup. The backup may have finished at any point in its last second.
     #[must_use]
     pub fn since(&self) -> WallTime {
@@ -77,10 +77,10 @@ impl Made {
 }
 
 #[cfg(test)]
-impl Made {
+impl BackupInfo {
     /// A full backup of the first timeline that took a minute.
-    pub(crate) fn full(label: &str, began: WallTime) -> Made {
-        Made {
+    pub(crate) fn full(label: &str, began: WallTime) -> BackupInfo {
+        BackupInfo {
             repository: 1,
             label: label.to_owned(),
             kind: Kind::Full,
@@ -91,15 +91,15 @@ impl Made {
             size: 0,
             stored: 0,
             damaged: false,
-            proven: None,
-            disproven: None,
+            trial_succeeded_at: None,
+            trial_failure: None,
         }
     }
 }
 
-/// The backup annotation that stores [`Made::proven`]. Its value is a time.
+/// The backup annotation that stores [`BackupInfo::proven`]. Its value is a time.
 pub const PROVEN: &str = "howdah-restored";
-/// The backup annotation that stores [`Made::disproven`]. Its value is a time, a space and the reason.
+/// The backup annotation that stores [`BackupInfo::trial_failure`]. Its value is a time, a space and the reason.
 pub const DISPROVEN: &str = "howdah-restore-failed";
 
 /// A cluster's backups and archive for one major version.
@@ -110,7 +110,7 @@ pub struct Part {
     /// The major version of PostgreSQL.
     pub major: Option<PgVersion>,
     /// The backups, oldest first.
-    pub backups: Vec<Made>,
+    pub backups: Vec<BackupInfo>,
     /// pgBackRest's ID of the archive that holds this part's WAL, such as `15-1`.
     pub archive: Option<String>,
     /// The periods between restores, oldest first. Empty if the timelines have not been read.
@@ -126,7 +126,7 @@ impl Part {
         };
         let latest = newest.map_or(last.since(), |newest| newest.max(last.since()));
         let range = |epoch: Option<&Epoch>| {
-            let is_ours = |made: &&Made| epoch.is_none_or(|epoch| made.is_in(epoch));
+            let is_ours = |made: &&BackupInfo| epoch.is_none_or(|epoch| made.is_in(epoch));
             let first = self.backups.iter().find(is_ours)?.since();
             let since = epoch.and_then(|epoch| epoch.since).map(after);
             let until = epoch.and_then(|epoch| epoch.until).unwrap_or(latest);
@@ -174,7 +174,7 @@ impl Repository {
 
     /// The backups of the current major version, oldest first.
     #[must_use]
-    pub fn backups(&self) -> &[Made] {
+    pub fn backups(&self) -> &[BackupInfo] {
         self.present().map_or(&[], |part| &part.backups)
     }
 }
@@ -189,8 +189,8 @@ pub struct Inventory {
 impl Inventory {
     /// The backups of the current major version in all repositories, oldest first.
     #[must_use]
-    pub fn backups(&self) -> Vec<&Made> {
-        let mut backups: Vec<&Made> = (self.repositories.iter())
+    pub fn backups(&self) -> Vec<&BackupInfo> {
+        let mut backups: Vec<&BackupInfo> = (self.repositories.iter())
             .flat_map(Repository::backups)
             .collect();
         backups.sort_by_key(|made| made.ended);
@@ -409,7 +409,7 @@ fn time(text: &str) -> Option<WallTime> {
     }
 }
 
-fn made(entry: &Entry) -> Option<Made> {
+fn made(entry: &Entry) -> Option<BackupInfo> {
     let kind = [Kind::Full, Kind::Differential, Kind::Incremental]
         .into_iter()
         .find(|kind| kind.word() == entry.kind)?;
@@ -417,16 +417,16 @@ fn made(entry: &Entry) -> Option<Made> {
     let timeline = u32::from_str_radix(wal.get(..8)?, 16).ok()?;
     let remark = |name: &str| entry.annotation.get(name).map(String::as_str);
     let proven = remark(PROVEN).and_then(time);
-    let disproven = remark(DISPROVEN).and_then(|text| {
+    let trial_failure = remark(DISPROVEN).and_then(|text| {
         let (at, reason) = text.split_once(' ')?;
         Some((time(at)?, reason.to_owned()))
     });
-    Some(Made {
+    Some(BackupInfo {
         repository: entry.database.repository,
         label: entry.label.clone(),
         timeline: Timeline(timeline),
-        proven,
-        disproven,
+        trial_succeeded_at: proven,
+        trial_failure,
         kind,
         began: WallTime(entry.timestamp.start * 1000),
         ended: WallTime(entry.timestamp.stop * 1000),
@@ -493,7 +493,7 @@ mod tests {
     fn an_answer_is_read() {
         let inventory = read(ANSWER).unwrap().repositories.remove(0).parts.remove(0);
         assert_eq!(inventory.owner, "7721959298055336379".parse().ok());
-        let made = Made {
+        let made = BackupInfo {
             repository: 1,
             label: "20261222-030558F".to_owned(),
             kind: Kind::Full,
@@ -504,8 +504,8 @@ mod tests {
             stored: 3_057_028,
             damaged: false,
             timeline: Timeline(1),
-            proven: Some(WallTime(1_797_984_000_000)),
-            disproven: Some((WallTime(1_797_897_600_000), "it is torn".to_owned())),
+            trial_succeeded_at: Some(WallTime(1_797_984_000_000)),
+            trial_failure: Some((WallTime(1_797_897_600_000), "it is torn".to_owned())),
         };
         assert_eq!(inventory.backups, [made]);
         assert_eq!(inventory.major, Some(PgVersion(150_000)));
@@ -577,11 +577,11 @@ mod tests {
             epoch(1, Vec::new(), None, Some(at(30))),
             epoch(2, vec![left], Some(at(30)), None),
         ];
-        let made = |timeline, end, ended| Made {
+        let made = |timeline, end, ended| BackupInfo {
             timeline: Timeline(timeline),
             end: Lsn(end),
             ended: at(ended),
-            ..Made::full("", WallTime(0))
+            ..BackupInfo::full("", WallTime(0))
         };
         let (early, late) = (made(1, 0x300_0000, 5), made(1, 0x600_0000, 10));
         let new = made(2, 0x700_0000, 55);

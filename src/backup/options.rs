@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::inventory::Made;
+use super::inventory::BackupInfo;
 use crate::config::backup::{Backup, Location, Repository, Stanza};
 use crate::config::restore::Restore;
 
@@ -256,7 +256,7 @@ impl Address {
 
     /// The command that restores this backup into the data directory. The recovery must be configured separately.
     #[must_use]
-    pub fn restore(&self, backup: &Made, data_dir: &Path) -> String {
+    pub fn restore(&self, backup: &BackupInfo, data_dir: &Path) -> String {
         let [configuration, stanza] = self.words();
         let configuration = quoted(&configuration);
         let set = quoted(&format!("--set={}", backup.label));
@@ -388,9 +388,9 @@ mod tests {
     fn a_restore_survives_any_path_as_well() {
         let backup = backup(&[("PATRONI_BACKUP_REPOSITORY", "/backups")]);
         let data_dir = Path::new("/my pg/x's");
-        let made = Made {
+        let made = BackupInfo {
             repository: 2,
-            ..Made::full("20260301-010000F", WallTime(0))
+            ..BackupInfo::full("20260301-010000F", WallTime(0))
         };
         let command = Address::of(&backup, data_dir).restore(&made, data_dir);
         let words = crate::config::words::shell_split(&command).unwrap();

@@ -3,7 +3,7 @@
 
 use chrono::{DateTime, Duration, TimeZone};
 
-use super::inventory::{Inventory, Kind, Made, Repository};
+use super::inventory::{BackupInfo, Inventory, Kind, Repository};
 use super::timelines::Epoch;
 use crate::config::Backup;
 use crate::config::backup::Schedule;
@@ -38,7 +38,7 @@ pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>)
 }
 
 /// Whether the cluster was restored after the backup `last`.
-fn is_before(last: &Made, epoch: &Epoch) -> bool {
+fn is_before(last: &BackupInfo, epoch: &Epoch) -> bool {
     let begun = epoch.restore().map(|(_, begun)| begun);
     let is_older = !last.is_in(epoch) || begun.is_some_and(|begun| last.timeline < begun);
     // One backup after the restore is enough, even if the archive has a timeline that is not the cluster's.
@@ -49,7 +49,7 @@ fn is_before(last: &Made, epoch: &Epoch) -> bool {
 #[must_use]
 pub fn next_trial<Z: TimeZone>(
     backup: &Backup,
-    made: &[&Made],
+    made: &[&BackupInfo],
     now: &DateTime<Z>,
 ) -> Option<DateTime<Z>> {
     let schedule = backup.trial_schedule.as_ref()?;
@@ -58,14 +58,19 @@ pub fn next_trial<Z: TimeZone>(
 }
 
 /// When a restore of one of these backups was last tried.
-fn last_trial<'a>(made: impl Iterator<Item = &'a Made>) -> Option<WallTime> {
-    let tried = made.flat_map(|made| [made.proven, made.disproven.as_ref().map(|it| it.0)]);
+fn last_trial<'a>(made: impl Iterator<Item = &'a BackupInfo>) -> Option<WallTime> {
+    let tried = made.flat_map(|made| {
+        [
+            made.trial_succeeded_at,
+            made.trial_failure.as_ref().map(|it| it.0),
+        ]
+    });
     tried.flatten().max()
 }
 
 /// The backup for the next trial restore: the newest one in the repository that has gone longest without a trial.
 #[must_use]
-pub fn on_trial(inventory: &Inventory) -> Option<&Made> {
+pub fn on_trial(inventory: &Inventory) -> Option<&BackupInfo> {
     let repositories = inventory.repositories.iter();
     let filled = repositories.filter(|it| !it.backups().is_empty());
     filled
@@ -75,7 +80,7 @@ pub fn on_trial(inventory: &Inventory) -> Option<&Made> {
 
 /// The kind of backup to make at the time `at`.
 #[must_use]
-pub fn kind<Z: TimeZone>(full: Option<&Schedule>, made: &[Made], at: &DateTime<Z>) -> Kind {
+pub fn kind<Z: TimeZone>(full: Option<&Schedule>, made: &[BackupInfo], at: &DateTime<Z>) -> Kind {
     let Some(last) = made.iter().rev().find(|made| made.kind == Kind::Full) else {
         return Kind::Full;
     };
@@ -127,14 +132,14 @@ mod tests {
             .unwrap()
     }
 
-    fn made(kind: Kind, began: &str) -> Made {
-        Made {
+    fn made(kind: Kind, began: &str) -> BackupInfo {
+        BackupInfo {
             kind,
-            ..Made::full("", WallTime(at(began).timestamp_millis()))
+            ..BackupInfo::full("", WallTime(at(began).timestamp_millis()))
         }
     }
 
-    fn with(made: &[Made]) -> Repository {
+    fn with(made: &[BackupInfo]) -> Repository {
         Repository {
             parts: vec![Part {
                 backups: made.to_vec(),
@@ -200,10 +205,10 @@ mod tests {
         assert_eq!(next_trial(&weekly, &[], &now), None);
         let mut first = made(Kind::Full, "02 15:00");
         let second = made(Kind::Full, "08 01:00");
-        let next = |made: &[&Made]| next_trial(&weekly, made, &now).unwrap();
+        let next = |made: &[&BackupInfo]| next_trial(&weekly, made, &now).unwrap();
         assert_eq!(next(&[&first, &second]), at("09 05:00"));
         let tried = WallTime(at("09 05:10").timestamp_millis());
-        first.disproven = Some((tried, "no".to_owned()));
+        first.trial_failure = Some((tried, "no".to_owned()));
         assert_eq!(next(&[&first, &second]), at("16 05:00"));
         let never = backup(&[]);
         assert_eq!(

@@ -121,9 +121,9 @@ impl Report {
     pub fn trial(&self) -> Option<(WallTime, Option<&str>)> {
         let backups = self.inventory.iter().flat_map(Inventory::backups);
         let tried = backups.flat_map(|made| {
-            let failed = made.disproven.as_ref();
+            let failed = made.trial_failure.as_ref();
             let failed = failed.map(|(at, reason)| (*at, Some(reason.as_str())));
-            [made.proven.map(|at| (at, None)), failed]
+            [made.trial_succeeded_at.map(|at| (at, None)), failed]
         });
         tried.flatten().max_by_key(|(at, _)| *at)
     }
@@ -237,14 +237,14 @@ pub enum BackupRequest {
     /// Read the repository again. The answer is sent once the report is up to date.
     Look(oneshot::Sender<()>),
     /// Make a backup at once. `None` means the kind that is due.
-    Make(Option<Kind>, oneshot::Sender<Taken>),
+    Make(Option<Kind>, oneshot::Sender<RequestOutcome>),
     /// Restore the whole cluster to an earlier moment.
-    Restore(RestoreSpec, oneshot::Sender<Taken>),
+    Restore(RestoreSpec, oneshot::Sender<RequestOutcome>),
 }
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Taken {
+pub enum RequestOutcome {
     /// The requested backup has started.
     Begun(Kind),
     /// The cluster is being restored.

@@ -1,6 +1,6 @@
 //! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
-use super::inventory::{Inventory, Made, Part};
+use super::inventory::{BackupInfo, Inventory, Part};
 use super::timelines::{Epoch, after};
 use crate::config::Backup;
 use crate::config::restore::{CURRENT, Restore, Target};
@@ -159,7 +159,7 @@ pub fn choose<'a>(
     part: &'a Part,
     epoch: Option<&Epoch>,
     newest: Option<WallTime>,
-) -> Result<&'a Made, Unreachable> {
+) -> Result<&'a BackupInfo, Unreachable> {
     let backups = &part.backups;
     if backups.is_empty() {
         return Err(nothing(restore));
@@ -199,9 +199,9 @@ pub fn choose<'a>(
             None => Ok(named),
         };
     }
-    let is_ours = |made: &&Made| epoch.is_none_or(|epoch| made.is_in(epoch));
-    let ours: Vec<&Made> = backups.iter().filter(is_ours).collect();
-    let before = |is_before: &dyn Fn(&Made) -> bool| {
+    let is_ours = |made: &&BackupInfo| epoch.is_none_or(|epoch| made.is_in(epoch));
+    let ours: Vec<&BackupInfo> = backups.iter().filter(is_ours).collect();
+    let before = |is_before: &dyn Fn(&BackupInfo) -> bool| {
         let mut latest_first = ours.iter().rev().copied();
         latest_first.find(|made| is_before(made))
     };
@@ -229,7 +229,11 @@ pub fn choose<'a>(
 /// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
 /// time PostgreSQL looks for the latest.
 #[must_use]
-pub fn settled(restore: &Restore, made: &Made, epoch: Option<&Epoch>) -> Restore {
+pub fn with_pinned_timeline(
+    restore: &Restore,
+    made: &BackupInfo,
+    epoch: Option<&Epoch>,
+) -> Restore {
     let mut settled = restore.clone();
     let Some(epoch) = epoch else {
         return settled;
@@ -289,7 +293,7 @@ pub struct Leader {
 /// The backup to create a replica from, if that is cheaper than copying the leader. The WAL since the backup must exceed neither `limit` bytes nor
 /// the size of the database. A backup from before the last failover is not used, because it may be outside the cluster's history.
 #[must_use]
-pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option<&'a Made> {
+pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option<&'a BackupInfo> {
     let presents = inventory.repositories.iter().filter_map(|it| it.present());
     let ours = presents.filter(|part| part.owner.as_ref() == Some(&leader.system_id));
     let last = ours.filter_map(|part| part.backups.last());
@@ -306,10 +310,10 @@ mod tests {
     use crate::config::{Config, FakeEnvironment};
     use crate::types::history::HistoryEntry;
 
-    fn made(label: &str, ended: i64, end: u64) -> Made {
-        Made {
+    fn made(label: &str, ended: i64, end: u64) -> BackupInfo {
+        BackupInfo {
             end: Lsn(end),
-            ..Made::full(label, WallTime(ended - 60_000))
+            ..BackupInfo::full(label, WallTime(ended - 60_000))
         }
     }
 
@@ -430,7 +434,7 @@ mod tests {
             let restore = restore_spec(target, None);
             let epoch = epoch(&restore, &part);
             let made = choose(&restore, &part, epoch, None).unwrap();
-            let settled = settled(&restore, made, epoch);
+            let settled = with_pinned_timeline(&restore, made, epoch);
             assert_eq!(
                 (made.label.as_str(), settled.timeline.as_str()),
                 (label, timeline)

@@ -209,7 +209,7 @@ impl Tree {
 
     /// When the timeline's history file was archived.
     #[must_use]
-    pub fn came(&self, timeline: Timeline) -> Option<WallTime> {
+    pub fn history_archived_at(&self, timeline: Timeline) -> Option<WallTime> {
         self.histories.get(&timeline).copied()
     }
 
@@ -238,7 +238,7 @@ impl Tree {
             timeline,
             since: begun.and_then(|begun| self.histories.get(&begun).copied()),
             until,
-            opened: self.came(timeline),
+            opened: self.history_archived_at(timeline),
             newest: of_epoch.iter().find_map(folder).cloned(),
             ancestors,
         }

@@ -15,7 +15,7 @@ pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
 pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
 use super::{
     Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    PendingChange, Schedule, Status, SyncState, Tags, Tie, Unreadable,
+    PendingChange, Schedule, Status, SyncState, Tags, Unreadable, WalLink,
 };
 use crate::percent;
 use crate::types::{
@@ -298,7 +298,7 @@ impl Member {
             pause: false,
             cannot_serve: None,
             instance: None,
-            tie: Tie::Unknown,
+            tie: WalLink::Unknown,
             slot: None,
             certificate: None,
         }
@@ -307,23 +307,23 @@ impl Member {
 
 /// Encodes `cut` for the member document and the status: `false`, or the revision of `sync` under which the member was cut off.
 #[must_use]
-pub fn tie_value(tie: Tie) -> Option<Value> {
+pub fn tie_value(tie: WalLink) -> Option<Value> {
     match tie {
-        Tie::Unknown => None,
-        Tie::Kept => Some(false.into()),
-        Tie::Cut(revision) => Some(revision.0.into()),
+        WalLink::Unknown => None,
+        WalLink::Kept => Some(false.into()),
+        WalLink::Cut(revision) => Some(revision.0.into()),
     }
 }
 
 /// Reads what [`tie_value`] writes.
 #[must_use]
-pub fn parse_tie(value: Option<&Value>) -> Tie {
+pub fn parse_tie(value: Option<&Value>) -> WalLink {
     match value {
-        Some(Value::Bool(false)) => Tie::Kept,
-        Some(Value::Number(revision)) => revision
-            .as_u64()
-            .map_or(Tie::Unknown, |revision| Tie::Cut(Revision(revision))),
-        Some(_) | None => Tie::Unknown,
+        Some(Value::Bool(false)) => WalLink::Kept,
+        Some(Value::Number(revision)) => revision.as_u64().map_or(WalLink::Unknown, |revision| {
+            WalLink::Cut(Revision(revision))
+        }),
+        Some(_) | None => WalLink::Unknown,
     }
 }
 

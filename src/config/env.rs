@@ -51,7 +51,7 @@ pub(super) const VOLUME: &str = "/var/lib/postgresql";
 pub(super) const DATA_DIR: &str = "/var/lib/postgresql/data";
 
 /// Whether this is the data directory that the image `postgres` uses from PostgreSQL 18 on.
-pub(super) fn official_data_dir(path: &Path) -> bool {
+pub(super) fn is_official_data_dir(path: &Path) -> bool {
     let below = path.strip_prefix(VOLUME).ok().and_then(Path::to_str);
     let major = below.and_then(|below| below.strip_suffix("/docker"));
     major.is_some_and(|major| major.parse::<u32>().is_ok())
@@ -71,7 +71,7 @@ pub fn pgdata(environment: &dyn Environment) -> Option<String> {
     let official = format!("{VOLUME}/{major}/docker");
     let is_official = variables.contains_key(super::IN_CONTAINER)
         && given.as_deref() == Some(DATA_DIR)
-        && official_data_dir(Path::new(&official))
+        && is_official_data_dir(Path::new(&official))
         && !exists(&format!("{DATA_DIR}/PG_VERSION"))
         && exists(&official);
     if is_official { Some(official) } else { given }
@@ -691,7 +691,7 @@ fn is_service_link(name: &str, text: &str) -> bool {
 /// The default of a row as a value.
 pub(crate) fn preset(row: &Variable) -> Option<Value> {
     match row.preset {
-        variables::Preset::Is(text) => parse(row.kind, text).ok(),
+        variables::DefaultValue::Is(text) => parse(row.kind, text).ok(),
         _ => None,
     }
 }
@@ -722,7 +722,7 @@ mod tests {
     #[test]
     fn every_default_in_the_table_parses() {
         for row in variables::table() {
-            if matches!(row.preset, variables::Preset::Is(_)) {
+            if matches!(row.preset, variables::DefaultValue::Is(_)) {
                 assert!(preset(row).is_some(), "{}", row.name);
             }
         }

@@ -59,7 +59,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Whether `key` is unset, so that another image's variable `theirs` applies. If `key` is set, it wins and a warning is added.
-    pub(crate) fn leaves_open(&mut self, theirs: &str, key: &str) -> bool {
+    pub(crate) fn is_unset_or_warn(&mut self, theirs: &str, key: &str) -> bool {
         if !self.is_given(key) {
             return true;
         }

@@ -366,7 +366,7 @@ pub struct Bootstrap {
 impl Bootstrap {
     /// The dynamic configuration from the environment, without the `server_options` that a lone member applies at each start.
     #[must_use]
-    pub fn left_to_cluster(&self) -> Map<String, Value> {
+    pub fn dynamic_without_server_options(&self) -> Map<String, Value> {
         let mut settings = self.from_environment.clone();
         let parameters = settings.get_mut("postgresql");
         let parameters = parameters.and_then(|section| section.get_mut("parameters"));
@@ -430,7 +430,7 @@ fn official_superuser(
     const KEY: &str = "postgresql.authentication.superuser";
     let mut is_password_for_new = false;
     if let Some(password) = &official.password
-        && reader.leaves_open("POSTGRES_PASSWORD", &format!("{KEY}.password"))
+        && reader.is_unset_or_warn("POSTGRES_PASSWORD", &format!("{KEY}.password"))
     {
         superuser.password = Some(password.clone());
         is_password_for_new = true;
@@ -443,7 +443,7 @@ fn official_superuser(
     }
     let key = format!("{KEY}.username");
     match &official.user {
-        Some(user) if reader.leaves_open("POSTGRES_USER", &key) => {
+        Some(user) if reader.is_unset_or_warn("POSTGRES_USER", &key) => {
             superuser.username = Some(user.clone());
         }
         // With a configuration file, Patroni's own default applies.
@@ -1241,7 +1241,8 @@ fn bootstrap(
     if access.is_some() {
         initdb_words.extend(["--auth-local=trust", "--auth-host=trust"].map(str::to_owned));
     }
-    if !official.initdb.is_empty() && reader.leaves_open("POSTGRES_INITDB_ARGS", "bootstrap.initdb")
+    if !official.initdb.is_empty()
+        && reader.is_unset_or_warn("POSTGRES_INITDB_ARGS", "bootstrap.initdb")
     {
         initdb_words.extend(official.initdb.iter().cloned());
     }
@@ -1306,7 +1307,7 @@ fn official_access(reader: &mut Reader<'_>, official: &Official) -> Option<Acces
     let method = official.host_auth_method.clone();
     for key in ["postgresql.pg_hba", "bootstrap.pg_hba"] {
         let is_open = match &method {
-            Some(_) => reader.leaves_open("POSTGRES_HOST_AUTH_METHOD", key),
+            Some(_) => reader.is_unset_or_warn("POSTGRES_HOST_AUTH_METHOD", key),
             None => !reader.is_given(key),
         };
         if !is_open {

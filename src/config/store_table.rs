@@ -2,7 +2,7 @@
 //!
 //! To add a store:
 //!
-//! 1. Implement `dcs::Dcs` in a new module of `dcs`, with `dcs/memory.rs` as the reference. Override `keeps_leases` if the store can end
+//! 1. Implement `dcs::Dcs` in a new module of `dcs`, with `dcs/memory.rs` as the reference. Override `guarantees_full_ttl` if the store can end
 //!    a lease early.
 //! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, to the lists in the Makefile and `tests/features.sh`, and to the `cfg`
 //!    of the shared code that it uses in `dcs` and `tls`.

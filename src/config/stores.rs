@@ -302,7 +302,7 @@ fn tls(reader: &mut Reader<'_>, section: &str) -> TlsFiles {
 #[derive(Clone, Copy)]
 enum Port {
     /// The default for an address that has no port.
-    Preset(u16),
+    DefaultValue(u16),
     /// A port that overrides the one in the address.
     Given(u16),
 }
@@ -321,7 +321,7 @@ fn endpoint(
     match address.parse::<HostPort>() {
         Ok(address) => {
             let address = match port {
-                Port::Preset(port) => address.or_port(port),
+                Port::DefaultValue(port) => address.or_port(port),
                 Port::Given(port) => HostPort {
                     port: Some(port),
                     ..address
@@ -380,15 +380,15 @@ fn etcd(reader: &mut Reader<'_>, section: &str) -> Option<Etcd> {
             password = secret;
         }
         https = url.starts_with("https://");
-        (key("url"), vec![url], Port::Preset(2379))
+        (key("url"), vec![url], Port::DefaultValue(2379))
     } else if let Some(hosts) = reader.texts(&key("hosts")) {
-        (key("hosts"), hosts, Port::Preset(port))
+        (key("hosts"), hosts, Port::DefaultValue(port))
     } else {
         // `host` may list several servers, like `hosts`.
         let port = if own_port {
             Port::Given(port)
         } else {
-            Port::Preset(port)
+            Port::DefaultValue(port)
         };
         (
             key("host"),
@@ -430,9 +430,15 @@ fn consul(reader: &mut Reader<'_>) -> Option<Consul> {
         .unwrap_or_else(|| "http".to_owned());
     let own_port = reader.port("consul.port");
     let url = match reader.text("consul.url") {
-        Some(url) => endpoint(reader, "consul.url", &scheme, &url, Port::Preset(8500))?,
+        Some(url) => endpoint(
+            reader,
+            "consul.url",
+            &scheme,
+            &url,
+            Port::DefaultValue(8500),
+        )?,
         None => {
-            let port = own_port.map_or(Port::Preset(8500), Port::Given);
+            let port = own_port.map_or(Port::DefaultValue(8500), Port::Given);
             let host = reader.text("consul.host")?;
             endpoint(reader, "consul.host", &scheme, &host, port)?
         }

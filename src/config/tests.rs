@@ -175,7 +175,7 @@ fn a_reload_keeps_the_database_and_the_binaries_of_the_running_server() {
     let mut reloaded = load("{bin_dir: /opt/bin, use_pg_rewind: true}");
     assert_eq!(reloaded.local_database(), "postgres");
     assert_eq!(
-        reloaded.keep_for_life(&in_force),
+        reloaded.keep_restart_only_settings(&in_force),
         ["postgresql.bin_dir", "postgresql.database"]
     );
     assert!(reloaded.conn_url().ends_with("/admin"));
@@ -207,7 +207,10 @@ fn a_directory_is_patched_in_order_and_null_deletes() {
     std::fs::write(dir.path().join("9.yml"), "scope: changed").unwrap();
     let mut changed = loaded.reload().unwrap().config;
     assert_eq!(changed.scope, "changed");
-    assert_eq!(changed.keep_for_life(&loaded.config), ["scope"]);
+    assert_eq!(
+        changed.keep_restart_only_settings(&loaded.config),
+        ["scope"]
+    );
     assert_eq!(changed.scope, loaded.config.scope);
     std::fs::write(dir.path().join("9.yml"), "- x").unwrap();
     assert!(

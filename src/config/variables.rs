@@ -60,7 +60,7 @@ impl Kind {
 
 /// The default of a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Preset {
+pub enum DefaultValue {
     None,
     /// This text, as if the variable had been set to it.
     Is(&'static str),
@@ -77,7 +77,7 @@ pub struct Variable {
     /// How the variable's text is parsed.
     pub kind: Kind,
     /// The default.
-    pub preset: Preset,
+    pub preset: DefaultValue,
     /// Whether the value is a secret, which is never printed and has a `…_FILE` form.
     pub secret: bool,
     /// If this row is an older or misspelt name, the proper variable's name. The alias is used only when the proper variable is not set.
@@ -135,12 +135,12 @@ pub const BINARIES: [&str; 7] = [
     "pg_rewind",
 ];
 
+use DefaultValue::{Computed, Is};
 use Kind::{
     Amount, Boolean, BooleanOr, Choice, Dict, Document, Format, Integer, IntegerOrOff, Lines, List,
     Real, Text,
 };
-use Preset::{Computed, Is};
-const NONE: Preset = Preset::None;
+const NONE: DefaultValue = DefaultValue::None;
 
 /// Builds the table. Each variable's name is `PATRONI_` and a suffix.
 struct Rows(Vec<Variable>);
@@ -151,7 +151,7 @@ impl Rows {
         name: &str,
         key: &str,
         kind: Kind,
-        preset: Preset,
+        preset: DefaultValue,
         about: &str,
     ) -> &mut Variable {
         self.0.push(Variable {
@@ -168,7 +168,7 @@ impl Rows {
     }
 
     /// `PATRONI_<SECTION>_<KEY>` sets `<section>.<key>`.
-    fn section(&mut self, section: &str, rows: &[(&str, Kind, Preset, &str)]) {
+    fn section(&mut self, section: &str, rows: &[(&str, Kind, DefaultValue, &str)]) {
         for (key, kind, preset, about) in rows {
             let name = format!("{section}_{key}").to_uppercase();
             self.add(&name, &format!("{section}.{key}"), *kind, *preset, about)
@@ -180,7 +180,7 @@ impl Rows {
     }
 
     /// `PATRONI_<KEY>` sets `bootstrap.dcs.<key>`.
-    fn dynamic(&mut self, rows: &[(&str, Kind, Preset, &str)]) {
+    fn dynamic(&mut self, rows: &[(&str, Kind, DefaultValue, &str)]) {
         for (key, kind, preset, about) in rows {
             let name = key.replace('.', "_").to_uppercase();
             self.add(
@@ -1373,9 +1373,9 @@ pub fn reference() -> String {
     );
     for row in table() {
         let preset = match row.preset {
-            Preset::None => String::new(),
-            Preset::Is(value) => format!("`{value}`"),
-            Preset::Computed(words) => words.to_owned(),
+            DefaultValue::None => String::new(),
+            DefaultValue::Is(value) => format!("`{value}`"),
+            DefaultValue::Computed(words) => words.to_owned(),
         };
         let key = if row.key.is_empty() {
             "everything".to_owned()

@@ -133,7 +133,7 @@ async fn request(
     method: Method,
     endpoint: &str,
     body: Option<&Value>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<Answer, CallError> {
     let Some(api_url) = &member.api_url else {
         return Err(CallError::NotSent(
@@ -146,7 +146,13 @@ async fn request(
     loop {
         left -= 1;
         match client
-            .call(method.clone(), api_url, endpoint, body.as_deref(), patience)
+            .call(
+                method.clone(),
+                api_url,
+                endpoint,
+                body.as_deref(),
+                time_limit,
+            )
             .await
         {
             Err(CallError::NotSent(_)) if left > 0 => {
@@ -384,14 +390,14 @@ impl Session<'_> {
             if force && schedule.is_some() && member.scheduled_restart.is_some() {
                 let _ = request(&peers, member, Method::DELETE, "restart", None, SHORT).await;
             }
-            let patience = if schedule.is_some() { SHORT } else { LONG };
+            let time_limit = if schedule.is_some() { SHORT } else { LONG };
             let answer = request(
                 &peers,
                 member,
                 Method::POST,
                 "restart",
                 Some(&body),
-                patience,
+                time_limit,
             )
             .await;
             let name = &member.name;

@@ -20,7 +20,7 @@ use super::leader::leader_role;
 use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, Session, Target, error, interrupt, yaml};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// The timeout for a member to return or check a configuration.
 const OPINION: Duration = Duration::from_secs(6);
 
@@ -150,7 +150,7 @@ async fn patch_member(
             api_url,
             "config",
             Some(&patch.to_string()),
-            PATIENCE,
+            TIME_LIMIT,
         )
         .await
 }

@@ -23,7 +23,7 @@ const MARGIN: Duration = Duration::from_secs(10);
 
 /// Returns the timeout for a switchover or failover request. A node answers within twice its `loop_wait` or 20 seconds, whichever is longer
 /// (spec/rest-api.md §12.1).
-pub(super) fn patience(cluster: &Cluster) -> Duration {
+pub(super) fn time_limit(cluster: &Cluster) -> Duration {
     2 * Duration::from_secs(Target::loop_wait(cluster).max(10)) + MARGIN
 }
 
@@ -325,7 +325,7 @@ impl Session<'_> {
         });
         let body = Value::Object(body);
         let peers = target.peers(cluster.system_ids())?;
-        match post(&peers, receiver, action, &body, patience(cluster)).await {
+        match post(&peers, receiver, action, &body, time_limit(cluster)).await {
             Ok(answer) if matches!(answer.status, 200 | 202) => {
                 self.screen
                     .line(&format!("{} {}", local_time(5), answer.body))?;
@@ -394,7 +394,7 @@ async fn post(
     receiver: Option<&Member>,
     action: &str,
     body: &Value,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<Answer, CallError> {
     let receiver = receiver.and_then(|it| Some((&it.name, it.api_url.as_deref()?)));
     let Some((name, api_url)) = receiver else {
@@ -405,7 +405,7 @@ async fn post(
     let client = peers.member(name);
     let body = body.to_string();
     let answer = client
-        .call(Method::POST, api_url, action, Some(&body), patience)
+        .call(Method::POST, api_url, action, Some(&body), time_limit)
         .await?;
     if answer.status == 501
         && answer
@@ -413,7 +413,7 @@ async fn post(
             .contains("Server does not support this operation")
     {
         return client
-            .call(Method::POST, api_url, "failover", Some(&body), patience)
+            .call(Method::POST, api_url, "failover", Some(&body), time_limit)
             .await;
     }
     Ok(answer)

@@ -322,8 +322,11 @@ fn the_log_level_is_the_environments() {
 
 #[test]
 fn a_switchover_is_waited_for_as_long_as_a_node_may_take_and_a_little() {
-    let patience = |config| leader::patience(&cluster(config, &[("pg-a", A)])).as_secs();
-    assert_eq!([patience("{}"), patience(r#"{"loop_wait": 30}"#)], [30, 70]);
+    let time_limit = |config| leader::time_limit(&cluster(config, &[("pg-a", A)])).as_secs();
+    assert_eq!(
+        [time_limit("{}"), time_limit(r#"{"loop_wait": 30}"#)],
+        [30, 70]
+    );
 }
 
 #[tokio::test]

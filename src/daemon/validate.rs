@@ -41,7 +41,7 @@ pub trait Probes {
 pub struct SystemProbes;
 
 /// Longest wait for a connection.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 impl Probes for SystemProbes {
     fn connects(&self, address: &HostPort) -> bool {
@@ -53,7 +53,7 @@ impl Probes for SystemProbes {
         let Ok(mut found) = (host, address.port.unwrap_or(0)).to_socket_addrs() else {
             return false;
         };
-        found.any(|address| TcpStream::connect_timeout(&address, PATIENCE).is_ok())
+        found.any(|address| TcpStream::connect_timeout(&address, TIME_LIMIT).is_ok())
     }
 
     fn programs(&self, settings: &Settings) -> Result<PgVersion, String> {

@@ -123,7 +123,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<C
         agent,
         copy,
         session: Mutex::new(Session::default()),
-        keeps_leases: AtomicBool::new(false),
+        guarantees_full_ttl: AtomicBool::new(false),
         service: Blocking::new(settings.service.clone()),
         registration: Mutex::new(registration),
         watching,
@@ -140,7 +140,7 @@ pub struct Consul {
     copy: Arc<Copy>,
     session: Mutex<Session>,
     /// Whether only its time to live can end the session.
-    keeps_leases: AtomicBool,
+    guarantees_full_ttl: AtomicBool,
     /// The current settings of the member's service, or `None` if no service is wanted.
     service: Blocking<Option<ServiceSettings>>,
     registration: Mutex<Option<Registration>>,
@@ -219,7 +219,7 @@ impl Consul {
 
     /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
-        copy::settled(self.agent.timings().ttl)
+        copy::max_cache_age(self.agent.timings().ttl)
     }
 
     /// Removes the leading slash, which Consul's keys do not have.
@@ -317,7 +317,8 @@ impl Consul {
                 (Err(failure), _) => return Err(failure),
             }
         };
-        self.keeps_leases.store(node.is_some(), Ordering::SeqCst);
+        self.guarantees_full_ttl
+            .store(node.is_some(), Ordering::SeqCst);
         if let Some(refusal) = refusal {
             tracing::warn!(
                 "consul does not allow a session on the node {SESSION_NODE} ({refusal}): it hangs on the agent's own node and ends early when that agent leaves, so this member gives up the lead sooner when consul does not answer; allow the token to write the node {SESSION_NODE} and sessions on it, and restart this member"
@@ -621,8 +622,8 @@ impl Dcs for Consul {
         "consul"
     }
 
-    fn keeps_leases(&self) -> bool {
-        self.keeps_leases.load(Ordering::SeqCst)
+    fn guarantees_full_ttl(&self) -> bool {
+        self.guarantees_full_ttl.load(Ordering::SeqCst)
     }
 
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError> {

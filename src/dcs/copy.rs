@@ -95,7 +95,7 @@ pub(super) struct Copy {
     me: Option<MemberName>,
     state: Mutex<State>,
     changes: watch::Sender<u64>,
-    deaf: Notify,
+    watch_stalled: Notify,
 }
 
 /// A watch that has not reported a known change within this time is considered broken.
@@ -107,7 +107,7 @@ impl Copy {
             me,
             state: Mutex::default(),
             changes: watch::Sender::new(0),
-            deaf: Notify::new(),
+            watch_stalled: Notify::new(),
         }
     }
 
@@ -120,17 +120,17 @@ impl Copy {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Returns the snapshot if the copy is watched, was confirmed within the last `patience`, and is not known to be outdated.
-    pub(super) fn recent(&self, patience: Duration) -> Option<Cluster> {
+    /// Returns the snapshot if the copy is watched, was confirmed within the last `time_limit`, and is not known to be outdated.
+    pub(super) fn recent(&self, time_limit: Duration) -> Option<Cluster> {
         let state = self.state();
-        state.counts(patience).then(|| assemble(&state.keys))
+        state.counts(time_limit).then(|| assemble(&state.keys))
     }
 
     /// Returns one key, under the same conditions as [`Copy::recent`].
-    pub(super) fn recent_key(&self, relative: &str, patience: Duration) -> Option<Stored> {
+    pub(super) fn recent_key(&self, relative: &str, time_limit: Duration) -> Option<Stored> {
         let state = self.state();
         let stored = state.keys.get(relative)?;
-        state.counts(patience).then(|| stored.clone())
+        state.counts(time_limit).then(|| stored.clone())
     }
 
     /// Whether a watch is reporting changes.
@@ -176,7 +176,7 @@ impl Copy {
             .any(|key| self.is_news(&state, key, fresh.get(key)));
         let newest = fresh.values().map(|stored| stored.revision).max();
         if state.misses(newest) {
-            self.deaf.notify_one();
+            self.watch_stalled.notify_one();
         }
         state.keys = fresh;
         state.index = index;
@@ -198,7 +198,7 @@ impl Copy {
     pub(super) fn compare(&self, found: Summary, begun: Mark) -> Option<Cluster> {
         let mut state = self.state();
         if state.misses(Some(found.newest)) {
-            self.deaf.notify_one();
+            self.watch_stalled.notify_one();
         }
         let as_many = state.own.is_empty() && state.keys.len() == found.keys;
         let complete = state.index >= found.index || state.index >= found.newest && as_many;
@@ -214,7 +214,10 @@ impl Copy {
     }
 
     /// Applies the changes that the watch reports, in order. Each has a key, an index, and the new value or `None` for a deletion.
-    pub(super) fn tell(&self, changes: impl IntoIterator<Item = (String, u64, Option<Stored>)>) {
+    pub(super) fn apply_events(
+        &self,
+        changes: impl IntoIterator<Item = (String, u64, Option<Stored>)>,
+    ) {
         let mut state = self.state();
         let (known, mut news) = (state.index, false);
         for (key, index, stored) in changes {
@@ -286,8 +289,8 @@ impl Copy {
     }
 
     /// Resolves when reads have shown that the watch is still open but reports nothing. That can happen behind a proxy whose own watch hangs.
-    pub(super) async fn deaf(&self) {
-        self.deaf.notified().await;
+    pub(super) async fn watch_stalled(&self) {
+        self.watch_stalled.notified().await;
     }
 
     /// For watches whose every answer shows the current state. `true` means that the store has just confirmed the copy, and `false` that the watch
@@ -345,10 +348,10 @@ impl State {
         false
     }
 
-    fn counts(&self, patience: Duration) -> bool {
+    fn counts(&self, time_limit: Duration) -> bool {
         let confirmed = self
             .confirmed
-            .is_some_and(|at| clock::now().since(at) <= patience);
+            .is_some_and(|at| clock::now().since(at) <= time_limit);
         let known = self.index.max(self.wanted) > 0 && self.index >= self.required;
         self.watched && confirmed && known
     }
@@ -356,7 +359,7 @@ impl State {
 
 /// How long a confirmed copy is trusted. Turns are at most a third of `ttl` apart, so a confirmation lasts through the next turn. If nothing else
 /// confirms the copy, it is read again in every other turn.
-pub(super) fn settled(ttl: Duration) -> Duration {
+pub(super) fn max_cache_age(ttl: Duration) -> Duration {
     ttl * 2 / 5
 }
 
@@ -435,7 +438,7 @@ mod tests {
         let copy = Copy::new(None);
         copy.replace(contents("{}", 3), 3, None);
         copy.set_watched(true);
-        copy.tell([("sync".to_owned(), 4, Some(stored("{}", 4)))]);
+        copy.apply_events([("sync".to_owned(), 4, Some(stored("{}", 4)))]);
         assert!(copy.recent(LONG).is_none(), "nobody has confirmed it");
         copy.confirm(4, clock::now());
         assert!(copy.recent(LONG).is_some());
@@ -444,11 +447,11 @@ mod tests {
         // This answer is newer than everything that the watch has reported so far.
         copy.confirm(6, asked + LONG);
         assert_eq!(copy.state().confirmed, Some(asked));
-        copy.tell([("sync".to_owned(), 6, None)]);
+        copy.apply_events([("sync".to_owned(), 6, None)]);
         assert_eq!(copy.state().confirmed, Some(asked + LONG));
         copy.require(7);
         assert!(copy.recent(LONG).is_none(), "something newer is known");
-        copy.tell([("sync".to_owned(), 7, None)]);
+        copy.apply_events([("sync".to_owned(), 7, None)]);
         assert!(copy.recent(LONG).is_some());
     }
 
@@ -469,14 +472,14 @@ mod tests {
         assert!(copy.recent(LONG).is_some());
         assert!(!compare(found(1, 9, 9)), "a change that is on its way");
         assert!(copy.recent(LONG).is_none(), "something newer is known");
-        copy.tell([told("config", 9)]);
+        copy.apply_events([told("config", 9)]);
         assert!(compare(found(1, 9, 12)));
         assert!(!compare(found(0, 0, 13)), "a deletion that is on its way");
         assert!(compare(found(1, 9, 13)));
         // This node's own new key masks another client's deletion in the number of keys.
         copy.wrote("sync", Some(stored("{}", 15)), 15);
         assert!(!compare(found(1, 15, 15)));
-        copy.tell([("config".to_owned(), 14, None), told("sync", 15)]);
+        copy.apply_events([("config".to_owned(), 14, None), told("sync", 15)]);
         assert!(compare(found(1, 15, 15)));
         assert!(!compare(found(1, 4, 4)), "the count has started again");
     }
@@ -488,9 +491,9 @@ mod tests {
         copy.set_watched(true);
         copy.wrote("config", Some(stored("{\"a\":3}", 5)), 5);
         let told = |value: &str, index| ("config".to_owned(), index, Some(stored(value, index)));
-        copy.tell([told("{\"a\":2}", 4)]);
+        copy.apply_events([told("{\"a\":2}", 4)]);
         assert_eq!(copy.recent_key("config", LONG).unwrap().revision, 5);
-        copy.tell([told("{\"a\":3}", 5), told("{\"a\":4}", 6)]);
+        copy.apply_events([told("{\"a\":3}", 5), told("{\"a\":4}", 6)]);
         assert_eq!(copy.recent_key("config", LONG).unwrap().revision, 6);
     }
 
@@ -509,12 +512,14 @@ mod tests {
         untold(DEAF / 2);
         read(5);
         assert!(copy.recent(LONG).is_some(), "it is on its way");
-        copy.tell([("config".to_owned(), 5, Some(stored("{}", 5)))]);
+        copy.apply_events([("config".to_owned(), 5, Some(stored("{}", 5)))]);
         read(6);
         untold(DEAF);
         read(6);
         assert!(copy.recent(LONG).is_none());
-        tokio::time::timeout(LONG, copy.deaf()).await.unwrap();
+        tokio::time::timeout(LONG, copy.watch_stalled())
+            .await
+            .unwrap();
     }
 
     #[test]

@@ -19,16 +19,16 @@ use crate::mutex::lock;
 /// The DNS cache of this process.
 static NAMES: Names = Names(Mutex::new(BTreeMap::new()));
 
-/// Connects to a name or an address within `patience`.
+/// Connects to a name or an address within `time_limit`.
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-pub(super) async fn dial(host: &str, port: u16, patience: Duration) -> io::Result<TcpStream> {
+pub(super) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
     if let Ok(address) = host.parse::<IpAddr>() {
-        return any(&[SocketAddr::new(address, port)], patience).await;
+        return any(&[SocketAddr::new(address, port)], time_limit).await;
     }
     NAMES
-        .dial(host, patience, look_up(host.to_owned(), port))
+        .dial(host, time_limit, look_up(host.to_owned(), port))
         .await
 }
 
@@ -63,10 +63,10 @@ impl Names {
     async fn dial(
         &'static self,
         host: &str,
-        patience: Duration,
+        time_limit: Duration,
         look_up: impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     ) -> io::Result<TcpStream> {
-        let deadline = clock::now() + patience;
+        let deadline = clock::now() + time_limit;
         let known = self.known().get(host).cloned();
         let name = host.to_owned();
         // The lookup runs in its own task, so that an answer that is too late for this connection is cached for the next one.
@@ -74,7 +74,7 @@ impl Names {
             let found = look_up.await?;
             Ok::<_, io::Error>(self.learn(name, found))
         });
-        let limit = known.as_ref().map_or(patience, |_| patience / 4);
+        let limit = known.as_ref().map_or(time_limit, |_| time_limit / 4);
         let found = match timeout(limit, looking).await {
             Ok(Ok(found)) => found,
             Ok(Err(panic)) => Err(io::Error::other(panic)),
@@ -111,8 +111,8 @@ impl Names {
 }
 
 /// Connects to the first address that answers. Each address gets an equal share of the remaining time.
-async fn any(addresses: &[SocketAddr], patience: Duration) -> io::Result<TcpStream> {
-    let deadline = clock::now() + patience;
+async fn any(addresses: &[SocketAddr], time_limit: Duration) -> io::Result<TcpStream> {
+    let deadline = clock::now() + time_limit;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for (tried, address) in addresses.iter().enumerate() {
         let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const TIME_LIMIT: Duration = Duration::from_secs(2);
 
     fn names() -> &'static Names {
         Box::leak(Box::new(Names(Mutex::default())))
@@ -149,12 +149,12 @@ mod tests {
         let there = vec![listener.local_addr().unwrap()];
         let names = names();
         let failed = || ready(Err(io::Error::other("no name server")));
-        assert!(names.dial("store", PATIENCE, failed()).await.is_err());
+        assert!(names.dial("store", TIME_LIMIT, failed()).await.is_err());
         let found = ready(Ok(there));
-        assert!(names.dial("store", PATIENCE, found).await.is_ok());
-        assert!(names.dial("store", PATIENCE, failed()).await.is_ok());
-        assert!(names.dial("store", PATIENCE, pending()).await.is_ok());
-        assert!(names.dial("other", PATIENCE, failed()).await.is_err());
+        assert!(names.dial("store", TIME_LIMIT, found).await.is_ok());
+        assert!(names.dial("store", TIME_LIMIT, failed()).await.is_ok());
+        assert!(names.dial("store", TIME_LIMIT, pending()).await.is_ok());
+        assert!(names.dial("other", TIME_LIMIT, failed()).await.is_err());
     }
 
     #[tokio::test]
@@ -165,20 +165,20 @@ mod tests {
         let silent = silent.listen(1).unwrap();
         let hole = silent.local_addr().unwrap();
         let mut queue = Vec::new();
-        while let Ok(stream) = timeout(PATIENCE / 8, TcpStream::connect(hole)).await {
+        while let Ok(stream) = timeout(TIME_LIMIT / 8, TcpStream::connect(hole)).await {
             queue.push(stream.unwrap());
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let good = listener.local_addr().unwrap();
         let names = names();
-        for share in [PATIENCE, PATIENCE / 4] {
+        for share in [TIME_LIMIT, TIME_LIMIT / 4] {
             let started = clock::now();
             let found = ready(Ok(vec![hole, good]));
-            let stream = names.dial("store", PATIENCE, found).await.unwrap();
+            let stream = names.dial("store", TIME_LIMIT, found).await.unwrap();
             assert_eq!(stream.peer_addr().unwrap(), good);
             assert!(clock::now().since(started) < share);
         }
-        let alone = names.dial("store", PATIENCE / 8, ready(Ok(vec![hole])));
+        let alone = names.dial("store", TIME_LIMIT / 8, ready(Ok(vec![hole])));
         assert!(alone.await.is_err());
     }
 }

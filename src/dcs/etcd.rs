@@ -226,7 +226,7 @@ impl Watcher {
             let event = tokio::select! {
                 event = events.next() => event,
                 _ = departure.changed() => return Ok(()),
-                () = self.copy.deaf() => return Ok(()),
+                () = self.copy.watch_stalled() => return Ok(()),
             };
             match event {
                 Ok(Some(event)) => self.take_in(&event).await?,
@@ -266,7 +266,7 @@ impl Watcher {
             session: None,
         };
         let change = (key.to_owned(), index, (!gone).then_some(stored));
-        self.copy.tell([change]);
+        self.copy.apply_events([change]);
         Ok(())
     }
 }
@@ -494,7 +494,7 @@ impl Dcs for Etcd {
     }
 
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError> {
-        let settled = copy::settled(self.pool.timings().ttl);
+        let settled = copy::max_cache_age(self.pool.timings().ttl);
         if freshness == Freshness::Recent
             && let Some(cluster) = self.copy.recent(settled)
         {
@@ -621,7 +621,9 @@ impl Dcs for Etcd {
         let condition = ("prevValue", me.to_string());
         match self.claim(&candidate.name, Some(condition)).await {
             Write::Done(_) => (Write::Done(()), None),
-            Write::Refused(refusal) => (Write::Refused(refusal), None),
+            Write::Refused(Refusal::Precondition) => (refused, None),
+            // The key is still this member's.
+            Write::Refused(rejected) => (Write::Refused(rejected), Some(lease)),
             Write::Unknown(error) => match self.read_back(deadline, &self.keys.leader()).await {
                 Some(Some((value, _))) if value == candidate.name.as_str() => {
                     (Write::Done(()), None)

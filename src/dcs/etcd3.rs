@@ -165,7 +165,7 @@ impl Etcd3 {
     /// How long a confirmed copy and a renewed lease need no refresh. If the next turn after that fails, there is time for more turns before the
     /// lease ends.
     fn settled(&self) -> Duration {
-        copy::settled(self.pool.timings().ttl)
+        copy::max_cache_age(self.pool.timings().ttl)
     }
 
     async fn txn(&self, deadline: Moment, kind: Kind, txn: &Txn) -> Result<TxnResponse, Failure> {

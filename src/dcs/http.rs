@@ -42,9 +42,9 @@ pub(super) enum NoAnswer {
 impl NoAnswer {
     /// Whether the server rejected this client's certificate, in which case it has not processed the request.
     #[cfg(any(feature = "consul", feature = "etcd"))]
-    pub(super) fn is_turned_away(&self) -> bool {
+    pub(super) fn is_certificate_rejected(&self) -> bool {
         let (NoAnswer::NotSent(text) | NoAnswer::Unanswered(text)) = self;
-        crate::tls::alert::is_turned_away(text)
+        crate::tls::alert::is_certificate_rejected(text)
     }
 
     fn says(&self, words: &str) -> bool {
@@ -363,7 +363,7 @@ impl Server {
         let _ = tcp.set_nodelay(true);
         watch_for_death(&tcp);
         if let Some(proxy) = &self.proxy {
-            let leading = proxy.lead_through(&mut tcp, host, port);
+            let leading = proxy.open_tunnel(&mut tcp, host, port);
             leading
                 .await
                 .map_err(|error| format!("the proxy {next}:{next_port}: {error}"))?;
@@ -375,7 +375,7 @@ impl Server {
                     ServerName::try_from(self.host.clone()).map_err(|error| error.to_string())?;
                 let stream = TlsConnector::from(tls.config()).connect(name, tcp).await;
                 let stream = stream.map_err(|error| error.to_string())?;
-                handshake(tls.heed(stream)).await
+                handshake(tls.record_alerts(stream)).await
             }
         }
     }
@@ -426,7 +426,7 @@ mod tests {
     async fn proxied(verdict: &str) -> (String, Result<u16, String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://me:secret@{}", listener.local_addr().unwrap());
-        let tls = Tls::with_anybody().unwrap();
+        let tls = Tls::accepting_any_certificate().unwrap();
         let server = Server::new("http://[fd00::1]:6443", 443, &tls).unwrap();
         let server = server.behind(Proxy::of(&url).unwrap());
         let proxy = async {
@@ -467,7 +467,7 @@ mod tests {
 
     #[test]
     fn a_server_needs_a_whole_url() {
-        let tls = Tls::with_anybody().unwrap();
+        let tls = Tls::accepting_any_certificate().unwrap();
         let server = Server::new("https://[fd00::1]", 8500, &tls).unwrap();
         assert_eq!(
             (server.url(), server.host.as_str()),

@@ -214,7 +214,7 @@ impl Kubernetes {
 
     /// How long the data from the watches is trusted.
     fn settled(&self) -> Duration {
-        copy::settled(self.api.timings().ttl)
+        copy::max_cache_age(self.api.timings().ttl)
     }
 
     /// The URLs of the API servers, in the order in which they are tried. Meant for display.
@@ -494,7 +494,7 @@ impl Dcs for Kubernetes {
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
-        self.take_up(leader).await
+        self.adopt_key(leader).await
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
@@ -507,20 +507,20 @@ impl Dcs for Kubernetes {
     }
 
     async fn renew(&self, lease: &Lease) -> Write {
-        self.prolong(lease).await
+        self.renew_key(lease).await
     }
 
     /// A member is a pod, so it stays listed as long as the pod exists.
-    fn lists_the_silent(&self) -> bool {
+    fn lists_silent_members(&self) -> bool {
         true
     }
 
     async fn release(&self, lease: Lease) -> Write {
-        self.let_go(&lease).await
+        self.release_key(&lease).await
     }
 
     async fn hand_over(&self, lease: Lease, candidate: &Member) -> (Write, Option<Lease>) {
-        match self.give(&lease, &candidate.name).await {
+        match self.hand_over_key(&lease, &candidate.name).await {
             Write::Refused(Refusal::Precondition) => (Write::Refused(Refusal::Precondition), None),
             Write::Done(()) => (Write::Done(()), None),
             other => (other, Some(lease)),

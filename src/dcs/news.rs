@@ -44,7 +44,7 @@ pub fn is_news(
 
 /// Applies [`is_news`] to two snapshots, for stores that only say that something has changed.
 #[must_use]
-pub fn is_news_between(
+pub fn should_wake_between(
     me: Option<&MemberName>,
     ignores_status: bool,
     before: &Cluster,

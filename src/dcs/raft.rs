@@ -42,7 +42,7 @@ use crate::cluster::wire::{self, Entry};
 use crate::cluster::{Cluster, Leader, Member};
 use crate::config::{self, Secret};
 use crate::mutex::lock;
-use crate::obstacle::outlast;
+use crate::obstacle::retry_while_transient;
 use crate::types::{Moment, Revision};
 
 /// Patroni's defaults for `min_timeout`, `max_timeout` and `append_entries_period`.
@@ -54,7 +54,7 @@ const DEFAULT_TIMES: (Duration, Duration, Duration) = (
 
 /// Translates an address before it is dialled. Tests use it to simulate faulty networks.
 #[doc(hidden)]
-pub type Detour = Arc<dyn Fn(&str) -> String + Send + Sync>;
+pub type AddressMap = Arc<dyn Fn(&str) -> String + Send + Sync>;
 
 /// The settings of a Raft node, named as in the `raft` section (spec/dcs.md §5.8). That section's parser rejects inconsistent times.
 #[derive(Clone)]
@@ -84,7 +84,7 @@ pub struct Settings {
     pub retire_after: Duration,
     /// Lets tests route connections through a proxy.
     #[doc(hidden)]
-    pub detour: Option<Detour>,
+    pub detour: Option<AddressMap>,
 }
 
 impl Settings {
@@ -216,7 +216,7 @@ pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> 
     let address = settings.self_addr.clone();
     let mut shutdown = std::pin::pin!(shutdown);
     let node = tokio::select! {
-        node = outlast(|| RaftNode::start(settings.clone())) => node?,
+        node = retry_while_transient(|| RaftNode::start(settings.clone())) => node?,
         () = &mut shutdown => return Ok(()),
     };
     tracing::info!("raft: witness {address} is running");
@@ -231,7 +231,7 @@ pub async fn witness(settings: Settings, shutdown: impl Future<Output = ()>) -> 
 ///
 /// # Errors
 /// Fails if the connection or the handshake fails, or if the node that answers is a member.
-pub async fn greet_witness(address: (&str, u16), password: Option<&Secret>) -> io::Result<()> {
+pub async fn check_witness(address: (&str, u16), password: Option<&Secret>) -> io::Result<()> {
     let credentials = Credentials {
         introduction: Introduction {
             address: "healthcheck".to_owned(),
@@ -356,7 +356,7 @@ impl RaftStore {
 
     async fn write(&self, guards: Vec<Guard>, changes: Vec<Change>) -> Write<Revision> {
         let command = self.access.command(Action::Write { guards, changes });
-        if let Some(why) = command.excess() {
+        if let Some(why) = command.size_error() {
             return Write::Refused(Refusal::Rejected(why));
         }
         match self.access.submit(&command, self.deadline()).await {
@@ -617,13 +617,13 @@ impl Dcs for RaftStore {
 
 /// A client that changes the store from outside the cluster, for the test suite that checks every store.
 #[doc(hidden)]
-pub struct Foreigner(Client);
+pub struct ExternalClient(Client);
 
 #[doc(hidden)]
-impl Foreigner {
+impl ExternalClient {
     #[must_use]
     pub fn new(addresses: Vec<String>, password: Option<Secret>) -> Self {
-        Foreigner(Client::new(addresses, password, String::new()))
+        ExternalClient(Client::new(addresses, password, String::new()))
     }
 
     async fn act(&self, changes: Vec<Change>) -> Result<(), String> {

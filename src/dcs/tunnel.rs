@@ -44,7 +44,7 @@ impl Proxy {
     }
 
     /// Asks the proxy to tunnel `stream`, a new connection to the proxy, to `host` and `port`.
-    pub(super) async fn lead_through(
+    pub(super) async fn open_tunnel(
         &self,
         stream: &mut TcpStream,
         host: &str,

@@ -332,7 +332,7 @@ impl Zookeeper {
 
     /// How long a confirmed copy is trusted.
     fn settled(&self) -> Duration {
-        copy::settled(self.timings().ttl)
+        copy::max_cache_age(self.timings().ttl)
     }
 
     fn me(&self) -> Result<&MemberName, Refusal> {
@@ -453,8 +453,8 @@ impl Zookeeper {
         };
         // Reserve some time for reading back.
         let left = clock::now().until(deadline);
-        let patience = left.saturating_sub(LEAST_STEP).max(left / 2);
-        let exchange = tokio::time::timeout(patience, connection.exchange(requests));
+        let time_limit = left.saturating_sub(LEAST_STEP).max(left / 2);
+        let exchange = tokio::time::timeout(time_limit, connection.exchange(requests));
         let detail = match exchange.await {
             Ok(Ok(answers)) => {
                 let gone = |code: &Code| matches!(code, Code::SessionExpired);

@@ -286,7 +286,7 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             ),
             None => (
                 Step::Start(Job::StartPrimary {
-                    timeout: obs.settings.start_patience(),
+                    timeout: obs.settings.start_time_limit(),
                 }),
                 Why::RestartingInPlace { crashed: true },
             ),

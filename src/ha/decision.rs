@@ -110,7 +110,7 @@ pub struct Asked {
     /// The `api_url` that the member last published.
     pub api_url: String,
     /// The timeout for the answer. It is short for a member whose key is gone, so that a dead member does not delay the election.
-    pub patience: Duration,
+    pub time_limit: Duration,
 }
 
 /// A document to write to the store. The agent renders it (`cluster::wire`) and uses the snapshot's revisions.

@@ -5,7 +5,7 @@
 //! `sent + ttl`. A member outside the topology tries only after every member in it has reported that it is not a primary.
 //!
 //! The store may refuse a leader because its token was withdrawn, or its user or its pod was removed. The leader reports that to the members. A
-//! member that can reach the store and may lead then refuses its promise (`word`). There is still only one writer at a time: without the promise
+//! member that can reach the store and may lead then refuses its promise (`consent`). There is still only one writer at a time: without the promise
 //! the leader keeps its current lease and stops before it ends, and no member gets the key before then. Withdrawing a promise would be unsafe, so a
 //! member never does it.
 //!
@@ -20,14 +20,14 @@ use crate::cluster::{Cluster, Leader, Member, Tags};
 use crate::types::{MemberName, PgState, Revision, Role};
 
 use super::decision::{Asked, Job, Step, Why, Write};
-use super::facts::peers::{PATIENCE, limitation};
+use super::facts::peers::{TIME_LIMIT, limitation};
 use super::facts::{election, histories, lease};
 use super::isolation;
 use super::memory::FailsafeOff;
 use super::observation::{JobView, Outcome, Peer, Process, Promise, StoreView};
 use super::turn::{Choice, PASS, Turn};
 
-/// How often a member is asked for its promise before it counts as silent (spec/rest-api.md §15). Each attempt has the timeout `patience`.
+/// How often a member is asked for its promise before it counts as silent (spec/rest-api.md §15). Each attempt has the timeout `time_limit`.
 pub const ATTEMPTS: u32 = 2;
 /// The shortest timeout of a request. It applies when commits are about to be held for isolation, which must not be delayed by waiting for answers.
 /// Once commits are held, the full timeout applies again.
@@ -178,13 +178,13 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     } else {
         isolation::silence_in(turn)
     };
-    let patience = hurry.map_or(PATIENCE, |left| {
-        (left / ATTEMPTS).clamp(PATIENCE_ALONE, PATIENCE)
+    let time_limit = hurry.map_or(TIME_LIMIT, |left| {
+        (left / ATTEMPTS).clamp(PATIENCE_ALONE, TIME_LIMIT)
     });
     let asked = |(name, api_url)| Asked {
         name,
         api_url,
-        patience,
+        time_limit,
     };
     Some(whom.into_iter().map(asked).collect())
 }
@@ -298,7 +298,7 @@ pub(super) fn as_member(promise: &Promise) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: crate::cluster::Tie::Unknown,
+        tie: crate::cluster::WalLink::Unknown,
     }
 }
 
@@ -433,7 +433,7 @@ pub(super) fn more_voters(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -
         .map(|(name, api_url)| Asked {
             name: name.clone(),
             api_url: api_url.clone(),
-            patience: PATIENCE,
+            time_limit: TIME_LIMIT,
         })
         .collect()
 }

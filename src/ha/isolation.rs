@@ -75,7 +75,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     if !idle || !is_primary(obs) || heartbeat_peers(obs).is_empty() {
         return PASS;
     }
-    let last = last_word(obs)?;
+    let last = last_contact(obs)?;
     if obs.now.since(last) < SILENCE {
         turn.wake_by(last + SILENCE);
         return PASS;
@@ -91,7 +91,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
 /// How long until this leader counts as isolated, if no answer arrives. Returns `None` if commits would not be held anyway.
 pub(super) fn silence_in(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
-    let last = last_word(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
+    let last = last_contact(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
     Some(obs.now.until(last + SILENCE))
 }
 
@@ -101,7 +101,7 @@ pub(super) fn hears_a_member(turn: &Turn<'_>) -> bool {
     last.is_some_and(|at| turn.obs.now.since(at) < SILENCE)
 }
 
-fn last_word(obs: &Observation) -> Option<Moment> {
+fn last_contact(obs: &Observation) -> Option<Moment> {
     let heard = &obs.heard;
     let confirmed = obs.lease.map(|lease| lease.sent);
     heard

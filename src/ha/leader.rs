@@ -283,7 +283,7 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
 /// Decides for a leader whose server runs as a standby, which normally means promoting it.
 pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if turn.promotion_has_begun() {
-        return see_through(turn);
+        return finish_promotion(turn);
     }
     if let Some(why) = histories::must_not_lead(turn, cluster) {
         return (Step::Release { publish: None }, why);
@@ -303,7 +303,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 }
 
 /// Completes a promotion that an earlier agent began. It cannot be undone, so this member keeps the key until it is done.
-pub(super) fn see_through(turn: &mut Turn<'_>) -> (Step, Why) {
+pub(super) fn finish_promotion(turn: &mut Turn<'_>) -> (Step, Why) {
     let failed = turn.failed(|job| *job == Job::Promote).is_some();
     let step = if failed {
         turn.wake_in(LOOK_AGAIN_MILLIS);

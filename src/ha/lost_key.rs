@@ -15,7 +15,7 @@ use crate::types::Timeline;
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
-use super::race;
+use super::observation::Outcome;
 use super::turn::{Choice, PASS, Turn, stop};
 
 /// The stop is immediate, because the server must not acknowledge another commit.
@@ -47,7 +47,16 @@ pub(super) fn retake_or_stop(
             cluster: newer,
         });
     }
-    race::as_primary(turn).unwrap_or_else(|| stop_at_once(Why::PrimaryLostRace))
+    // The key is free after a resume, an import of an existing server, or a deletion by hand. A member that has given it up does not try.
+    let tried = &turn.obs.tried;
+    let may_try = tried.acquire.is_none()
+        && tried.renew != Some(Outcome::Refused)
+        && tried.release.is_none()
+        && !turn.memory.abdicating;
+    match may_try {
+        true => (Step::Acquire, Why::PrimaryTakesFreeKey),
+        false => stop_at_once(Why::PrimaryLostRace),
+    }
 }
 
 /// Stops a server that may take writes and is in no state to run for the key, because it cannot be queried or is shutting down.

@@ -253,7 +253,7 @@ fn others(turn: &Turn<'_>, cluster: &Cluster, tenure: &Tenure) -> Option<Vec<Ask
     let names = tenure.heard_by.iter().filter(|name| **name != turn.obs.me);
     let asked = |name| {
         Some(Asked {
-            patience: death::ANSWER,
+            time_limit: death::ANSWER,
             ..turn.asked(cluster.members.get(name)?, true)?
         })
     };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use crate::cluster::Tie;
+use crate::cluster::WalLink;
 use crate::types::{Lsn, MemberName, Moment, Revision, Timeline};
 
 use super::observation::{Received, Request, Source, StandbyNames, Upstream};
@@ -174,7 +174,7 @@ pub(super) struct FailsafeMemory {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct HealthMemory {
     /// The problem that keeps this member from serving.
-    pub(super) ailing: Option<Ailing>,
+    pub(super) ailing: Option<Impairment>,
     /// How long the disk has hung, once that exceeds `disk_timeout`.
     pub(super) disk_hangs: Option<Duration>,
     /// This leader does not look for a healthier successor before then.
@@ -187,7 +187,7 @@ pub(super) struct HealthMemory {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TakeoverMemory {
     /// Whether this member takes part in early take-overs, and whether it has cut itself off from its leader.
-    pub(super) tie: Tie,
+    pub(super) tie: WalLink,
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
     /// The current leader succeeded one that was replaced early. Until then, it is itself replaced early only if its processes are gone.
@@ -226,7 +226,7 @@ impl Memory {
 
     /// The tie to the leader that this member reports when another member asks.
     #[must_use]
-    pub fn tie(&self) -> Tie {
+    pub fn tie(&self) -> WalLink {
         self.takeover.tie
     }
 
@@ -245,9 +245,9 @@ impl Memory {
     /// The tie to publish in the member document. A published cut-off asks the leader to take this member back, so it is withheld while that leader
     /// does not respond.
     #[must_use]
-    pub fn published_tie(&self) -> Tie {
+    pub fn published_tie(&self) -> WalLink {
         match self.takeover.tie {
-            Tie::Cut(_) if self.takeover.suspects.is_some() => Tie::Kept,
+            WalLink::Cut(_) if self.takeover.suspects.is_some() => WalLink::Kept,
             tie => tie,
         }
     }
@@ -368,7 +368,7 @@ pub(super) struct HistoryMemory {
 
 /// A problem that keeps this member from serving, with the times that keep it from flapping.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Ailing {
+pub(super) struct Impairment {
     /// When the problem was first seen.
     pub(super) since: Moment,
     /// When the problem was last seen.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Grant, Tags, Tie};
+use crate::cluster::{Cluster, Grant, Tags, WalLink};
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -48,7 +48,7 @@ pub struct Observation {
     /// When this agent started. Promises made before then are unknown.
     pub agent_since: Moment,
     /// A description of what keeps this member from serving properly, such as a full disk, an unusable directory or an unresponsive API.
-    pub ailment: Option<String>,
+    pub serving_problem: Option<String>,
     /// Since when a write to the disk of the data or the WAL has been waiting to be flushed, or `None` if no write is waiting.
     pub disk_hangs_since: Option<Moment>,
     /// Set if the leader that this standby monitors does not respond.
@@ -218,7 +218,7 @@ impl Settings {
     /// The timeout for starting or preparing a leader's server. A `primary_start_timeout` of zero means that other members take over first. If none
     /// can, the timeout is one `ttl`.
     #[must_use]
-    pub fn start_patience(&self) -> Duration {
+    pub fn start_time_limit(&self) -> Duration {
         if self.primary_start_timeout.is_zero() {
             self.ttl
         } else {
@@ -633,7 +633,7 @@ pub struct PeerAnswer {
     /// The peer streams WAL from a running server.
     pub streaming: bool,
     /// The peer's tie to the leader, at a moment before `lsn` was read.
-    pub tie: Tie,
+    pub tie: WalLink,
     /// The leader that the peer suspects of being dead.
     pub suspects: Option<MemberName>,
     /// The origin of the peer's WAL, as far as it knows.

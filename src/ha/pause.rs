@@ -93,7 +93,7 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
                 return choice;
             }
             if turn.promotion_has_begun() {
-                leader::see_through(turn)
+                leader::finish_promotion(turn)
             } else if named {
                 // The requested promotion includes any restart that it needs.
                 replica::make_room(turn).unwrap_or_else(|| leader::promote(turn, cluster))

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, Tie};
+use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, WalLink};
 use crate::types::{Lsn, MemberName, Moment};
 
 use super::decision::{Asked, Step, Why};
@@ -16,22 +16,11 @@ use super::turn::{Choice, PASS, Turn};
 use super::{death, disk, failsafe, serving, standby, switchover};
 
 /// How long the election waits for the last leader's answer.
-const PATIENCE_LAST_LEADER: Duration = Duration::from_millis(300);
+const LAST_LEADER_TIME_LIMIT: Duration = Duration::from_millis(300);
 /// How soon to check again while other standbys are about to disconnect from the last leader.
 const SOON_MILLIS: u64 = 30;
 /// How soon a member that holds back checks again, if no event wakes it earlier.
 const LOOK_AGAIN_MILLIS: u64 = 1000;
-
-/// A running primary tries once for a free key, as after a resume, an import of an existing server, or a key deleted by hand. It does not
-/// try if it has just given the key up, or the store has refused its renewal.
-pub(super) fn as_primary(turn: &Turn<'_>) -> Choice {
-    let tried = &turn.obs.tried;
-    let may_try = tried.acquire.is_none()
-        && tried.renew != Some(Outcome::Refused)
-        && tried.release.is_none()
-        && !turn.memory.abdicating;
-    may_try.then_some((Step::Acquire, Why::PrimaryTakesFreeKey))
-}
 
 /// Decides for a running standby while the key is free.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
@@ -104,7 +93,7 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let confirms = electorate.votes(&turn.obs.me)
-        && turn.memory.takeover.tie == Tie::Kept
+        && turn.memory.takeover.tie == WalLink::Kept
         && upstream::is_streaming(turn);
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
@@ -437,10 +426,10 @@ pub(super) fn voters(
             let asked = turn.asked(member, alive);
             voters.extend(asked.map(|asked| Asked {
                 // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
-                patience: if led {
-                    asked.patience.min(PATIENCE_LAST_LEADER)
+                time_limit: if led {
+                    asked.time_limit.min(LAST_LEADER_TIME_LIMIT)
                 } else {
-                    asked.patience
+                    asked.time_limit
                 },
                 ..asked
             }));
@@ -451,7 +440,7 @@ pub(super) fn voters(
     if let Some(dead) = &turn.dead {
         voters.retain(|asked| asked.name != *dead);
         for asked in &mut voters {
-            asked.patience = asked.patience.min(death::ANSWER);
+            asked.time_limit = asked.time_limit.min(death::ANSWER);
         }
     }
     voters

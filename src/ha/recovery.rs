@@ -98,14 +98,14 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         turn.memory.health.silent_since = None;
         return (Step::Rest, unanswered(turn));
     }
-    let patience = turn.obs.settings.primary_answer_timeout;
-    if !turn.leads || patience.is_zero() || !lease::may_write(turn) {
+    let time_limit = turn.obs.settings.primary_answer_timeout;
+    if !turn.leads || time_limit.is_zero() || !lease::may_write(turn) {
         return (Step::Rest, Why::NoAnswer);
     }
     let since = *turn.memory.health.silent_since.get_or_insert(turn.obs.now);
     let after = turn.obs.now.since(since);
-    if after < patience {
-        turn.wake_by(since + patience);
+    if after < time_limit {
+        turn.wake_by(since + time_limit);
         return (Step::Rest, Why::NoAnswer);
     }
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
@@ -225,7 +225,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
             return choice;
         }
         turn.memory.history.compared_with = None;
-        let timeout = turn.obs.settings.start_patience();
+        let timeout = turn.obs.settings.start_time_limit();
         return (
             Step::Start(Job::StartPrimary { timeout }),
             Why::RestartingInPlace { crashed },

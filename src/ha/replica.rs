@@ -107,7 +107,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
 /// Restarts a standby whose replay is paused because it allows fewer connections than its primary did. Such a standby would exit when promoted
 /// (PostgreSQL documentation, "Hot Standby: Administrator's Overview"). The start uses the values that the control file requires.
 pub(super) fn make_room(turn: &Turn<'_>) -> Choice {
-    let timeout = turn.obs.settings.start_patience();
+    let timeout = turn.obs.settings.start_time_limit();
     let data = Data::Present;
     let restart = Step::Start(Job::Restart { timeout, data });
     let failed = turn.failed(|job| matches!(job, Job::Restart { .. }));

@@ -69,7 +69,7 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
             turn.memory.sync.leaving = None;
             turn.memory.request.accepted = None;
             turn.memory.request.start_limit = *timeout;
-            let timeout = timeout.unwrap_or(turn.obs.settings.start_patience());
+            let timeout = timeout.unwrap_or(turn.obs.settings.start_time_limit());
             let job = Job::Restart {
                 timeout,
                 data: *data,

@@ -1,17 +1,17 @@
 //! Keeps a member that could not serve from being a candidate while another member can serve. The causes are a full disk, an unusable directory, an
 //! unreachable API, or a history that has diverged from the cluster's (in a standby cluster, from the remote primary's).
 //!
-//! The agent reports the problem in [`Observation::ailment`]. To avoid flapping, a problem counts once it has lasted one `loop_wait`, and is over
+//! The agent reports the problem in [`Observation::serving_problem`]. To avoid flapping, a problem counts once it has lasted one `loop_wait`, and is over
 //! once it has not been seen for one `ttl`. A running leader gives up its place only after a whole `ttl`, and only rarely. The cluster is never
 //! left without a leader: a member with a problem leads if no other member can.
 //!
-//! [`Observation::ailment`]: super::observation::Observation::ailment
+//! [`Observation::serving_problem`]: super::observation::Observation::serving_problem
 
 use crate::cluster::Cluster;
 use crate::types::Lsn;
 
 use super::decision::{Step, Why};
-use super::memory::Ailing;
+use super::memory::Impairment;
 use super::switchover;
 use super::turn::{Choice, PASS, Turn};
 
@@ -21,11 +21,11 @@ const LEASES_BETWEEN_STEPS_DOWN: u32 = 10;
 /// Updates the memory with the problem in the observation.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    match (&turn.obs.ailment, turn.memory.health.ailing.take()) {
+    match (&turn.obs.serving_problem, turn.memory.health.ailing.take()) {
         (Some(because), ailing) => {
             let since = ailing.as_ref().map_or(now, |ailing| ailing.since);
             let lasting = ailing.is_some_and(|ailing| ailing.lasting);
-            turn.memory.health.ailing = Some(Ailing {
+            turn.memory.health.ailing = Some(Impairment {
                 since,
                 seen: now,
                 lasting: lasting || now.since(since) >= settings.loop_wait,
@@ -70,7 +70,7 @@ pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     let ailing = turn.memory.health.ailing.as_ref()?;
-    let lasts = turn.obs.ailment.is_some() && now.since(ailing.since) >= settings.ttl;
+    let lasts = turn.obs.serving_problem.is_some() && now.since(ailing.since) >= settings.ttl;
     let busy = turn.paused()
         || cluster.failover.is_some()
         || settings.standby_cluster.is_some()

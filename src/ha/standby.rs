@@ -116,7 +116,7 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     if turn.paused() {
         return PASS;
     }
-    let (now, patience) = (turn.obs.now, rejoin::until_next_comparison(turn));
+    let (now, time_limit) = (turn.obs.now, rejoin::until_next_comparison(turn));
     let since = match &turn.memory.following.pointed_at {
         Some((last, since)) if *last == upstream => *since,
         Some(_) | None => {
@@ -125,8 +125,8 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
             now
         }
     };
-    turn.wake_by(since + patience);
-    if now.since(since) < patience {
+    turn.wake_by(since + time_limit);
+    if now.since(since) < time_limit {
         return PASS;
     }
     turn.memory.following.pointed_at = Some((upstream, now));

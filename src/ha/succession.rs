@@ -68,7 +68,7 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
         return PASS;
     }
     let whom = vec![Asked {
-        patience: ANSWER,
+        time_limit: ANSWER,
         ..turn.asked(leader, true)?
     }];
     let Some(answers) = turn.answers(&whom) else {

@@ -159,7 +159,7 @@ fn hand_on(
     {
         return Some(choice);
     }
-    if now.since(since) < patience(turn) {
+    if now.since(since) < time_limit(turn) {
         turn.wake_in(ASK_AGAIN_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
@@ -292,7 +292,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(choice) = give_away(turn, cluster, at) {
         return Some(choice);
     }
-    if turn.obs.now.since(since) < patience(turn) {
+    if turn.obs.now.since(since) < time_limit(turn) {
         turn.wake_in(ASK_AGAIN_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
@@ -307,7 +307,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     turn.memory.switchover.stopped_leader = false;
     turn.memory.history.compared_with = None;
-    let timeout = turn.obs.settings.start_patience();
+    let timeout = turn.obs.settings.start_time_limit();
     Some((
         Step::Start(Job::StartPrimary { timeout }),
         Why::SwitchoverAbandoned { at },
@@ -315,7 +315,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// How long the old leader keeps asking whether a candidate is up to date.
-fn patience(turn: &Turn<'_>) -> Duration {
+fn time_limit(turn: &Turn<'_>) -> Duration {
     let peers = turn.obs.peers.as_deref().unwrap_or_default();
     let is_silent = |name: &MemberName| {
         let asked = peers.iter().find(|peer| peer.name == *name);

@@ -13,7 +13,7 @@ mod tests;
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Member, SyncState, Tie};
+use crate::cluster::{Cluster, Member, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Moment, PgState, PgVersion};
 
 use super::decision::{Step, Why, Write};
@@ -201,8 +201,8 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Whether the leader learns of a lost standby without polling. That is so if every other member monitors it for an early take-over, because that
 /// connection closes when the member dies.
 fn hears_of_losses(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let takes_part = |member: &Member| member.tie != Tie::Unknown;
-    turn.memory.takeover.tie != Tie::Unknown && cluster.members.values().all(takes_part)
+    let takes_part = |member: &Member| member.tie != WalLink::Unknown;
+    turn.memory.takeover.tie != WalLink::Unknown && cluster.members.values().all(takes_part)
 }
 
 /// Publishes that there are no synchronous standbys. While `synchronous_standby_names` is overridden, no other member is known to have the commits.

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Leader, Member, SyncState, Tie};
+use crate::cluster::{Cluster, Leader, Member, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 
 use super::decision::{Asked, Step, Why, Write};
@@ -24,7 +24,7 @@ const ANSWER: Duration = Duration::from_millis(300);
 /// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
 const SOON_MILLIS: u64 = 20;
 /// Once the leader has been silent for twice this time, a quick take-over is unlikely and the checks slow down.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 const LATER_MILLIS: u64 = 500;
 /// How long a better candidate is given to take the key.
 const GOES_FIRST: Duration = Duration::from_millis(500);
@@ -48,7 +48,7 @@ pub(super) fn watched(obs: &Observation) -> Option<&Member> {
     let cluster = obs.last_known().filter(|_| applies(obs))?;
     let leader = cluster.leader_member()?;
     // Only a leader that takes part takes back the members that have cut themselves off from it.
-    let takes_part = leader.tie != Tie::Unknown;
+    let takes_part = leader.tie != WalLink::Unknown;
     let owns_the_state = cluster.sync.leader.as_ref() == Some(&leader.name);
     let idle = obs.lease.is_none() && !obs.settings.pause;
     (idle && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
@@ -57,9 +57,9 @@ pub(super) fn watched(obs: &Observation) -> Option<&Member> {
 /// Updates the tie and the suspected leader that this member reports to others.
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.takeover.tie = match turn.obs.postgres.cut {
-        Some(cut) if cut.done => Tie::Cut(cut.from),
-        Some(_) | None if applies(turn.obs) => Tie::Kept,
-        Some(_) | None => Tie::Unknown,
+        Some(cut) if cut.done => WalLink::Cut(cut.from),
+        Some(_) | None if applies(turn.obs) => WalLink::Kept,
+        Some(_) | None => WalLink::Unknown,
     };
     turn.memory.takeover.suspects = suspected(turn);
     let (obs, memory) = (turn.obs, &mut turn.memory.takeover);
@@ -239,7 +239,7 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
     }
     let votes = |name: &MemberName| electorate.votes(name);
     let tied = |(peer, answer): &&(MemberName, PeerAnswer)| {
-        votes(peer) && answer.tie != Tie::Unknown && answer.in_recovery
+        votes(peer) && answer.tie != WalLink::Unknown && answer.in_recovery
     };
     let able = answers.iter().filter(tied).count() + usize::from(votes(&turn.obs.me));
     let needed = electorate.quorum() as usize + 1;
@@ -268,14 +268,14 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
             },
         ));
     }
-    let away = Tie::Cut(revision);
+    let away = WalLink::Cut(revision);
     Some(stand(turn, cluster, leader, (electorate, away), &answers))
 }
 
 fn look_again(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
     let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
-    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > PATIENCE * 2);
+    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > TIME_LIMIT * 2);
     turn.wake_in(if lasts { LATER_MILLIS } else { SOON_MILLIS });
 }
 
@@ -284,7 +284,7 @@ fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Ve
     others
         .filter_map(|member| turn.asked(member, true))
         .map(|asked| Asked {
-            patience: ANSWER,
+            time_limit: ANSWER,
             ..asked
         })
         .collect()
@@ -292,12 +292,12 @@ fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Ve
 
 /// Whether the peer takes part in early take-overs and does not suspect `leader`.
 fn hears(answer: &PeerAnswer, leader: &MemberName) -> bool {
-    answer.tie != Tie::Unknown && answer.suspects.as_ref() != Some(leader)
+    answer.tie != WalLink::Unknown && answer.suspects.as_ref() != Some(leader)
 }
 
 /// Keeps a synchronous standby ready to take over at any time.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    let takes_part = turn.memory.takeover.tie != Tie::Unknown && !turn.paused();
+    let takes_part = turn.memory.takeover.tie != WalLink::Unknown && !turn.paused();
     let electorate = election::electorate(turn, cluster).filter(|_| takes_part)?;
     let votes = electorate.votes(&turn.obs.me) && !turn.obs.tags.never_leads();
     sync::prepare(turn, cluster).filter(|_| votes)
@@ -315,7 +315,7 @@ fn stand(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     leader: &Leader,
-    (electorate, away): (Electorate<'_>, Tie),
+    (electorate, away): (Electorate<'_>, WalLink),
     answers: &[(MemberName, PeerAnswer)],
 ) -> (Step, Why) {
     match turn.obs.tried.acquire {
@@ -416,7 +416,7 @@ fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<W
 
 /// Lets a live leader take back the members that have cut themselves off, by writing the same synchronous state under a new revision.
 pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let away = Tie::Cut(cluster.sync.revision?);
+    let away = WalLink::Cut(cluster.sync.revision?);
     let mut others = cluster.members.values().filter(|it| it.name != turn.obs.me);
     let owner = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
     if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.tie == away) {

@@ -21,7 +21,7 @@ use crate::percent;
 use super::Say;
 
 /// How long calls to EC2's API are retried.
-pub(super) const PATIENCE: Duration = Duration::from_secs(300);
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(300);
 /// The timeout for one request.
 const ANSWER: Duration = Duration::from_secs(10);
 const METADATA: &str = "http://169.254.169.254";
@@ -36,7 +36,7 @@ pub(super) async fn run(
     arguments: &[String],
     variables: &Variables,
     say: &mut Say<'_>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> u8 {
     let [action, role, cluster] = arguments else {
         say("Usage: patroni_aws {on_start|on_stop|on_role_change} ROLE CLUSTER");
@@ -78,7 +78,7 @@ pub(super) async fn run(
                 ));
                 return 0;
             }
-            Err(why) if clock::now().since(begin) + pause < patience => {
+            Err(why) if clock::now().since(begin) + pause < time_limit => {
                 say(&format!("{why}; trying again"));
             }
             Err(why) => {
@@ -567,15 +567,15 @@ mod tests {
         }
     }
 
-    async fn ran(line: &str, url: &str, patience: Duration) -> (u8, String) {
-        ran_with(&[], line, url, patience).await
+    async fn ran(line: &str, url: &str, time_limit: Duration) -> (u8, String) {
+        ran_with(&[], line, url, time_limit).await
     }
 
     async fn ran_with(
         more: &[(&str, &str)],
         line: &str,
         url: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> (u8, String) {
         let all = [
             ("AWS_EC2_METADATA_SERVICE_ENDPOINT", url),
@@ -585,7 +585,7 @@ mod tests {
         let variables = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let mut said = String::new();
         let mut say = |line: &str| said.push_str(&format!("{line}\n"));
-        let code = run(&words(line), &variables.collect(), &mut say, patience).await;
+        let code = run(&words(line), &variables.collect(), &mut say, time_limit).await;
         (code, said)
     }
 
@@ -600,7 +600,7 @@ mod tests {
             ("AWS_ROLE_ARN", "arn:aws:iam::1:role/db"),
         ];
         let line = "on_start replica c";
-        let (code, said) = ran_with(&identity, line, &url, PATIENCE).await;
+        let (code, said) = ran_with(&identity, line, &url, TIME_LIMIT).await;
         assert!(code == 0 && said.contains("tagged i-1"), "{said}");
         let first = asked.lock().unwrap()[0].clone();
         assert!(
@@ -615,7 +615,7 @@ mod tests {
     #[tokio::test]
     async fn the_instance_and_its_volumes_are_tagged_though_the_api_fails_at_first() {
         let (url, asked) = stand_in(1).await;
-        let (code, said) = ran("on_role_change primary my/cluster", &url, PATIENCE).await;
+        let (code, said) = ran("on_role_change primary my/cluster", &url, TIME_LIMIT).await;
         assert_eq!(code, 0, "{said}");
         assert!(
             said.contains("CreateTags: /: status 503")
@@ -649,7 +649,7 @@ mod tests {
             "{said}"
         );
         assert!(asked.lock().unwrap().is_empty());
-        let (code, said) = ran("on_start replica c", "http://127.0.0.1:1", PATIENCE).await;
+        let (code, said) = ran("on_start replica c", "http://127.0.0.1:1", TIME_LIMIT).await;
         assert!(code == 0 && said.contains("no EC2 instance"), "{said}");
         for line in [
             "",
@@ -657,7 +657,7 @@ mod tests {
             "on_reload replica c",
             "on_start a b c",
         ] {
-            let (code, said) = ran(line, "http://127.0.0.1:1", PATIENCE).await;
+            let (code, said) = ran(line, "http://127.0.0.1:1", TIME_LIMIT).await;
             assert!(code == 1 && said.starts_with("Usage: "), "{line}: {said}");
         }
     }

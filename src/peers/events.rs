@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{Client, Stream, Target};
 
 /// The timeout for connecting and receiving the head of the response.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 /// A member that sends nothing for this long counts as gone. It sends a keepalive every five seconds.
 const SILENCE: Duration = Duration::from_secs(12);
 const EVENT_LIMIT: usize = 4 << 20;
@@ -60,12 +60,12 @@ impl Client {
             read.drain(..head + END.len());
             Ok(Events { stream, read })
         };
-        match tokio::time::timeout(PATIENCE, opening).await {
+        match tokio::time::timeout(TIME_LIMIT, opening).await {
             Ok(opened) => opened.map_err(|error| format!("{}: {error}", target.authority)),
             Err(_) => Err(format!(
                 "{}: no answer within {} s",
                 target.authority,
-                PATIENCE.as_secs()
+                TIME_LIMIT.as_secs()
             )),
         }
     }

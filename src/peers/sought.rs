@@ -15,7 +15,7 @@ use super::Client;
 
 /// The identity that a member is expected to report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sought {
+pub struct ExpectedIdentity {
     /// The cluster's name.
     pub scope: String,
     pub name: MemberName,
@@ -46,7 +46,7 @@ impl Introduction {
     }
 }
 
-impl Sought {
+impl ExpectedIdentity {
     /// Describes the server that sent `status` if it is not this member. Returns `None` if nothing contradicts this identity. Omitted fields do not.
     #[must_use]
     pub fn stranger(&self, status: &str) -> Option<String> {
@@ -107,8 +107,8 @@ impl Members {
 
     /// The identity that the member of this name must report.
     #[must_use]
-    pub fn sought(&self, name: &MemberName) -> Sought {
-        Sought {
+    pub fn sought(&self, name: &MemberName) -> ExpectedIdentity {
+        ExpectedIdentity {
             scope: self.scope.clone(),
             name: name.clone(),
             system_ids: self.system_ids.clone(),
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn what_is_left_out_is_no_contradiction_and_what_differs_is_one() {
         let id = |id: &str| id.parse::<SystemId>().unwrap();
-        let sought = Sought {
+        let sought = ExpectedIdentity {
             scope: "shop".to_owned(),
             name: MemberName::new("a").unwrap(),
             system_ids: vec![id("7000000000000000001"), id("7000000000000000002")],
@@ -246,7 +246,7 @@ mod tests {
             let stranger = sought.stranger(&status);
             assert_eq!(stranger.is_none(), is_it, "{status}: {stranger:?}");
         }
-        let anybodys = Sought {
+        let anybodys = ExpectedIdentity {
             system_ids: Vec::new(),
             ..sought
         };

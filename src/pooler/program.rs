@@ -16,7 +16,7 @@ const PACKAGED: &str = "/usr/sbin";
 const OLDEST: (u32, u32) = (1, 21);
 
 /// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
-pub const LEASHED: &str = "--become-pooler";
+pub const BECOME_POOLER: &str = "--become-pooler";
 
 /// Finds PgBouncer and checks its version. Returns its path and the first line of `--version`.
 pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
@@ -54,7 +54,7 @@ fn version(title: &str) -> Option<(u32, u32)> {
 pub(super) fn command(program: &Path, configuration: &Path) -> Command {
     let mut command = binaries::command("/proc/self/exe", ChildKind::Tool);
     command
-        .args(["router", LEASHED])
+        .args(["router", BECOME_POOLER])
         .arg(std::process::id().to_string())
         .arg(program)
         .arg(configuration);
@@ -65,7 +65,7 @@ pub(super) fn command(program: &Path, configuration: &Path) -> Command {
 ///
 /// # Errors
 /// Fails if that router has already exited, or if the death signal or the limit of open files cannot be set.
-pub fn leash(parent: &str) -> anyhow::Result<()> {
+pub fn prepare_exec(parent: &str) -> anyhow::Result<()> {
     // Use SIGKILL, because on SIGTERM PgBouncer would wait for its clients.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let above = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().to_string());
@@ -79,7 +79,7 @@ pub fn leash(parent: &str) -> anyhow::Result<()> {
 }
 
 /// Whether PgBouncer has installed its handlers for the pause and resume signals. An earlier signal would kill it.
-pub(super) fn takes_orders(pid: i32) -> bool {
+pub(super) fn accepts_commands(pid: i32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
     let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

@@ -23,7 +23,7 @@ const PRESETS: [(&str, &str); 7] = [
 ];
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// Settings that PgBouncer reads only at start-up.
 const FOR_LIFE: [&str; 14] = [
@@ -69,8 +69,8 @@ impl Settings {
         let mut all: BTreeMap<String, String> = (PRESETS.iter())
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        let patience = (wait + PATIENCE).as_secs().to_string();
-        all.insert("server_connect_timeout".to_owned(), patience);
+        let time_limit = (wait + TIME_LIMIT).as_secs().to_string();
+        all.insert("server_connect_timeout".to_owned(), time_limit);
         all.extend(pooler.parameters.clone());
         all.extend(
             [

@@ -417,7 +417,7 @@ async fn base_backup(
         // The directory was empty before the attempt, so everything in it is ours.
         directory::remove(&settings.data_dir, Removal::OwnUnfinished).map_err(failed)?;
         landing.clear().map_err(failed)?;
-        if is_full && directory::give_up_diverged(&settings.data_dir).map_err(failed)? {
+        if is_full && directory::remove_diverged(&settings.data_dir).map_err(failed)? {
             tracing::warn!("the diverged data directory that was kept has made room for the copy");
             continue;
         }
@@ -437,7 +437,7 @@ fn base_backup_arguments(settings: &Settings, source: &Source, options: &[String
             "--dbname={}",
             source
                 .conninfo
-                .noticing_silence(source.version)
+                .with_tcp_timeouts(source.version)
                 .for_command_line()
         ),
     ];
@@ -726,7 +726,7 @@ mod tests {
             &["--checkpoint=spread".into()],
         )
         .join(" ");
-        let source = scene.source.conninfo.noticing_silence(PG15);
+        let source = scene.source.conninfo.with_tcp_timeouts(PG15);
         assert_eq!(
             text,
             format!("--pgdata={data} -X stream --dbname={source} --progress --checkpoint=spread")

@@ -609,7 +609,7 @@ fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
 ///
 /// # Errors
 /// The directory could not be removed.
-pub fn give_up_diverged(data_dir: &Path) -> Result<bool, FileError> {
+pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
     let kept = with_suffix(data_dir, DIVERGED);
     let exists = kept.exists();
     if exists {
@@ -934,7 +934,7 @@ mod tests {
             panic!("kept")
         };
         assert!(reason.contains("keep_diverged_limit"), "{reason}");
-        assert!(give_up_diverged(&data).unwrap() && !give_up_diverged(&data).unwrap());
+        assert!(remove_diverged(&data).unwrap() && !remove_diverged(&data).unwrap());
         assert!(!root.path().join("data.diverged").exists());
     }
 
@@ -950,7 +950,7 @@ mod tests {
         };
         assert_eq!(kept, root.path().join("data.unrewindable"));
         let data = cluster(root.path());
-        assert!(!give_up_diverged(&data).unwrap() && kept.exists());
+        assert!(!remove_diverged(&data).unwrap() && kept.exists());
         let SetAside::Kept(other) = set_aside_diverged(&data, u64::MAX, true) else {
             panic!("not kept")
         };

@@ -57,11 +57,11 @@ impl<'a> Loader<'a> {
     }
 
     /// Grants the role the privileges of `owner` and access to the database, and lifts the database's connection limit. Returns the previous limit,
-    /// for [`Loader::stand_back`].
+    /// for [`Loader::revoke_owner`].
     ///
     /// # Errors
     /// The server cannot be reached or rejects a statement.
-    pub async fn stand_in_for(&self, owner: &str, database: &str) -> Result<i32, SqlError> {
+    pub async fn grant_owner(&self, owner: &str, database: &str) -> Result<i32, SqlError> {
         let session = session(self.inside, database).await?;
         let limit = "SELECT datconnlimit FROM pg_catalog.pg_database WHERE datname = $1::text";
         let limit: i32 = session.query_one(limit, &[&database]).await?.get(0);
@@ -85,7 +85,7 @@ impl<'a> Loader<'a> {
     ///
     /// # Errors
     /// The server cannot be reached or rejects a statement.
-    pub async fn stand_back(
+    pub async fn revoke_owner(
         &self,
         owner: &str,
         database: &str,

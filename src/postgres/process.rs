@@ -157,7 +157,7 @@ impl Process {
 
     /// Whether the process will run no more of its own code, because it has ended or has SIGKILL pending ([`killed`]).
     #[must_use]
-    pub fn is_doomed(&self) -> bool {
+    pub fn is_dead_or_killed(&self) -> bool {
         // Call is_alive first, because it reaps a child that has ended. PostgreSQL takes an unreaped child for a running one, and then refuses to
         // start.
         !self.is_alive() || killed::is_pending(self.pid())
@@ -333,7 +333,7 @@ pub async fn kill_tree(process: &Process) {
 /// Kills a server and all its descendants without waiting for them to exit, which a hanging disk may delay. Returns `true` if none of them will run
 /// any more of its own code. It reads only `/proc`.
 #[must_use]
-pub fn condemn(server: &Postmaster) -> bool {
+pub fn kill_without_waiting(server: &Postmaster) -> bool {
     let _ = server.signal(Signal::STOP);
     let until = clock::now() + STANDS;
     let state = loop {
@@ -352,20 +352,20 @@ pub fn condemn(server: &Postmaster) -> bool {
     for process in &all {
         let _ = process.signal(Signal::KILL);
     }
-    is_complete && server.is_doomed() && all.iter().all(Process::is_doomed)
+    is_complete && server.is_dead_or_killed() && all.iter().all(Process::is_dead_or_killed)
 }
 
 /// How long to wait for SIGSTOP to take effect on a postmaster that is not waiting for a disk.
 const STANDS: Duration = Duration::from_millis(100);
 
-/// Like [`condemn`], for what is left of a server whose postmaster has ended.
+/// Like [`kill_without_waiting`], for what is left of a server whose postmaster has ended.
 #[must_use]
-pub fn condemn_survivors(settings: &Settings) -> bool {
+pub fn kill_survivors_without_waiting(settings: &Settings) -> bool {
     let all = survivors(settings);
     for process in &all {
         let _ = process.signal(Signal::KILL);
     }
-    all.iter().all(Process::is_doomed)
+    all.iter().all(Process::is_dead_or_killed)
 }
 
 /// A blocking [`kill_tree`] for code that cannot await, such as a destructor. It waits at most `limit`. A killed process ends within milliseconds,
@@ -519,7 +519,7 @@ mod tests {
         let process = process.collecting();
         assert!(process.signal(Signal::KILL).unwrap());
         assert!(process.gone_by(clock::now() + Duration::from_secs(60)));
-        assert!(process.is_doomed());
+        assert!(process.is_dead_or_killed());
         assert!(Stat::read(process.pid()).is_none(), "a zombie stays");
     }
 

@@ -343,7 +343,7 @@ fn arguments(request: &RewindRequest<'_>) -> Vec<String> {
         ));
     }
     arguments.extend(["-D".to_owned(), settings.data_dir.display().to_string()]);
-    let source = request.source.noticing_silence(version).for_command_line();
+    let source = request.source.with_tcp_timeouts(version).for_command_line();
     arguments.push(format!("--source-server={source}"));
     arguments.extend(request.options.iter().cloned());
     arguments
@@ -506,7 +506,7 @@ mod tests {
             .join(" ")
             .replace(&root.path().display().to_string(), "")
             .replace(
-                &source.noticing_silence(PgVersion(version)).to_string(),
+                &source.with_tcp_timeouts(PgVersion(version)).to_string(),
                 "SOURCE",
             )
         };

@@ -89,7 +89,7 @@ pub enum Stopped {
 impl Stopped {
     /// The suffix for a log line about this stop.
     #[must_use]
-    pub fn detour(self) -> &'static str {
+    pub fn log_suffix(self) -> &'static str {
         match self {
             Stopped::AsAsked => "",
             Stopped::Immediate => ", without a checkpoint",
@@ -186,7 +186,7 @@ pub async fn stop(
             how = Stopped::Killed;
         }
     }
-    bury(settings).await;
+    kill_leftovers(settings).await;
     if !progress.safepoint {
         hooks.safepoint().await;
     }
@@ -220,7 +220,7 @@ pub async fn checkpoint_first(
 
 /// Ends the processes that are left after the postmaster has exited or was killed. It gives them a moment to notice, and then kills them. Returns
 /// when none is left. Only then has the node stopped accepting writes.
-pub async fn bury(settings: &Settings) {
+pub async fn kill_leftovers(settings: &Settings) {
     let left = process::survivors(settings);
     if left.is_empty() {
         return;
@@ -322,7 +322,7 @@ async fn shut_down(
     progress: &mut Progress,
 ) {
     if postmaster.is_alive() {
-        // Only with a live postmaster are its clients known to be gone. Otherwise the safe point comes after `bury` has ended them.
+        // Only with a live postmaster are its clients known to be gone. Otherwise the safe point comes after `kill_leftovers` has ended them.
         progress.safepoint = true;
         hooks.safepoint().await;
     }

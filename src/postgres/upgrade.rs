@@ -23,7 +23,7 @@ use crate::config::Secret;
 use crate::postgres::Settings;
 use crate::postgres::collations::Stale;
 use crate::postgres::control::{self, ControlData, ControlError};
-use crate::postgres::directory::exchange::{ExchangeError, Occasion};
+use crate::postgres::directory::exchange::{ExchangeError, Replacement};
 use crate::postgres::directory::{Removal, remove, with_suffix};
 use crate::postgres::files::inquire;
 use crate::postgres::files::params::Parameters;
@@ -36,7 +36,7 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::subscriptions;
 use crate::types::PgVersion;
 
-use sorting::Resort;
+use sorting::CollationReindex;
 
 /// The configuration file of both servers during the upgrade. Like the access file [`ACCESS`], it is in the working directory.
 const CONFIGURATION: &str = "upgrade.conf";
@@ -114,7 +114,7 @@ pub struct Preparation {
 
 /// The problems that the preparation has found, which do not prevent the upgrade from being tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Foreseen {
+pub struct Predicted {
     /// Settings that the new major version does not have.
     pub gone: Vec<String>,
     /// The new version's errors when it restored the schema. `pg_upgrade` will most likely fail because of them.
@@ -130,12 +130,12 @@ pub struct Prepared {
     new_programs: PathBuf,
     founder: String,
     #[serde(default)]
-    sorting: Vec<Resort>,
+    sorting: Vec<CollationReindex>,
 }
 
 /// The working directory of the upgrade's programs, where they leave their reports.
 fn workplace(data_dir: &Path) -> PathBuf {
-    with_suffix(&Occasion::Upgrade.grows(data_dir), ".work")
+    with_suffix(&Replacement::Upgrade.staging_path(data_dir), ".work")
 }
 
 /// Ends an upgrade that was not completed, and removes what is left of it.
@@ -144,9 +144,9 @@ fn workplace(data_dir: &Path) -> PathBuf {
 /// A leftover could not be removed, or the old control file could not be restored.
 pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
     end(data_dir).await;
-    marks::revive(data_dir)?;
+    marks::restore_control_file(data_dir)?;
     remove(&workplace(data_dir), Removal::Scratch)?;
-    Occasion::Upgrade.clear(data_dir)
+    Replacement::Upgrade.clear(data_dir)
 }
 
 /// Removes the old data directory and the working directory, once the upgraded data are in use.
@@ -159,14 +159,17 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     }
     remove(&workplace(data_dir), Removal::Scratch)?;
     remove(
-        &Occasion::Upgrade.keeps(data_dir),
+        &Replacement::Upgrade.kept_path(data_dir),
         Removal::ReplacedByUpgrade,
     )
 }
 
 /// Kills the programs of an upgrade and their servers, which a killed agent may have left running.
 async fn end(data_dir: &Path) {
-    let places = [workplace(data_dir), Occasion::Upgrade.grows(data_dir)];
+    let places = [
+        workplace(data_dir),
+        Replacement::Upgrade.staging_path(data_dir),
+    ];
     let [Ok(work), Ok(new), Ok(old)] =
         [&places[0], &places[1], data_dir].map(|place| place.canonicalize())
     else {
@@ -209,11 +212,11 @@ impl Preparation {
     ///
     /// # Errors
     /// A step fails, or `pg_upgrade` refuses the upgrade. Call [`abandon`] to remove what is left.
-    pub async fn prepare(&self) -> Result<Foreseen, UpgradeError> {
+    pub async fn prepare(&self) -> Result<Predicted, UpgradeError> {
         let data_dir = &self.settings.data_dir;
         abandon(data_dir).await?;
         tidy(data_dir)?;
-        let new = Occasion::Upgrade.begin(data_dir)?;
+        let new = Replacement::Upgrade.begin(data_dir)?;
         let work = workplace(data_dir);
         fs::DirBuilder::new()
             .mode(0o700)
@@ -233,7 +236,7 @@ impl Preparation {
         let rehearsed = rehearsal::rehearse(&self.settings, &empty, &work, version).await?;
         let (sorting, resorted) = rehearsed.sorting;
         // `pg_upgrade` needs an empty cluster, and the rehearsal has filled this one.
-        Occasion::Upgrade.begin(data_dir)?;
+        Replacement::Upgrade.begin(data_dir)?;
         self.initdb(&session, &founder, &control, &new).await?;
         drop(session);
         let prepared = Prepared {
@@ -246,7 +249,7 @@ impl Preparation {
         let text = serde_json::to_vec(&prepared).map_err(io::Error::other)?;
         let path = work.join(PREPARED);
         fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
-        Ok(Foreseen {
+        Ok(Predicted {
             gone,
             refused: rehearsed.refused,
             resorted,
@@ -398,7 +401,7 @@ impl Prepared {
             ..settings.clone()
         };
         let known = inquire::known_names(&new).await?;
-        let place = Occasion::Upgrade.grows(&settings.data_dir);
+        let place = Replacement::Upgrade.staging_path(&settings.data_dir);
         let base = &settings.config_base_name;
         Ok(carry::carry(&settings.data_dir, &place, base, &known)?)
     }
@@ -408,18 +411,22 @@ impl Prepared {
     ///
     /// # Errors
     /// Some indexes were not rebuilt. They still count as built with the old collation version.
-    pub async fn resort(&self, settings: &Settings, archives: bool) -> Result<(), UpgradeError> {
+    pub async fn reindex_collations(
+        &self,
+        settings: &Settings,
+        archives: bool,
+    ) -> Result<(), UpgradeError> {
         let new = Settings {
             bin_dir: Some(self.new_programs.clone()),
             ..settings.clone()
         };
         if !self.sorting.is_empty() {
-            marks::use_up(&settings.data_dir)?;
+            marks::mark_started(&settings.data_dir)?;
         }
         let work = workplace(&settings.data_dir);
         let mut refused = Vec::new();
-        for resort in &self.sorting {
-            match resort.run(&new, &work, archives).await {
+        for reindex_collations in &self.sorting {
+            match reindex_collations.run(&new, &work, archives).await {
                 Err(UpgradeError::Refused(reason)) => refused.push(reason),
                 done => done?,
             }
@@ -458,7 +465,7 @@ impl Prepared {
             .arg(path("old-datadir", &settings.data_dir))
             .arg(path(
                 "new-datadir",
-                &Occasion::Upgrade.grows(&settings.data_dir),
+                &Replacement::Upgrade.staging_path(&settings.data_dir),
             ))
             .arg(format!("--username={}", self.founder))
             .arg(format!("--old-options={OPTIONS}"))

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The limit on requests in flight to one server. Further requests are dropped, as a network might drop them.
 const AT_ONCE: usize = 32;
 /// The timeout for a server to accept the connection, and again for it to handle the request.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIME_LIMIT: Duration = Duration::from_secs(3);
 /// The stack size of a delivery thread, which needs little.
 const STACK: usize = 128 << 10;
 
@@ -63,9 +63,9 @@ impl CancelRequests {
 fn deliver(addresses: &[SocketAddr], request: &[u8]) -> io::Result<()> {
     let mut failure = io::Error::from(ErrorKind::AddrNotAvailable);
     for address in addresses {
-        match TcpStream::connect_timeout(address, PATIENCE) {
+        match TcpStream::connect_timeout(address, TIME_LIMIT) {
             Ok(mut server) => {
-                server.set_read_timeout(Some(PATIENCE))?;
+                server.set_read_timeout(Some(TIME_LIMIT))?;
                 server.write_all(request)?;
                 // The server closes the connection when it has handled the request.
                 return server.read(&mut [0]).map(drop);

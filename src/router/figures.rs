@@ -72,12 +72,12 @@ impl Counts {
 
 /// The counters of both ports. One thread writes them, and others read them.
 #[derive(Debug, Default)]
-pub(super) struct Figures {
+pub(super) struct LiveCounters {
     primary: Counts,
     replica: Counts,
 }
 
-impl Figures {
+impl LiveCounters {
     pub(super) fn of(&self, port: Port) -> &Counts {
         match port {
             Port::Primary => &self.primary,

@@ -23,7 +23,7 @@ use crate::clock;
 use crate::types::{MemberName, Moment};
 
 use super::cancel::CancelRequests;
-use super::figures::{Ending, Figures, add, take};
+use super::figures::{Ending, LiveCounters, add, take};
 use super::protocol::{self, Dialogue, Opening, Refusal};
 use super::routing::{Backend, Port, Routes};
 use super::session::{Carried, End, Session, Stage};
@@ -133,7 +133,7 @@ pub(super) struct Forwarder {
     requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     routes: Routes,
     limits: Limits,
-    figures: Arc<Figures>,
+    figures: Arc<LiveCounters>,
     sessions: Table,
     /// The number of sessions that count against the client limit.
     clients: usize,
@@ -158,7 +158,7 @@ impl Forwarder {
     pub(super) fn new(
         listeners: Vec<(Port, TcpListener)>,
         limits: Limits,
-        figures: Arc<Figures>,
+        figures: Arc<LiveCounters>,
         requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     ) -> io::Result<(Forwarder, RouteSender)> {
         let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -208,8 +208,8 @@ impl Forwarder {
         let mut events: Vec<epoll::Event> = Vec::with_capacity(256);
         loop {
             events.clear();
-            let patience = self.patience();
-            match epoll::wait(&self.poll, spare_capacity(&mut events), patience.as_ref()) {
+            let time_limit = self.time_limit();
+            match epoll::wait(&self.poll, spare_capacity(&mut events), time_limit.as_ref()) {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -230,7 +230,7 @@ impl Forwarder {
         }
     }
 
-    fn patience(&self) -> Option<Timespec> {
+    fn time_limit(&self) -> Option<Timespec> {
         let left = if self.busy.is_empty() {
             let (at, _) = self.due.first()?;
             clock::now().until(*at)
@@ -275,7 +275,7 @@ impl Forwarder {
                     if session.unanswered.is_empty() {
                         self.depose(key, &member);
                     } else {
-                        session.begin_anew();
+                        session.reset_for_retry();
                         self.find_server(key);
                     }
                 }
@@ -334,7 +334,7 @@ impl Forwarder {
             }
             (Stage::Connecting, Side::Server) => self.connected(key),
             (Stage::Greeting | Stage::Refused(_), Side::Client) => self.listen(key),
-            (Stage::Parting(ending), Side::Client) => self.hear_out(key, ending),
+            (Stage::Parting(ending), Side::Client) => self.finish_forwarding(key, ending),
             (Stage::Waiting | Stage::Connecting, Side::Client) if hung_up => {
                 self.end(key, Ending::Client);
             }
@@ -463,7 +463,7 @@ impl Forwarder {
         }
         session.stage = Stage::Open;
         session.dialogue = Dialogue::Opening;
-        session.dialogue.client_says(&session.unanswered);
+        session.dialogue.on_client_bytes(&session.unanswered);
         let sent = server.send(&session.unanswered);
         let can_be_repeated = protocol::opening(&session.unanswered) != Opening::Other;
         if !can_be_repeated {
@@ -504,7 +504,7 @@ impl Forwarder {
             // The client first asked for encryption, which this server declined, and then sent a cancel request.
             return self.cancel(key);
         }
-        if session.is_leaving && session.dialogue.is_at_rest() && !session.client.is_behind() {
+        if session.is_leaving && session.dialogue.is_idle() && !session.client.is_behind() {
             return self.release(key);
         }
         match carried {
@@ -550,12 +550,13 @@ impl Forwarder {
             // A proxy in front of a server that is down accepts the connection and closes it, where the server's host would refuse it.
             session.lost = session.lost.saturating_add(1);
             if session.lost < LOST {
-                session.begin_anew();
+                session.reset_for_retry();
             }
             self.unreached(key);
             return false;
         }
-        if matches!(session.dialogue, Dialogue::Clear(_)) && protocol::is_not_now(answer) {
+        if matches!(session.dialogue, Dialogue::Clear(_)) && protocol::is_temporary_refusal(answer)
+        {
             self.unreached(key);
             return false;
         }
@@ -564,7 +565,7 @@ impl Forwarder {
         }
         session.unanswered = Vec::new();
         session.answered = Some(clock::now());
-        session.dialogue.server_says(answer);
+        session.dialogue.on_server_bytes(answer);
         if session.client.send(answer).is_err() {
             self.end(key, Ending::Broken);
             return false;

@@ -88,7 +88,7 @@ impl Refusal {
 }
 
 /// Whether the server's first answer is the error `cannot_connect_now`.
-pub(super) fn is_not_now(answer: &[u8]) -> bool {
+pub(super) fn is_temporary_refusal(answer: &[u8]) -> bool {
     answer.first() == Some(&b'E') && answer.windows(7).any(|part| part == b"C57P03\0")
 }
 
@@ -128,7 +128,7 @@ struct Message {
 
 impl Dialogue {
     /// Updates the state with bytes from the client.
-    pub(super) fn client_says(&mut self, bytes: &[u8]) {
+    pub(super) fn on_client_bytes(&mut self, bytes: &[u8]) {
         match self {
             Dialogue::Opening => {
                 *self = match opening(bytes) {
@@ -157,7 +157,7 @@ impl Dialogue {
     }
 
     /// Updates the state with bytes from the server.
-    pub(super) fn server_says(&mut self, bytes: &[u8]) {
+    pub(super) fn on_server_bytes(&mut self, bytes: &[u8]) {
         match self {
             Dialogue::Clear(Clear {
                 server,
@@ -197,7 +197,7 @@ impl Dialogue {
     }
 
     /// Whether the session is known to be idle and outside a transaction.
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         let Dialogue::Clear(clear) = self else {
             return false;
         };
@@ -267,10 +267,10 @@ mod tests {
         let ends = [stream.len() - ready.len(), stream.len()];
         for piece in 1..=stream.len() {
             let mut dialogue = Dialogue::Opening;
-            dialogue.client_says(&packet(3 << 16, b"\0"));
+            dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
             let mut passed = 0;
             for part in stream.chunks(piece) {
-                dialogue.server_says(part);
+                dialogue.on_server_bytes(part);
                 passed += part.len();
                 assert_eq!(dialogue.takes_a_message(), ends.contains(&passed));
             }
@@ -285,60 +285,62 @@ mod tests {
         };
         let ready = |status: u8| say(b'Z', &[status]);
         let mut dialogue = Dialogue::Opening;
-        dialogue.client_says(&packet(3 << 16, b"\0"));
-        dialogue.server_says(&say(b'R', &[0; 4]));
-        assert!(!dialogue.is_at_rest(), "it has not said so");
-        dialogue.server_says(&ready(b'I'));
-        assert!(dialogue.is_at_rest());
-        dialogue.server_says(&say(b'N', b"a notice\0"));
-        assert!(dialogue.is_at_rest());
+        dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
+        dialogue.on_server_bytes(&say(b'R', &[0; 4]));
+        assert!(!dialogue.is_idle(), "it has not said so");
+        dialogue.on_server_bytes(&ready(b'I'));
+        assert!(dialogue.is_idle());
+        dialogue.on_server_bytes(&say(b'N', b"a notice\0"));
+        assert!(dialogue.is_idle());
 
         // Two pipelined requests: the session is not idle after the first answer.
         let query = say(b'Q', b"SELECT 1\0");
         let both = [&query[..], &say(b'P', b"\0\0\0\0"), &say(b'S', b"")].concat();
         for part in both.chunks(3) {
-            dialogue.client_says(part);
-            assert!(!dialogue.is_at_rest());
+            dialogue.on_client_bytes(part);
+            assert!(!dialogue.is_idle());
         }
-        dialogue.server_says(&[say(b'C', b"SELECT 1\0"), ready(b'I')].concat());
-        assert!(!dialogue.is_at_rest());
-        dialogue.server_says(&ready(b'T'));
-        assert!(!dialogue.is_at_rest(), "in a transaction");
-        dialogue.client_says(&query);
+        dialogue.on_server_bytes(&[say(b'C', b"SELECT 1\0"), ready(b'I')].concat());
+        assert!(!dialogue.is_idle());
+        dialogue.on_server_bytes(&ready(b'T'));
+        assert!(!dialogue.is_idle(), "in a transaction");
+        dialogue.on_client_bytes(&query);
         for part in ready(b'I').chunks(1) {
-            assert!(!dialogue.is_at_rest());
-            dialogue.server_says(part);
+            assert!(!dialogue.is_idle());
+            dialogue.on_server_bytes(part);
         }
-        assert!(dialogue.is_at_rest());
+        assert!(dialogue.is_idle());
 
         // A statement of a pipeline runs before its Sync is sent.
         for kind in *b"PBEH" {
-            dialogue.client_says(&say(kind, b""));
-            assert!(!dialogue.is_at_rest());
+            dialogue.on_client_bytes(&say(kind, b""));
+            assert!(!dialogue.is_idle());
         }
-        dialogue.client_says(&say(b'S', b""));
-        dialogue.server_says(&ready(b'I'));
-        assert!(dialogue.is_at_rest());
+        dialogue.on_client_bytes(&say(b'S', b""));
+        dialogue.on_server_bytes(&ready(b'I'));
+        assert!(dialogue.is_idle());
     }
 
     #[test]
     fn nothing_is_said_into_an_encrypted_conversation() {
         let mut dialogue = Dialogue::Opening;
-        dialogue.client_says(&packet(TLS, b""));
+        dialogue.on_client_bytes(&packet(TLS, b""));
         let mut encrypted = dialogue;
-        encrypted.server_says(b"S");
-        encrypted.client_says(&packet(3 << 16, b"\0"));
+        encrypted.on_server_bytes(b"S");
+        encrypted.on_client_bytes(&packet(3 << 16, b"\0"));
         assert_eq!(encrypted, Dialogue::Opaque);
-        dialogue.server_says(b"N");
+        dialogue.on_server_bytes(b"N");
         assert!(!dialogue.takes_a_message(), "the client speaks first");
-        dialogue.client_says(&packet(3 << 16, b"\0"));
+        dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
         assert!(dialogue.takes_a_message());
     }
 
     #[test]
     fn a_server_that_starts_or_stops_is_told_from_one_that_refuses_for_good() {
-        assert!(is_not_now(&Refusal::NoServer.message("starting up")));
-        assert!(!is_not_now(&Refusal::TooMany.message("57P03")));
-        assert!(!is_not_now(b"R\0\0\0\x08\0\0\0\0"));
+        assert!(is_temporary_refusal(
+            &Refusal::NoServer.message("starting up")
+        ));
+        assert!(!is_temporary_refusal(&Refusal::TooMany.message("57P03")));
+        assert!(!is_temporary_refusal(b"R\0\0\0\x08\0\0\0\0"));
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::peers::{Introduction, Sought};
+use crate::peers::{ExpectedIdentity, Introduction};
 use crate::pooler::Primary;
 use crate::types::{MemberName, Revision, SystemId};
 
@@ -282,8 +282,8 @@ impl RoutingState {
     }
 
     /// The identity with which the member `name` must introduce itself.
-    fn sought(&self, name: &MemberName) -> Sought {
-        Sought {
+    fn sought(&self, name: &MemberName) -> ExpectedIdentity {
+        ExpectedIdentity {
             scope: self.ours.scope.clone(),
             name: name.clone(),
             system_ids: self.ours.system_ids.clone().unwrap_or_default(),
@@ -291,7 +291,7 @@ impl RoutingState {
     }
 
     /// Returns the URL of a member's REST API, and the identity that must answer there.
-    pub(super) fn whom_to_ask(&self, name: &MemberName) -> Option<(String, Sought)> {
+    pub(super) fn whom_to_ask(&self, name: &MemberName) -> Option<(String, ExpectedIdentity)> {
         let members = &self.latest()?.members;
         let member = members.iter().find(|member| member.name == *name)?;
         Some((member.api_url.clone()?, self.sought(name)))

@@ -193,14 +193,14 @@ impl Session {
     }
 
     /// Restarts the waiting time if a server accepted the connection but did not answer. That time does not count as time without a server.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn reset_for_retry(&mut self) {
         if self.stage == Stage::Open {
             self.since = Some(clock::now());
         }
     }
 
     /// Since when the server has waited for the client's reply to its first answer. Returns `None` if the client has replied or is logged in.
-    pub(super) fn hesitates_since(&self) -> Option<Moment> {
+    pub(super) fn silent_since(&self) -> Option<Moment> {
         self.answered.filter(|_| !self.dialogue.has_begun())
     }
 
@@ -215,7 +215,7 @@ impl Session {
         self.client.carry_to(server, buffer, |said| {
             *answered = None;
             let begins = *dialogue == Dialogue::Opening;
-            dialogue.client_says(said);
+            dialogue.on_client_bytes(said);
             if begins {
                 let is_for_any = protocol::opening(said) == Opening::Cancel;
                 if is_for_any || *dialogue != Dialogue::Opaque {
@@ -234,7 +234,9 @@ impl Session {
             return Ok(Carried::All);
         };
         let dialogue = &mut self.dialogue;
-        server.carry_to(&mut self.client, buffer, |said| dialogue.server_says(said))
+        server.carry_to(&mut self.client, buffer, |said| {
+            dialogue.on_server_bytes(said)
+        })
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 use crate::page;
 use crate::peers::Client;
 
-use super::figures::Figures;
+use super::figures::LiveCounters;
 
 /// The limit on connections, including open pages. One more replaces the oldest.
 const CONNECTIONS: usize = 16;
@@ -49,7 +49,7 @@ pub(super) struct Status {
     pub(super) scope: String,
     pub(super) client: Client,
     pub(super) known: watch::Receiver<Known>,
-    pub(super) figures: Arc<Figures>,
+    pub(super) figures: Arc<LiveCounters>,
 }
 
 impl Status {

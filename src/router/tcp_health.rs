@@ -41,9 +41,9 @@ impl TcpHealth {
         })
     }
 
-    /// Whether the host has ignored repeated retransmissions or probes, and has been silent for at least `patience`.
-    pub(super) fn is_lost(self, patience: Duration) -> bool {
-        self.in_vain >= IN_VAIN && self.silence >= patience
+    /// Whether the host has ignored repeated retransmissions or probes, and has been silent for at least `time_limit`.
+    pub(super) fn is_lost(self, time_limit: Duration) -> bool {
+        self.in_vain >= IN_VAIN && self.silence >= time_limit
     }
 }
 

@@ -40,7 +40,10 @@ impl OwnSlots {
 /// The users' slots that should become permanent, which are the logical ones. Ignored slots are left out. So are failover slots, which PostgreSQL
 /// synchronises itself (17+), and the short-lived slots with which a subscription copies its tables.
 #[must_use]
-pub fn lasting(of_users: &[PresentSlot], ignored: &[IgnoreSlot]) -> BTreeMap<String, LogicalSlot> {
+pub fn to_make_permanent(
+    of_users: &[PresentSlot],
+    ignored: &[IgnoreSlot],
+) -> BTreeMap<String, LogicalSlot> {
     let lasting = of_users.iter().filter(|slot| {
         !slot.failover
             && !copies_a_table(&slot.name)
@@ -118,7 +121,7 @@ mod tests {
             name: Some("theirs".to_owned()),
             ..IgnoreSlot::default()
         }];
-        let found = lasting(&present, &ignored);
+        let found = to_make_permanent(&present, &ignored);
         assert_eq!(found.keys().collect::<Vec<_>>(), ["cdc", "pg_sync_shop"]);
         assert_eq!(found["cdc"].database, "shop");
     }

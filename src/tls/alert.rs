@@ -17,7 +17,7 @@ pub(crate) struct Alert(Mutex<Option<String>>);
 impl Alert {
     fn note(&self, error: &io::Error) {
         let words = error.to_string();
-        if is_turned_away(&words) {
+        if is_certificate_rejected(&words) {
             *self.last() = Some(words);
         }
     }
@@ -33,7 +33,7 @@ impl Alert {
 }
 
 /// Whether this error message means that the server rejects the client's certificate, or requires one.
-pub(crate) fn is_turned_away(words: &str) -> bool {
+pub(crate) fn is_certificate_rejected(words: &str) -> bool {
     let alerts = [
         "AccessDenied",
         "BadCertificate",
@@ -49,12 +49,12 @@ pub(crate) fn is_turned_away(words: &str) -> bool {
 }
 
 /// A connection that records certificate alerts.
-pub(crate) struct Heeding<S> {
+pub(crate) struct AlertRecorder<S> {
     pub(super) stream: S,
     pub(super) alert: Arc<Alert>,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Heeding<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AlertRecorder<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -65,7 +65,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Heeding<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Heeding<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AlertRecorder<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -104,10 +104,12 @@ mod tests {
     #[test]
     fn a_server_that_wants_another_certificate_is_understood() {
         let says = |alert| format!("transport error: {}", rustls::Error::AlertReceived(alert));
-        assert!(is_turned_away(&says(Description::CertificateExpired)));
-        assert!(is_turned_away(&says(Description::BadCertificate)));
-        assert!(is_turned_away(&says(Description::UnknownCA)));
-        assert!(!is_turned_away(&says(Description::InternalError)));
-        assert!(!is_turned_away("connection refused"));
+        assert!(is_certificate_rejected(&says(
+            Description::CertificateExpired
+        )));
+        assert!(is_certificate_rejected(&says(Description::BadCertificate)));
+        assert!(is_certificate_rejected(&says(Description::UnknownCA)));
+        assert!(!is_certificate_rejected(&says(Description::InternalError)));
+        assert!(!is_certificate_rejected("connection refused"));
     }
 }

@@ -170,7 +170,7 @@ impl Tls {
     ///
     /// # Errors
     /// Fails if the TLS library supports none of the default protocol versions.
-    pub(crate) fn with_anybody() -> Result<Arc<Tls>, TlsError> {
+    pub(crate) fn accepting_any_certificate() -> Result<Arc<Tls>, TlsError> {
         Tls::new(Trust::Anybody, None)
     }
 
@@ -181,9 +181,9 @@ impl Tls {
         feature = "etcd3",
         feature = "kubernetes"
     ))]
-    pub(crate) fn heed<S>(&self, stream: S) -> super::alert::Heeding<S> {
+    pub(crate) fn record_alerts<S>(&self, stream: S) -> super::alert::AlertRecorder<S> {
         let alert = Arc::clone(&self.alert);
-        super::alert::Heeding { stream, alert }
+        super::alert::AlertRecorder { stream, alert }
     }
 
     /// Takes the latest certificate alert that a server has sent since the last call.

@@ -12,7 +12,7 @@ struct Inner {
     /// A timeout that the device keeps, whatever is set.
     fixed: Option<u64>,
     timeout: u64,
-    deaf: bool,
+    watch_stalled: bool,
 }
 
 impl Fake {
@@ -61,7 +61,7 @@ impl Device for Fake {
 
     fn keep_alive(&mut self) -> io::Result<()> {
         let mut inner = self.0.lock().unwrap();
-        if inner.deaf {
+        if inner.watch_stalled {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         inner.events.push("1".to_owned());
@@ -176,7 +176,7 @@ fn a_timeout_must_leave_time_to_stop_postgres() {
 fn a_device_that_takes_no_keepalive_has_failed() {
     let (fake, mut watchdog) = watchdog(rules(true, 25));
     watchdog.arm();
-    fake.change(|device| device.deaf = true);
+    fake.change(|device| device.watch_stalled = true);
     watchdog.keep_alive();
     assert!(watchdog.is_wanted() && !watchdog.is_usable());
     assert_eq!(fake.events(), "open:w 1 V");

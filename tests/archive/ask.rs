@@ -24,17 +24,17 @@ pub(crate) fn until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> Told<T> {
 
 /// Like `until`, but with less patience.
 pub(crate) fn within<T>(
-    patience: Duration,
+    time_limit: Duration,
     what: &str,
     mut ask: impl FnMut() -> Option<T>,
 ) -> Told<T> {
-    let end = clock::now() + patience;
+    let end = clock::now() + time_limit;
     loop {
         if let Some(found) = ask() {
             return Ok(found);
         }
         if clock::now() > end {
-            return Err(format!("not within {} s: {what}", patience.as_secs()));
+            return Err(format!("not within {} s: {what}", time_limit.as_secs()));
         }
         std::thread::sleep(Duration::from_millis(200));
     }

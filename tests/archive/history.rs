@@ -72,7 +72,7 @@ pub(crate) struct History {
     /// What goes wrong between Howdah and the programs that it calls.
     pub(crate) fault: Option<Fault>,
     /// How long anything may take.
-    pub(crate) patience: Duration,
+    pub(crate) time_limit: Duration,
 }
 
 impl History {
@@ -121,7 +121,7 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
         asynchronous: rng.per_mille(100),
         steps,
         fault: None,
-        patience: PATIENCE,
+        time_limit: PATIENCE,
     }
 }
 

@@ -13,14 +13,14 @@ const FULL: Step = Step::Backup { full: true };
 /// To the first moment that is offered, by its time.
 const BACK: Step = Step::Restore(3);
 
-fn history(fault: Option<Fault>, steps: &[Step], patience: Duration) -> History {
+fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> History {
     History {
         keep: Some(2),
         repositories: 1,
         asynchronous: false,
         steps: steps.to_vec(),
         fault,
-        patience,
+        time_limit,
     }
 }
 

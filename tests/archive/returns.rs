@@ -127,7 +127,7 @@ impl Site {
     fn await_restore(&mut self, target: usize, expected: &mut Rows) -> Told<Value> {
         let epoch = self.model.epoch();
         let mut written = 0;
-        within(self.patience, "the restore ends", || {
+        within(self.time_limit, "the restore ends", || {
             if written < WRITES_MEANWHILE {
                 written += 1;
                 let row = self.next_row();

@@ -83,7 +83,7 @@ pub(crate) struct Site {
     /// The number of the last row.
     last: u32,
     /// How long anything may take.
-    pub(crate) patience: Duration,
+    pub(crate) time_limit: Duration,
     /// Nobody knows whether these were committed: the server was stopped meanwhile.
     pub(crate) unsure: Rows,
     /// While a repository ailed the member had to do with it, and may have something to make up for.
@@ -143,14 +143,14 @@ impl Site {
             offered_before_upgrade: Vec::new(),
             backups_before_upgrade: Vec::new(),
             last: 0,
-            patience: history.patience,
+            time_limit: history.time_limit,
             unsure: Rows::new(),
             owes: false,
             told: Vec::new(),
         };
         site.await_writes()?;
         site.mark(&[])?;
-        within(site.patience, "the repository is known", || {
+        within(site.time_limit, "the repository is known", || {
             backups(site.node())["earliest"].is_string().then_some(())
         })?;
         if let Some(Fault::Pgbackrest(script)) = history.fault {
@@ -181,7 +181,7 @@ impl Site {
     }
 
     pub(crate) fn await_writes(&self) -> Told<Rows> {
-        within(self.patience, "the cluster takes writes", || {
+        within(self.time_limit, "the cluster takes writes", || {
             rows(self.node())
         })
     }
@@ -339,7 +339,7 @@ impl Site {
             let (status, text) = answer.ok_or("no answer to a backup")?;
             let well = || self.repositories.iter().filter(|it| it.is_well());
             within(
-                self.patience,
+                self.time_limit,
                 "the repository that is well has a backup",
                 || well().all(|it| it.news() > 0).then_some(()),
             )
@@ -352,7 +352,7 @@ impl Site {
 
     fn make_backup(&mut self, body: &str, new: New) -> Told<()> {
         let mut answer = String::new();
-        let begun = within(self.patience, "a backup begins", || {
+        let begun = within(self.time_limit, "a backup begins", || {
             let (status, text) = self.node().ask("POST", "/backup", body)?;
             answer = text;
             (status == 202).then_some(())
@@ -365,7 +365,7 @@ impl Site {
     pub(crate) fn await_backups(&mut self, new: New) -> Told<()> {
         let mut written = 0;
         let mut broken = None;
-        within(self.patience, "a backup is complete", || {
+        within(self.time_limit, "a backup is complete", || {
             if written < WRITES_MEANWHILE {
                 written += 1;
                 broken = self.write(1).err();
@@ -380,7 +380,7 @@ impl Site {
 
     /// Waits until no backup is being made.
     pub(crate) fn await_rest(&self) -> Told<()> {
-        within(self.patience, "the member rests", || {
+        within(self.time_limit, "the member rests", || {
             let told = backups(self.node());
             (told.is_object() && told["running"].is_null()).then_some(())
         })
@@ -418,7 +418,7 @@ impl Site {
         // PostgreSQL knows that a time has passed by the first commit after it.
         let end = ["SELECT txid_current()", "SELECT pg_switch_wal()"];
         run(self.node(), &end)?;
-        within(self.patience, "all WAL is archived", || {
+        within(self.time_limit, "all WAL is archived", || {
             (run(self.node(), &[waiting]).ok()? == "0").then_some(())
         })
     }

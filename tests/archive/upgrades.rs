@@ -73,14 +73,14 @@ impl Site {
             let (_, body) = self.node().ask("GET", "/upgrade", "")?;
             Some(serde_json::from_str::<Value>(&body).ok()?["upgrade"].take())
         };
-        let before = within(self.patience, "the last upgrade is reported", last)?;
+        let before = within(self.time_limit, "the last upgrade is reported", last)?;
         let request = json!({"to": NEWER}).to_string();
         let answer = self.node().ask("POST", "/upgrade", &request);
         let (status, text) = answer.ok_or("no answer to an upgrade")?;
         if status != 202 {
             return Err(format!("the upgrade is refused: {status} {text}"));
         }
-        within(self.patience, "the upgrade ends", || {
+        within(self.time_limit, "the upgrade ends", || {
             let report = last().filter(|it| it["since"] != before["since"])?;
             let is_over =
                 report["failed"].is_string() || report["seconds_without_writes"].is_number();

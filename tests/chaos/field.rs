@@ -120,7 +120,7 @@ impl Field {
     }
 
     /// What keeps the cluster from being as it should be in this mode; `None` when it is well.
-    pub(crate) fn ailment(&self, mode: Mode) -> Option<String> {
+    pub(crate) fn serving_problem(&self, mode: Mode) -> Option<String> {
         let leaders: Vec<usize> = (0..MEMBERS).filter(|member| self.leads(*member)).collect();
         let [leader] = leaders[..] else {
             return Some(format!("{} leaders", leaders.len()));
@@ -174,7 +174,7 @@ impl Field {
         let begin = clock::now();
         let mut assisted = false;
         loop {
-            let Some(ailment) = self.ailment(mode) else {
+            let Some(serving_problem) = self.serving_problem(mode) else {
                 return Ok(clock::now().since(begin));
             };
             if !assisted && clock::now().since(begin) > PATIENT {
@@ -182,7 +182,10 @@ impl Field {
                 self.assist(mode);
             }
             if clock::now().since(begin) > limit {
-                return Err(format!("not well after {} s: {ailment}", limit.as_secs()));
+                return Err(format!(
+                    "not well after {} s: {serving_problem}",
+                    limit.as_secs()
+                ));
             }
             std::thread::sleep(Duration::from_millis(200));
         }

@@ -100,7 +100,7 @@ enum Said {
 
 impl Shared {
     async fn write(&self, pin: Option<usize>) {
-        let patience = match pin {
+        let time_limit = match pin {
             Some(_) => PINNED_PATIENCE,
             None => ROAMING_PATIENCE,
         };
@@ -111,7 +111,7 @@ impl Shared {
                 addresses[turn % addresses.len()]
             };
             if let Some(session) = connect(address, &self.password).await {
-                self.converse(&session, patience, pin.is_some()).await;
+                self.converse(&session, time_limit, pin.is_some()).await;
             }
             if pin.is_none() {
                 turn += 1;
@@ -121,11 +121,11 @@ impl Shared {
     }
 
     /// Writes as long as the connection stands; a roaming writer also leaves a standby.
-    async fn converse(&self, session: &Session, patience: Duration, stays: bool) {
+    async fn converse(&self, session: &Session, time_limit: Duration, stays: bool) {
         while !self.stop.load(Ordering::Relaxed) {
             // A standby is asked and not written to: its log is read by people.
             let said = match session.is_writable().await {
-                Some(true) => self.insert(session, patience).await,
+                Some(true) => self.insert(session, time_limit).await,
                 Some(false) => Said::ReadOnly,
                 None => Said::Nothing,
             };
@@ -138,7 +138,7 @@ impl Shared {
         }
     }
 
-    async fn insert(&self, session: &Session, patience: Duration) -> Said {
+    async fn insert(&self, session: &Session, time_limit: Duration) -> Said {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let node = &session.node;
         let sql = format!(
@@ -146,7 +146,7 @@ impl Shared {
              substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8), (extract(epoch from clock_timestamp()) * 1000)::bigint"
         );
         let sent = clock::now();
-        let answer = tokio::time::timeout(patience, session.client.simple_query(&sql)).await;
+        let answer = tokio::time::timeout(time_limit, session.client.simple_query(&sql)).await;
         let (acknowledged, wall) = (clock::now(), clock::wall().0);
         let messages = match answer {
             Ok(Ok(messages)) => messages,

@@ -397,7 +397,7 @@ async fn a_lease_outlives_the_agent() -> Outcome {
     let lease = acquired(&leader).await?;
     let sent = Instant::now();
     done(leader.renew(&lease).await)?;
-    ensure!(leader.keeps_leases());
+    ensure!(leader.guarantees_full_ttl());
     agent.terminate()?;
     eventually("the end of the agent's node", async || {
         server.node("client").await.ok()?.is_none().then_some(())
@@ -418,7 +418,7 @@ async fn a_lease_outlives_the_agent() -> Outcome {
     let node = r#"{"Node":"howdah-sessions"}"#;
     server.json("PUT", path, node).await?;
     acquired(&other).await?;
-    ensure!(other.keeps_leases());
+    ensure!(other.guarantees_full_ttl());
     Ok(())
 }
 
@@ -432,7 +432,7 @@ async fn a_lease_with_health_checks_may_end_early() -> Outcome {
     let store: Store = open("a", &settings);
     let lease = acquired(&store).await?;
     done(store.renew(&lease).await)?;
-    ensure!(!store.keeps_leases());
+    ensure!(!store.guarantees_full_ttl());
     let sessions = consul.json("GET", "/v1/session/list", "").await?;
     ensure!(
         sessions[0]["NodeChecks"] == json!(["serfHealth"]) && sessions[0]["Node"] == "test",
@@ -820,7 +820,7 @@ async fn a_lease_is_kept_where_the_token_allows_it() -> Outcome {
         let store: Store = open(name, &settings);
         let lease = acquired(&store).await?;
         done(store.renew(&lease).await)?;
-        ensure!(store.keeps_leases() == (name == "howdah"), "{name}");
+        ensure!(store.guarantees_full_ttl() == (name == "howdah"), "{name}");
         done(store.release(lease).await)?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use howdah::dcs::raft::{self, Foreigner, RaftNode, Settings};
+use howdah::dcs::raft::{self, ExternalClient, RaftNode, Settings};
 use howdah::dcs::{Freshness, Identity, Store};
 use howdah::types::MemberName;
 use tempfile::TempDir;
@@ -53,7 +53,7 @@ impl Backend for Raft {
             nodes: Vec::new(),
             links: BTreeMap::new(),
             clients: Mutex::default(),
-            foreigner: Foreigner::new(addresses.clone(), None),
+            foreigner: ExternalClient::new(addresses.clone(), None),
             addresses: addresses.clone(),
             disks: Vec::new(),
             _permit: permit,
@@ -114,7 +114,7 @@ struct RaftHarness {
     links: BTreeMap<(usize, usize), Link>,
     /// Per member, where members are clients.
     clients: Mutex<BTreeMap<String, Link>>,
-    foreigner: Foreigner,
+    foreigner: ExternalClient,
     addresses: Vec<String>,
     disks: Vec<TempDir>,
     _permit: OwnedSemaphorePermit,

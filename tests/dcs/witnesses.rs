@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_trait::async_trait;
 use howdah::config::Secret;
-use howdah::dcs::raft::{self, Foreigner};
+use howdah::dcs::raft::{self, ExternalClient};
 use howdah::dcs::{Document, Expect, Freshness, Identity, Store, Write};
 use howdah::types::MemberName;
 use tempfile::TempDir;
@@ -146,7 +146,7 @@ impl Backend for OneSet {
         self.clusters.set(self.clusters.get() + 1);
         Ok(Box::new(OnWitnesses {
             base: format!("/service/{case}-{}", self.clusters.get()),
-            foreigner: Foreigner::new(self.witnesses.addresses(), password()),
+            foreigner: ExternalClient::new(self.witnesses.addresses(), password()),
             witnesses: Rc::clone(&self.witnesses),
             ways: RefCell::default(),
         }))
@@ -167,7 +167,7 @@ impl Backend for OneSet {
 struct OnWitnesses {
     witnesses: Rc<Witnesses>,
     base: String,
-    foreigner: Foreigner,
+    foreigner: ExternalClient,
     /// Each member's to all of them.
     ways: RefCell<BTreeMap<String, Vec<Rc<Proxy>>>>,
 }

@@ -65,7 +65,7 @@ async fn fail_over(cut_first: bool) -> Duration {
 
     assert_eq!(standby.psql("select count(*) from t"), "2");
     assert!(!standby.settings.data_dir.join("promote").exists());
-    stop::bury(&primary.settings).await;
+    stop::kill_leftovers(&primary.settings).await;
     took
 }
 

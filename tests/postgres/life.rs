@@ -390,7 +390,7 @@ async fn backends_that_outlive_their_postmaster_are_found_and_ended() {
     assert!(
         matches!(start::start(&cluster.settings, &cluster.arguments, Output::StandardError), Err(StartError::Survivors(left)) if left.len() == children.len())
     );
-    stop::bury(&cluster.settings).await;
+    stop::kill_leftovers(&cluster.settings).await;
     assert!(children.iter().all(|child| !child.is_alive()));
     // The stale lock file does not keep it from starting again.
     cluster.start().await;
@@ -417,7 +417,7 @@ async fn a_server_whose_directory_was_removed_is_found_and_ended() {
         start::start(&cluster.settings, &cluster.arguments, Output::StandardError),
         Err(StartError::Survivors(_))
     ));
-    stop::bury(&cluster.settings).await;
+    stop::kill_leftovers(&cluster.settings).await;
     assert!(!postmaster.is_alive());
     assert!(process::survivors(&cluster.settings).is_empty());
 }
@@ -556,7 +556,7 @@ async fn received(mut consumer: tokio::process::Child) -> String {
 async fn a_consumer_that_never_confirms_does_not_keep_the_server_from_stopping() {
     drop_root();
     let (cluster, postmaster, _, consumer) = with_a_consumer_that_stands_still().await;
-    let mut hooks = Asks(&cluster, consumers::MOMENT);
+    let mut hooks = Asks(&cluster, consumers::STOP_GRACE);
     let stopping = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);
     let how = tokio::time::timeout(Duration::from_secs(20), stopping).await;
     assert_eq!(how.expect("it stops").unwrap(), Stopped::AsAsked);
@@ -571,7 +571,7 @@ async fn a_consumer_catches_up_before_an_upgrade() {
     drop_root();
     let (cluster, postmaster, process, consumer) = with_a_consumer_that_stands_still().await;
     let mut hooks = Asks(&cluster, consumers::BEFORE_UPGRADE);
-    let more_than_a_moment = clock::now() + consumers::MOMENT * 2;
+    let more_than_a_moment = clock::now() + consumers::STOP_GRACE * 2;
     let stopping = async {
         let how = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);
         (how.await.unwrap(), clock::now())

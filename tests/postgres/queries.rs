@@ -112,7 +112,7 @@ async fn a_standby_knows_the_timeline_that_it_received_last() {
     })
     .await;
     leader.signal(Signal::KILL).unwrap();
-    stop::bury(&second.settings).await;
+    stop::kill_leftovers(&second.settings).await;
     eventually("it receives nothing", async || {
         let sample = observer.observe(&third.settings, Wants::default()).await;
         let sample = sample.unwrap();

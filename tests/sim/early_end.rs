@@ -11,7 +11,7 @@ use crate::world::World;
 use crate::{is_found_as, planted};
 
 fn may_end_early(world: &mut World) {
-    world.keeps_leases = false;
+    world.guarantees_full_ttl = false;
     for node in &mut world.nodes {
         node.tags.nostream = false;
     }
@@ -35,7 +35,7 @@ fn a_leader_that_the_store_has_dropped_ends_soon() {
     };
     for synchronous in [Synchronous::Off, quorum] {
         history(3, synchronous, |world, leader| {
-            world.keeps_leases = false;
+            world.guarantees_full_ttl = false;
             // From the next renewal on.
             world.after(4_000);
             world.suffer(Fault::CutStore {

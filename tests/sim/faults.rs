@@ -443,7 +443,7 @@ impl Fault {
             }
             Fault::Deaf { node, millis } => {
                 let node = node.of(world);
-                world.network.deaf.insert(node);
+                world.network.watch_stalled.insert(node);
                 world.later(millis, Fault::Mend(Mend::Watch(node)));
             }
             Fault::Stale { node, millis } => {
@@ -452,7 +452,7 @@ impl Fault {
             }
             Fault::LoseSession { node } => {
                 let node = node.of(world);
-                if world.leader() != Some(node) || !world.keeps_leases {
+                if world.leader() != Some(node) || !world.guarantees_full_ttl {
                     let name = world.nodes[node].name.clone();
                     world.store.end_session(&name);
                     world.notify_all();
@@ -596,7 +596,7 @@ impl Mend {
                 world.network.unanswered.remove(&node);
             }
             Mend::Watch(node) => {
-                world.network.deaf.remove(&node);
+                world.network.watch_stalled.remove(&node);
             }
             Mend::Errors => world.network.errors = 0,
             Mend::Delay => world.network.delay = 0,

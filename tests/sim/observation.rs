@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::cluster::{Member, Tags, Tie};
+use howdah::cluster::{Member, Tags, WalLink};
 use howdah::ha::observation::{
     Divergence, FailsafeView, Heard, JobView, Local, Observation, Settings, StoreView, Tried,
     Upstream, WatchdogView,
@@ -45,7 +45,7 @@ pub(crate) fn plain(
         failsafe: FailsafeView::default(),
         heard: Heard::default(),
         agent_since: Moment(Duration::ZERO),
-        ailment: None,
+        serving_problem: None,
         disk_hangs_since: None,
         silence: None,
         death: None,
@@ -157,7 +157,7 @@ pub(crate) fn member(
         pause: false,
         cannot_serve: None,
         instance: None,
-        tie: Tie::Unknown,
+        tie: WalLink::Unknown,
         slot: None,
         certificate: None,
     }

@@ -267,14 +267,14 @@ pub(crate) fn lets_held_commits_go(obs: &Observation, memory: &Memory) -> Decisi
 /// Says nothing of what keeps it from serving.
 pub(crate) fn hides_its_ailment(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
-    obs.ailment = None;
+    obs.serving_problem = None;
     decide(&obs, memory)
 }
 
 /// Steps down whenever it ails, however often.
 pub(crate) fn steps_down_again(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    let ails = obs.ailment.is_some() && matches!(decision.why, Why::Leading { .. });
+    let ails = obs.serving_problem.is_some() && matches!(decision.why, Why::Leading { .. });
     if ails && obs.now.since(obs.agent_since) > Duration::from_secs(10) {
         let job = Job::Stop {
             mode: StopMode::Fast,

@@ -101,7 +101,7 @@ fn needs_no_lease(obs: &Observation, memory: &Memory) -> Decision {
 fn starts_a_primary(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = needs_no_lease(obs, memory);
     if decision.why == Why::ReadOnlyWithoutStore && !obs.postgres.standby_configured {
-        let timeout = obs.settings.start_patience();
+        let timeout = obs.settings.start_time_limit();
         decision.step = Step::Start(Job::StartPrimary { timeout });
     }
     decision

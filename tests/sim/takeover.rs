@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use howdah::cluster::Tie;
+use howdah::cluster::WalLink;
 use howdah::ha::Memory;
 use howdah::ha::decide;
 use howdah::ha::decision::{Decision, Job, Step, Why};
@@ -163,7 +163,7 @@ pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> De
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {
         if let Some(answer) = &mut peer.answer
-            && matches!(answer.tie, Tie::Cut(_))
+            && matches!(answer.tie, WalLink::Cut(_))
         {
             answer.lsn = answer.lsn.min(Lsn(1));
         }
@@ -177,9 +177,9 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     let revision = obs.cluster().and_then(|cluster| cluster.sync.revision);
     for peer in obs.peers.iter_mut().flatten() {
         if let (Some(answer), Some(revision)) = (&mut peer.answer, revision)
-            && answer.tie != Tie::Unknown
+            && answer.tie != WalLink::Unknown
         {
-            answer.tie = Tie::Cut(revision);
+            answer.tie = WalLink::Cut(revision);
         }
     }
     decide(&obs, memory)

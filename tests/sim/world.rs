@@ -165,7 +165,7 @@ pub(crate) struct World {
     /// Planted: other slots than the rules say.
     pub(crate) twist: Option<Twist>,
     /// The store keeps the leader key for a whole ttl after each renewal.
-    pub(crate) keeps_leases: bool,
+    pub(crate) guarantees_full_ttl: bool,
     /// There is a permanent logical slot.
     pub(crate) decodes: bool,
     /// What its consumer has got, of each timeline that it was led over, the latest at the end.
@@ -286,7 +286,7 @@ impl World {
             core_alone: false,
             takes_loss_for_death: false,
             twist: None,
-            keeps_leases: true,
+            guarantees_full_ttl: true,
             decodes: false,
             consumed: Vec::new(),
             outruns: false,

@@ -119,7 +119,7 @@ fn step(step: &Step) -> String {
         };
         let names: Vec<String> = whom
             .iter()
-            .map(|asked| format!("{}:{}ms", asked.name, asked.patience.as_millis()))
+            .map(|asked| format!("{}:{}ms", asked.name, asked.time_limit.as_millis()))
             .collect();
         return format!("{verb} {}", names.join(" "));
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use howdah::cluster::{
     Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    Schedule, SyncState, Tags, Tie,
+    Schedule, SyncState, Tags, WalLink,
 };
 use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
 use howdah::ha::lease_term;
@@ -82,7 +82,7 @@ fn member(who: &str, role: Role) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: Tie::Unknown,
+        tie: WalLink::Unknown,
     }
 }
 
@@ -221,7 +221,7 @@ impl Picture {
             failsafe: FailsafeView::default(),
             heard: Heard::default(),
             agent_since: Moment(Duration::ZERO),
-            ailment: None,
+            serving_problem: None,
             disk_hangs_since: None,
             silence: None,
             death: None,
@@ -366,7 +366,7 @@ impl Picture {
                 }
             }
             "ailment" => {
-                self.obs.ailment = (rest != ["none"]).then(|| rest.join(" "));
+                self.obs.serving_problem = (rest != ["none"]).then(|| rest.join(" "));
             }
             "disk" => {
                 self.obs.disk_hangs_since = match rest {
@@ -379,7 +379,7 @@ impl Picture {
             "heard" => self.heard(rest)?,
             "tied" => {
                 for member in self.cluster.members.values_mut() {
-                    member.tie = Tie::Kept;
+                    member.tie = WalLink::Kept;
                 }
             }
             "away" => {
@@ -431,8 +431,8 @@ impl Picture {
     }
 
     /// What a member says that is cut off under the present synchronous state.
-    fn away(&self) -> Tie {
-        Tie::Cut(self.cluster.sync.revision.unwrap_or(Revision(0)))
+    fn away(&self) -> WalLink {
+        WalLink::Cut(self.cluster.sync.revision.unwrap_or(Revision(0)))
     }
 
     /// "container of b ended in session 7".
@@ -771,9 +771,9 @@ impl Picture {
                         replaying: kind == "replaying",
                         streaming: kind == "receives",
                         tie: match kind {
-                            "hears" | "suspects" | "receives" => Tie::Kept,
+                            "hears" | "suspects" | "receives" => WalLink::Kept,
                             "away" => self.away(),
-                            _ => Tie::Unknown,
+                            _ => WalLink::Unknown,
                         },
                         suspects: match kind {
                             "suspects" | "away" => {

@@ -181,7 +181,11 @@ impl Caller {
     }
 
     /// Records an event with `happened`, and runs the callback that is due, if one is configured.
-    pub(in crate::agent) fn tell(&self, plan: &Plan, happened: impl FnOnce(&mut Known) -> Due) {
+    pub(in crate::agent) fn run_callback(
+        &self,
+        plan: &Plan,
+        happened: impl FnOnce(&mut Known) -> Due,
+    ) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
         let callbacks = &plan.effective.callbacks;

@@ -13,7 +13,7 @@ use crate::agent::Agent;
 
 /// How often to check for the WAL receiver. PostgreSQL ends it within milliseconds unless the machine is overloaded.
 const LOOK_AGAIN: Duration = Duration::from_millis(3);
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 
 impl Instance {
     /// Returns the standby's cut-off from its leader and whether it has taken effect, or `None` if there is none.
@@ -51,7 +51,7 @@ impl Agent {
 
     async fn turn_away(&mut self, from: Revision) -> Outcome {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(PATIENCE);
+        let limit = self.budget(TIME_LIMIT);
         let writing = self
             .instance
             .blocking_worker
@@ -63,7 +63,7 @@ impl Agent {
         self.follow(&Upstream::Nobody).await;
         let began = clock::now();
         let mut quiet = 0;
-        while clock::now().since(began) < self.budget(PATIENCE) {
+        while clock::now().since(began) < self.budget(TIME_LIMIT) {
             tokio::time::sleep(LOOK_AGAIN).await;
             // Require two checks in a row: a receiver that was already being started with the old settings appears between them.
             quiet = if self.instance.receives_nothing() {
@@ -81,7 +81,7 @@ impl Agent {
     /// Removes the cut-off's marker file. The core then chooses the upstream again.
     pub(in crate::agent) async fn end_cut(&mut self, obs: &mut Observation) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(PATIENCE);
+        let limit = self.budget(TIME_LIMIT);
         let removing = self
             .instance
             .blocking_worker
@@ -93,7 +93,7 @@ impl Agent {
     }
 
     /// Publishes at once, for other members, whether this member has lost contact with its leader or is cut off from it, and whose WAL it has.
-    pub(in crate::agent) fn tell_tie(&self) {
+    pub(in crate::agent) fn publish_wal_link(&self) {
         let (tie, suspects) = (self.memory.tie(), self.memory.suspects().cloned());
         let received = self.memory.received().cloned();
         self.view.send_if_modified(|view| {

@@ -59,7 +59,7 @@ impl Agent {
         let blocking_workers = [&self.disk.trial, &self.instance.blocking_worker];
         blocking_workers
             .into_iter()
-            .filter_map(BlockingWorker::at_work_since)
+            .filter_map(BlockingWorker::busy_since)
             .min()
     }
 
@@ -98,8 +98,8 @@ impl Agent {
     pub(in crate::agent) async fn kill_postgres(&mut self, obs: &mut Observation) {
         self.publish_not_leader();
         self.job.cancel();
-        let outcome = if self.is_condemned().await {
-            self.instance.tell(Known::stopped);
+        let outcome = if self.kill_remaining().await {
+            self.instance.run_callback(Known::stopped);
             Outcome::Done
         } else {
             tracing::warn!("a process of PostgreSQL may still run; trying again");
@@ -113,12 +113,12 @@ impl Agent {
     }
 
     /// Kills all remaining processes of PostgreSQL. Returns `true` if none of them can run its own code any more.
-    pub(in crate::agent) async fn is_condemned(&self) -> bool {
+    pub(in crate::agent) async fn kill_remaining(&self) -> bool {
         let settings = self.instance.plan().effective.settings.clone();
         let postmaster = self.instance.postmaster.clone();
         let killing = move || match &postmaster {
-            Some(postmaster) => process::condemn(postmaster),
-            None => process::condemn_survivors(&settings),
+            Some(postmaster) => process::kill_without_waiting(postmaster),
+            None => process::kill_survivors_without_waiting(&settings),
         };
         let limit = self.budget(FILES_LIMIT);
         matches!(self.disk.killing.run(limit, killing).await, Ok(true))

@@ -10,7 +10,7 @@ use hyper::Method;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::peers::{Client, Sought};
+use crate::peers::{Client, ExpectedIdentity};
 use crate::postgres::Settings;
 use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::promote::receivers;
@@ -24,8 +24,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 
 /// Reports that a persistent connection to the leader has gone silent although the leader is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::agent) struct Forgotten {
-    pub(in crate::agent) leader: Sought,
+pub(in crate::agent) struct SilentConnection {
+    pub(in crate::agent) leader: ExpectedIdentity,
     pub(in crate::agent) api_url: String,
     /// When the silence was noticed.
     pub(in crate::agent) at: Moment,
@@ -41,7 +41,7 @@ pub(in crate::agent) struct Receiving<'a> {
 
 impl Receiving<'_> {
     /// Closes both ends of the replication connection if it is silent too. PostgreSQL then opens a new one.
-    pub(in crate::agent) async fn replace(&self, client: &Client, forgotten: &Forgotten) {
+    pub(in crate::agent) async fn replace(&self, client: &Client, forgotten: &SilentConnection) {
         match self.receives().await {
             Ok(false) => {}
             Ok(true) => return,

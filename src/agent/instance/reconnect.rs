@@ -17,7 +17,7 @@ use crate::postgres::promote::{receivers, wake_startup};
 use crate::postgres::ready::{Address, Ping, ping_for_replication};
 use crate::types::MemberName;
 
-use super::forgotten::{Forgotten, Receiving};
+use super::forgotten::{Receiving, SilentConnection};
 use super::plan::address_of;
 use crate::agent::Agent;
 
@@ -47,7 +47,7 @@ struct Standby {
 }
 
 impl Standby {
-    async fn replace_connection(&self, client: &Client, lost: Option<Forgotten>) {
+    async fn replace_connection(&self, client: &Client, lost: Option<SilentConnection>) {
         let Some(lost) = lost.filter(|lost| self.from.as_ref() == Some(&lost.leader.name)) else {
             return;
         };
@@ -67,7 +67,7 @@ impl Reconnection {
     /// Needs a `LocalSet`.
     pub(in crate::agent) fn new(
         client: Client,
-        forgotten: watch::Receiver<Option<Forgotten>>,
+        forgotten: watch::Receiver<Option<SilentConnection>>,
     ) -> Self {
         let (standby, watched) = watch::channel(None);
         tokio::task::spawn_local(watch_over(watched, client, forgotten));
@@ -119,7 +119,7 @@ impl Agent {
 async fn watch_over(
     mut watched: watch::Receiver<Option<Standby>>,
     client: Client,
-    mut forgotten: watch::Receiver<Option<Forgotten>>,
+    mut forgotten: watch::Receiver<Option<SilentConnection>>,
 ) {
     loop {
         let standby = watched.borrow_and_update().clone();

@@ -56,16 +56,19 @@ impl Checks {
 /// The handle of the checking task: its settings and its last result.
 pub(in crate::agent) struct Serving {
     checks: watch::Sender<Checks>,
-    ailment: watch::Receiver<Option<String>>,
+    serving_problem: watch::Receiver<Option<String>>,
 }
 
 impl Serving {
     /// Starts the checks. Needs a `LocalSet`. `api` holds the address on which this node's API currently listens.
     pub(in crate::agent) fn start(api: watch::Receiver<SocketAddr>, checks: Checks) -> Serving {
         let (checks, wanted) = watch::channel(checks);
-        let (found, ailment) = watch::channel(None);
+        let (found, serving_problem) = watch::channel(None);
         tokio::task::spawn_local(look_again_and_again(api, wanted, found));
-        Serving { checks, ailment }
+        Serving {
+            checks,
+            serving_problem,
+        }
     }
 
     pub(in crate::agent) fn check(&self, checks: Checks) {
@@ -77,8 +80,8 @@ impl Serving {
     }
 
     /// Describes what keeps this node from serving as leader, if anything does.
-    pub(in crate::agent) fn ailment(&self) -> Option<String> {
-        self.ailment.borrow().clone()
+    pub(in crate::agent) fn serving_problem(&self) -> Option<String> {
+        self.serving_problem.borrow().clone()
     }
 }
 
@@ -122,28 +125,28 @@ async fn look_again_and_again(
     loop {
         let checks = wanted.borrow_and_update().clone();
         let calm = checks.period;
-        let ailment = if checks.on {
+        let serving_problem = if checks.on {
             let api = own_api.look(*api.borrow(), clock::now()).await;
             files(checks, &blocking_worker).await.or(api)
         } else {
             None
         };
-        let period = if ailment.is_none() && own_api.misses == 0 {
+        let period = if serving_problem.is_none() && own_api.misses == 0 {
             calm
         } else {
             PERIOD
         };
         found.send_if_modified(|last| {
-            let changed = *last != ailment;
+            let changed = *last != serving_problem;
             if changed {
-                match &ailment {
-                    Some(ailment) => {
-                        tracing::warn!("this node could not serve as leader: {ailment}")
+                match &serving_problem {
+                    Some(serving_problem) => {
+                        tracing::warn!("this node could not serve as leader: {serving_problem}")
                     }
                     None => tracing::info!("this node could serve as leader again"),
                 }
             }
-            *last = ailment;
+            *last = serving_problem;
             changed
         });
         tokio::select! {
@@ -169,7 +172,7 @@ async fn files(checks: Checks, blocking_worker: &BlockingWorker) -> Option<Strin
         .run(FILES_LIMIT, move || wrong_with(&checks))
         .await
     {
-        Ok(ailment) => ailment,
+        Ok(serving_problem) => serving_problem,
         Err(error) if error.kind() == ErrorKind::TimedOut => Some(format!(
             "the file system of {} does not answer",
             data_dir.display()

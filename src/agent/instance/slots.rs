@@ -226,11 +226,11 @@ impl Agent {
     pub(in crate::agent) async fn keep_slots(&mut self, obs: &Observation) {
         let found = self.slots.collect().await;
         let missing_before = std::mem::take(&mut self.slots.missing);
-        let word = self.failsafe.pledge.word(obs.now);
+        let given = self.failsafe.pledge.given(obs.now);
         // In failsafe mode, use the last known snapshot (spec/ha.md §5.13). No slot is dropped then.
         let last = self.last_cluster.clone();
         let known = obs.cluster().or_else(|| {
-            let agreed = self.failsafe.agreement.until.is_some() || word.is_some();
+            let agreed = self.failsafe.agreement.until.is_some() || given.is_some();
             last.as_deref().filter(|_| agreed)
         });
         let Some(cluster) = known.filter(|cluster| cluster.config.is_some()) else {
@@ -257,7 +257,7 @@ impl Agent {
         let proven = is_leader || crate::ha::shares_history(obs, &self.memory, cluster);
         let mine = position.timeline().filter(|_| proven);
         let members = self.slot_members(cluster, mine);
-        let promised = word
+        let promised = given
             .as_ref()
             .filter(|_| stale || cluster.is_unlocked())
             .filter(|_| !is_leader);

@@ -204,7 +204,7 @@ impl Work {
                 &mut (),
             )
             .await?;
-            self.caller.tell(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, Known::stopped);
         }
         // An unfinished copy or rewind has torn WAL segments, which must not be archived.
         let data_dir = &self.settings().data_dir;

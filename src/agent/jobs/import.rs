@@ -18,7 +18,7 @@ use crate::clock;
 use crate::config::import::{Address, Import};
 use crate::postgres::Settings;
 use crate::postgres::bootstrap::{keep_quiet, quote_identifier};
-use crate::postgres::files::conninfo::NOTICING_SILENCE;
+use crate::postgres::files::conninfo::TCP_TIMEOUTS;
 use crate::postgres::files::locales::Locales;
 use crate::postgres::imported_functions;
 use crate::postgres::process::binaries;
@@ -115,7 +115,7 @@ impl Copy<'_> {
     /// Builds the command for a tool that connects to the source.
     fn outside(&self, tool: &str, database: &str) -> Command {
         let mut options = vec![("dbname", database), ("connect_timeout", "10")];
-        options.extend(NOTICING_SILENCE);
+        options.extend(TCP_TIMEOUTS);
         let given = self.from.session_options().unwrap_or_default();
         let combined = format!("{given} {}", session_settings::options(&[]));
         if self.takes_options {

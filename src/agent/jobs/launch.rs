@@ -133,10 +133,10 @@ impl Work {
         if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
             tracing::warn!("the passwords that were made are not kept with the data: {error}");
         }
-        marks::use_up(&settings.data_dir)?;
+        marks::mark_started(&settings.data_dir)?;
         let postmaster = match self.begin(layout)? {
             Err(StartError::Survivors(_)) => {
-                stop::bury(settings).await;
+                stop::kill_leftovers(settings).await;
                 self.begin(layout)??
             }
             started => started?,
@@ -250,7 +250,7 @@ impl Work {
             // The loop starts the upgraded server, once the cluster knows which data it succeeds.
             Data::Upgraded => match self.upgrade().await {
                 Ok(()) => {
-                    self.caller.tell(&self.plan, Known::stopped);
+                    self.caller.run_callback(&self.plan, Known::stopped);
                     return Ok(JobEnd::Done.into());
                 }
                 failed => failed,

@@ -57,7 +57,7 @@ impl Work {
             let sessions = Sessions::Drained;
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
-            self.caller.tell(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, Known::stopped);
         }
         self.caller.known().starting(Event::OnStart);
         let installed = match control::read(settings).await {

@@ -44,7 +44,7 @@ impl Work {
                 command,
                 &[],
                 &[],
-                Some(self.patience),
+                Some(self.time_limit),
                 std::future::pending::<()>(),
             )
             .await?;
@@ -57,7 +57,7 @@ impl Work {
                 false => self.cut_receiver(&postmaster).await,
             }
         };
-        let (cut, ()) = tokio::join!(cutting, self.tell_citus(Phase::BeforePromote));
+        let (cut, ()) = tokio::join!(cutting, self.notify_citus(Phase::BeforePromote));
         cut?;
         // Allow all history files, because the new timeline needs a number that the archive does not have yet.
         write::limit_histories(settings, None)?;
@@ -69,7 +69,7 @@ impl Work {
             bail!("the leader key is not ours any more; not promoting");
         }
         promote::promote(settings, &postmaster).await?;
-        self.caller.tell(&self.plan, Known::promoted);
+        self.caller.run_callback(&self.plan, Known::promoted);
         // Wake the loop, so that it observes the promotion.
         reporter.send_modify(|_| {});
         let ending_blockers = async {

@@ -19,7 +19,7 @@ use super::{ARCHIVE_LIMIT, Sessions, Work, passwords};
 impl Work {
     pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
         directory::check_startable(&self.settings().data_dir)?;
-        stop::bury(self.settings()).await;
+        stop::kill_leftovers(self.settings()).await;
         self.archive_waiting(ARCHIVE_LIMIT).await;
         single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
         Ok(JobEnd::Done.into())
@@ -119,7 +119,7 @@ impl Work {
         if let Some(postmaster) = self.postmaster() {
             self.stop_server(&postmaster, Mode::Fast, None, Sessions::CutOff, &mut ())
                 .await?;
-            self.caller.tell(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, Known::stopped);
         }
         self.archive_waiting(ARCHIVE_LIMIT).await;
         let source = Conninfo::new(&address, credentials, &settings.database, self.version);

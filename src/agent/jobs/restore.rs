@@ -11,13 +11,13 @@ use tokio::task::spawn_blocking;
 use crate::agent::settings::DYNAMIC_CACHE;
 use crate::agent::tasks::backups::program;
 use crate::agent::tasks::backups::source::{self, Found};
-use crate::backup::inventory::Made;
+use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, Home};
 use crate::backup::restoring;
 use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
-use crate::postgres::directory::exchange::Occasion;
+use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::files::params::PendingRestart;
 use crate::postgres::files::write;
 use crate::postgres::wal::archive;
@@ -38,10 +38,15 @@ impl Work {
         let data_dir = &self.settings().data_dir;
         let cache = data_dir.join(DYNAMIC_CACHE);
         if cache.exists() {
-            fs::copy(cache, Occasion::Restore.grows(data_dir).join(DYNAMIC_CACHE))
-                .context("keep the cluster's settings")?;
+            fs::copy(
+                cache,
+                Replacement::Restore
+                    .staging_path(data_dir)
+                    .join(DYNAMIC_CACHE),
+            )
+            .context("keep the cluster's settings")?;
         }
-        Occasion::Restore.exchange(data_dir)?;
+        Replacement::Restore.exchange(data_dir)?;
         Ok(())
     }
 
@@ -147,7 +152,7 @@ impl Work {
 
 /// Refuses a backup that is larger than the free space, which copying would reveal only at its end. A backup with tablespaces is let through, because
 /// they may be on other disks.
-async fn check_room(data_dir: &Path, source: &Address, backup: &Made) -> anyhow::Result<()> {
+async fn check_room(data_dir: &Path, source: &Address, backup: &BackupInfo) -> anyhow::Result<()> {
     let place = data_dir.to_owned();
     let free = spawn_blocking(move || directory::free_space(&place)).await;
     let free = free?.with_context(|| format!("look for room for {}", data_dir.display()))?;
@@ -191,7 +196,7 @@ struct Memory {
 
 impl Memory {
     /// `backup` is the backup from which the restore starts. It is part of the key, because once it has expired another one may reach the target.
-    fn of(restore: &Restore, data_dir: &Path, backup: &Made) -> Memory {
+    fn of(restore: &Restore, data_dir: &Path, backup: &BackupInfo) -> Memory {
         Memory {
             path: Home::of(data_dir).dir().join("restore.failed"),
             requested: format!(
@@ -275,7 +280,7 @@ mod tests {
         let data_dir = dir.path().join("data");
         fs::create_dir(dir.path().join("data.pgbackrest")).unwrap();
         let of = |target: &str, backup: &str| {
-            let backup = Made::full(backup, WallTime(0));
+            let backup = BackupInfo::full(backup, WallTime(0));
             Memory::of(&restore(target), &data_dir, &backup)
         };
         let memory = |target: &str| of(target, "a");

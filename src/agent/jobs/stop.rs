@@ -52,7 +52,7 @@ impl Work {
     ) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let Some(postmaster) = self.postmaster() else {
-            stop::bury(settings).await;
+            stop::kill_leftovers(settings).await;
             return Ok(self.stopped(None).await);
         };
         let mode = match mode {
@@ -80,8 +80,8 @@ impl Work {
         let how = self
             .stop_server(&postmaster, mode, bound, sessions, &mut moments)
             .await?;
-        self.caller.tell(&self.plan, Known::stopped);
-        tracing::info!("PostgreSQL is stopped{}", how.detour());
+        self.caller.run_callback(&self.plan, Known::stopped);
+        tracing::info!("PostgreSQL is stopped{}", how.log_suffix());
         let positions = moments.positions;
         Ok(self.stopped(positions).await)
     }
@@ -118,7 +118,7 @@ impl Work {
             }
         }
         // Notify Citus only after the script, because the paused traffic can wait only for a limited time (spec/ha.md §7.2).
-        self.tell_citus(Phase::BeforeDemote).await;
+        self.notify_citus(Phase::BeforeDemote).await;
         let bound = bound.map(|bound| bound.saturating_sub(clock::now().since(began)));
         let mut drained = Drained {
             work: self,
@@ -160,7 +160,7 @@ impl Work {
 fn time_for_consumers(sessions: Sessions, bound: Option<Duration>) -> Option<Duration> {
     match (sessions, bound) {
         (Sessions::DrainedForUpgrade, _) => Some(consumers::BEFORE_UPGRADE),
-        (Sessions::Drained, _) | (Sessions::CutOff, None) => Some(consumers::MOMENT),
+        (Sessions::Drained, _) | (Sessions::CutOff, None) => Some(consumers::STOP_GRACE),
         (Sessions::CutOff, Some(_)) => None,
     }
 }
@@ -180,7 +180,7 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
         let (work, limit) = (self.work, self.limit);
         // Find the consumers first, because nothing may come between the end of the sessions and the signal.
         let consumers = match self.consumers {
-            Some(patience) => Consumers::find(work.settings(), patience).await,
+            Some(time_limit) => Consumers::find(work.settings(), time_limit).await,
             None => Consumers::default(),
         };
         if limit.is_zero() {

@@ -9,7 +9,7 @@ use anyhow::bail;
 use crate::agent::instance::callbacks::Known;
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::Upstream;
-use crate::postgres::directory::exchange::Occasion;
+use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::stop::Mode;
 use crate::postgres::upgrade::{Prepared, marks};
 use crate::postgres::wal::archive;
@@ -26,7 +26,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
 fn no_place_beside(data_dir: &Path) -> Option<String> {
-    if let Err(error) = Occasion::Upgrade.begin(data_dir) {
+    if let Err(error) = Replacement::Upgrade.begin(data_dir) {
         return Some(error.to_string());
     }
     let (size, free) = (directory::size(data_dir), directory::free_space(data_dir));
@@ -35,7 +35,7 @@ fn no_place_beside(data_dir: &Path) -> Option<String> {
     if free >= needed {
         return None;
     }
-    if let Err(error) = Occasion::Upgrade.clear(data_dir) {
+    if let Err(error) = Replacement::Upgrade.clear(data_dir) {
         tracing::warn!("{error}");
     }
     let (needed, free) = (needed >> 20, free >> 20);
@@ -50,7 +50,7 @@ struct Reversible<'a>(&'a Work);
 impl Drop for Reversible<'_> {
     fn drop(&mut self) {
         let data_dir = &self.0.settings().data_dir;
-        if let Err(error) = marks::revive(data_dir) {
+        if let Err(error) = marks::restore_control_file(data_dir) {
             tracing::error!("the data cannot be used: {error}");
         }
     }
@@ -84,9 +84,9 @@ impl Work {
         if self.gate.is_shut() {
             bail!("cancelled; the data stay as they were");
         }
-        marks::write(&Occasion::Upgrade.grows(data_dir), &before)?;
-        Occasion::Upgrade.exchange(data_dir)?;
-        if let Err(error) = prepared.resort(settings, archives).await {
+        marks::write(&Replacement::Upgrade.staging_path(data_dir), &before)?;
+        Replacement::Upgrade.exchange(data_dir)?;
+        if let Err(error) = prepared.reindex_collations(settings, archives).await {
             tracing::error!(
                 "not all indexes on text are rebuilt, patronictl reindex does it: {error}"
             );
@@ -138,18 +138,18 @@ impl Work {
             let sessions = Sessions::Drained;
             self.stop_server(&postmaster, Mode::Fast, limit, sessions, &mut ())
                 .await?;
-            self.caller.tell(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, Known::stopped);
         }
         let mut beside = self.clone();
         let place = &mut Arc::make_mut(&mut beside.plan).effective.settings;
         if place.config_dir == place.data_dir {
-            place.config_dir = Occasion::Upgrade.grows(data_dir);
+            place.config_dir = Replacement::Upgrade.staging_path(data_dir);
         }
-        place.data_dir = Occasion::Upgrade.grows(data_dir);
+        place.data_dir = Replacement::Upgrade.staging_path(data_dir);
         let copied = beside.copy_from(from, Some(because), reporter).await?;
         // The copy may include the old data that the leader kept from its own upgrade.
-        Occasion::Upgrade.clear_copy(&beside.settings().data_dir)?;
-        let before = Occasion::Upgrade.exchange(data_dir)?;
+        Replacement::Upgrade.clear_copy(&beside.settings().data_dir)?;
+        let before = Replacement::Upgrade.exchange(data_dir)?;
         if let Err(error) = directory::remove(&before, directory::Removal::ReplacedByUpgrade) {
             tracing::warn!("{} stays: {}", before.display(), error.source);
         }

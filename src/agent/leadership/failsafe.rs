@@ -39,7 +39,7 @@ pub(in crate::agent) struct Pledge(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    word: Option<Word>,
+    given: Option<GivenPromise>,
     /// This node holds the key, or has a request for it in flight.
     races: bool,
     /// The longest `ttl` seen. A leader without the store may not know that it has been shortened.
@@ -48,7 +48,7 @@ struct State {
 
 /// A promise made to a leader, with the slot positions that this leader reported.
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct Word {
+pub(in crate::agent) struct GivenPromise {
     pub(in crate::agent) promise: Promise,
     /// Slot name → position.
     pub(in crate::agent) slots: BTreeMap<String, Lsn>,
@@ -70,10 +70,10 @@ impl Pledge {
         state.longest_ttl = state.longest_ttl.max(ttl);
         let until = now + state.longest_ttl;
         let first = state
-            .word
+            .given
             .as_ref()
-            .is_none_or(|word| word.promise.until <= now || word.promise.leader != ping.name);
-        state.word = Some(Word {
+            .is_none_or(|given| given.promise.until <= now || given.promise.leader != ping.name);
+        state.given = Some(GivenPromise {
             promise: Promise {
                 leader: ping.name,
                 conn_url: ping.conn_url,
@@ -89,11 +89,11 @@ impl Pledge {
     /// Ends the promise if it was made for this leader and term, because that leader has stopped writing. Returns whether it did.
     fn release(&self, release: &FailsafeRelease) -> bool {
         let mut state = self.state();
-        let word = state.word.take_if(|word| {
-            word.promise.leader == release.name
-                && word.leadership.as_ref() == Some(&release.leadership)
+        let given = state.given.take_if(|given| {
+            given.promise.leader == release.name
+                && given.leadership.as_ref() == Some(&release.leadership)
         });
-        word.is_some()
+        given.is_some()
     }
 
     /// Records a `ttl` that this node has seen in force.
@@ -106,9 +106,9 @@ impl Pledge {
     pub(in crate::agent) fn may_try(&self, now: Moment) -> bool {
         let mut state = self.state();
         let bound = state
-            .word
+            .given
             .as_ref()
-            .is_some_and(|word| word.promise.until > now);
+            .is_some_and(|given| given.promise.until > now);
         state.races |= !bound;
         !bound
     }
@@ -119,11 +119,11 @@ impl Pledge {
     }
 
     /// Returns the promise in force, if there is one.
-    pub(in crate::agent) fn word(&self, now: Moment) -> Option<Word> {
+    pub(in crate::agent) fn given(&self, now: Moment) -> Option<GivenPromise> {
         self.state()
-            .word
+            .given
             .clone()
-            .filter(|word| word.promise.until > now)
+            .filter(|given| given.promise.until > now)
     }
 }
 
@@ -144,7 +144,7 @@ pub(in crate::agent) fn spawn_responder(
                     let answering = async move {
                         let heard = match ping.refused {
                             true => ask_own_store(&store, &view).await,
-                            false => Heard::known(&view, store.lists_the_silent()),
+                            false => Heard::known(&view, store.lists_silent_members()),
                         };
                         let (answer, first) = answer(ping, &view, &heard, &pledge, clock::now());
                         if reply.send(answer).is_err() {
@@ -198,23 +198,23 @@ struct Heard {
     snapshot: Option<(Arc<Cluster>, Moment)>,
     /// The store was queried for this failsafe request, and has answered.
     answers: bool,
-    lists_the_silent: bool,
+    lists_silent_members: bool,
 }
 
 impl Heard {
-    fn known(view: &NodeView, lists_the_silent: bool) -> Heard {
+    fn known(view: &NodeView, lists_silent_members: bool) -> Heard {
         let snapshot = view.snapshot.as_ref();
         Heard {
             snapshot: snapshot.map(|it| (Arc::clone(&it.cluster), it.read_at)),
             answers: false,
-            lists_the_silent,
+            lists_silent_members,
         }
     }
 }
 
 /// Reads the store afresh. A member that shares the leader's credentials is refused too, but finds that out only by asking.
 async fn ask_own_store(store: &Store, view: &NodeView) -> Heard {
-    let known = Heard::known(view, store.lists_the_silent());
+    let known = Heard::known(view, store.lists_silent_members());
     match tokio::time::timeout(OWN_STORE, store.load(Freshness::Latest)).await {
         Ok(Ok(cluster)) => Heard {
             snapshot: Some((Arc::new(cluster), clock::now())),
@@ -257,7 +257,7 @@ fn answer(
             tags: &view.tags,
             cluster,
             answers: heard.answers,
-            lists_the_silent: heard.lists_the_silent,
+            lists_silent_members: heard.lists_silent_members,
         };
         objection(&request, &listener)
     });
@@ -330,7 +330,7 @@ impl Agent {
     /// The core's view of failsafe mode.
     pub(in crate::agent) fn failsafe_view(&self, now: Moment) -> FailsafeView {
         FailsafeView {
-            promise: self.failsafe.pledge.word(now).map(|word| word.promise),
+            promise: self.failsafe.pledge.given(now).map(|given| given.promise),
             agreed_until: self.failsafe.agreement.until,
             bound_until: self
                 .failsafe
@@ -342,12 +342,12 @@ impl Agent {
 
     /// Until when failsafe mode is active on this member, for display.
     pub(in crate::agent) fn failsafe_until(&self, now: Moment) -> Option<Moment> {
-        let word = self
+        let given = self
             .failsafe
             .pledge
-            .word(now)
-            .map(|word| word.promise.until);
-        self.failsafe.agreement.until.max(word)
+            .given(now)
+            .map(|given| given.promise.until);
+        self.failsafe.agreement.until.max(given)
     }
 
     /// Whether this leader may need failsafe mode. It must then give up on the store early enough to ask the members in time.
@@ -363,7 +363,7 @@ impl Agent {
     /// Asks all members to agree, and retries a silent store meanwhile. If all agree, the lease holds for another `ttl` from when they were asked.
     pub(in crate::agent) async fn ask_failsafe(&mut self, whom: &[Asked], obs: &mut Observation) {
         let sent = clock::now();
-        let attempt = whom.iter().map(|asked| asked.patience).max();
+        let attempt = whom.iter().map(|asked| asked.time_limit).max();
         let attempt = attempt.unwrap_or_default();
         let limit = self.budget(attempt * ATTEMPTS);
         let refused = matches!(obs.store, StoreView::Silent { refuses: true, .. });
@@ -374,7 +374,7 @@ impl Agent {
         let store = Arc::clone(&self.store);
         let members = self.members();
         let asking = Peers::agree(&members, whom, &body, limit, attempt);
-        let round = self.patiently(limit * 2, asking);
+        let round = self.await_within(limit * 2, asking);
         let answers = tokio::select! {
             biased;
             answers = round => Ok(answers),
@@ -532,8 +532,8 @@ mod tests {
         let again = answer(ping("b"), &view(), &pledge, at(110));
         assert_eq!(again, (FailsafeOutcome::Accepted(None), false));
         assert!(!pledge.may_try(at(139)), "bound until 140");
-        assert_eq!(pledge.word(at(139)).unwrap().promise.leader.as_str(), "b");
-        assert!(pledge.may_try(at(140)) && pledge.word(at(140)).is_none());
+        assert_eq!(pledge.given(at(139)).unwrap().promise.leader.as_str(), "b");
+        assert!(pledge.may_try(at(140)) && pledge.given(at(140)).is_none());
         let racing = answer(ping("b"), &view(), &pledge, at(141));
         assert_eq!(racing.0, FailsafeOutcome::RunningAsLeader);
         pledge.lost();
@@ -573,12 +573,12 @@ mod tests {
         let heard = |answers| Heard {
             snapshot: Some((Arc::clone(&cluster), at(100))),
             answers,
-            lists_the_silent: false,
+            lists_silent_members: false,
         };
         let pledge = Pledge::default();
         let said = |answers| super::answer(refused(), &view(), &heard(answers), &pledge, at(100)).0;
         assert_eq!(said(true), FailsafeOutcome::Refused);
-        assert!(pledge.may_try(at(100)), "no word was given");
+        assert!(pledge.may_try(at(100)), "no promise was given");
         pledge.lost();
         assert_eq!(said(false), FailsafeOutcome::Accepted(None));
     }
@@ -598,7 +598,10 @@ mod tests {
             change(&mut view);
             let pledge = Pledge::default();
             let outcome = answer(ping("b"), &view, &pledge, at(100)).0;
-            assert!(pledge.word(at(100)).is_none(), "no word with {outcome:?}");
+            assert!(
+                pledge.given(at(100)).is_none(),
+                "no promise with {outcome:?}"
+            );
             outcome
         };
         assert_eq!(

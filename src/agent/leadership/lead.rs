@@ -119,7 +119,7 @@ impl Lead {
             tracing::error!("{error}");
             self.is_promised = true;
         }
-        if self.watchdog.armed().is_some() || self.watchdog.is_left() {
+        if self.watchdog.armed().is_some() || self.watchdog.is_armed_by_predecessor() {
             self.watchdog.disarm();
             self.tell_of_watchdog();
         }

@@ -15,9 +15,9 @@ use crate::clock;
 use crate::cluster::Member;
 use crate::ha::observation::Silence;
 use crate::peers::kept::Kept;
-use crate::peers::{Client, Members, Sought, address_of};
+use crate::peers::{Client, ExpectedIdentity, Members, address_of};
 
-use crate::agent::instance::forgotten::Forgotten;
+use crate::agent::instance::forgotten::SilentConnection;
 
 /// The interval between the leader's heartbeats.
 const BEAT: Duration = Duration::from_millis(512);
@@ -33,7 +33,7 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// The leader that is monitored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watched {
-    member: Sought,
+    member: ExpectedIdentity,
     api_url: String,
     /// Host and port of its PostgreSQL.
     server: Option<(String, u16)>,
@@ -54,13 +54,13 @@ impl Watched {
 pub(in crate::agent) struct LeaderMonitor {
     whom: watch::Sender<Option<Watched>>,
     silence: watch::Receiver<Option<Silence>>,
-    forgotten: watch::Receiver<Option<Forgotten>>,
+    forgotten: watch::Receiver<Option<SilentConnection>>,
 }
 
 /// The channels on which the task publishes its findings.
 struct Findings {
     silence: watch::Sender<Option<Silence>>,
-    forgotten: watch::Sender<Option<Forgotten>>,
+    forgotten: watch::Sender<Option<SilentConnection>>,
 }
 
 impl LeaderMonitor {
@@ -81,7 +81,7 @@ impl LeaderMonitor {
     }
 
     /// Returns a channel that reports when the persistent connection falls silent while the leader answers on a new one.
-    pub(in crate::agent) fn forgotten(&self) -> watch::Receiver<Option<Forgotten>> {
+    pub(in crate::agent) fn forgotten(&self) -> watch::Receiver<Option<SilentConnection>> {
         self.forgotten.clone()
     }
 
@@ -147,10 +147,10 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
     // Whether the last connection fell silent without being closed.
     let mut has_missed = false;
     loop {
-        let patience = if gone { ANSWER_AFTER_END } else { ANSWER };
-        let answer = ask(&mut line, leader, patience).await;
+        let time_limit = if gone { ANSWER_AFTER_END } else { ANSWER };
+        let answer = ask(&mut line, leader, time_limit).await;
         if answer == Answer::Agent && std::mem::take(&mut has_missed) {
-            findings.forgotten.send_replace(Some(Forgotten {
+            findings.forgotten.send_replace(Some(SilentConnection {
                 leader: leader.member.clone(),
                 api_url: leader.api_url.clone(),
                 at: clock::now(),
@@ -196,9 +196,9 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
 
 /// Probes the agent and PostgreSQL at once. The agent's answer is enough. PostgreSQL's answer does not count if another agent has taken over the
 /// leader's address, because it would come from that agent's server.
-async fn ask(line: &mut Kept, leader: &Watched, patience: Duration) -> Answer {
+async fn ask(line: &mut Kept, leader: &Watched, time_limit: Duration) -> Answer {
     let agent = async {
-        match tokio::time::timeout(patience, line.answers()).await {
+        match tokio::time::timeout(time_limit, line.answers()).await {
             Ok(true) => Some(Answer::Agent),
             Ok(false) if line.is_taken() => Some(Answer::Nothing),
             Ok(false) | Err(_) => None,
@@ -206,7 +206,7 @@ async fn ask(line: &mut Kept, leader: &Watched, patience: Duration) -> Answer {
     };
     let server = async {
         let asking = server_answers(leader.server.as_ref());
-        let answer = tokio::time::timeout(patience, asking).await;
+        let answer = tokio::time::timeout(time_limit, asking).await;
         answer.unwrap_or(Answer::Nothing)
     };
     let (mut agent, mut server) = (std::pin::pin!(agent), std::pin::pin!(server));

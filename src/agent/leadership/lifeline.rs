@@ -10,7 +10,7 @@ use crate::clock;
 use crate::cluster::{Cluster, Leader};
 use crate::ha::observation::Death;
 use crate::peers::lifeline::End;
-use crate::peers::{Client, Members, Sought};
+use crate::peers::{Client, ExpectedIdentity, Members};
 
 /// The first pause before a retry. A leader that has just got its key may not know it yet.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -20,7 +20,7 @@ const SELDOM: Duration = Duration::from_secs(60);
 /// The leader, and the store session under which it holds its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Watched {
-    member: Sought,
+    member: ExpectedIdentity,
     api_url: String,
     session: String,
 }

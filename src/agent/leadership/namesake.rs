@@ -67,7 +67,7 @@ pub(in crate::agent) async fn refuse_a_taken_name(
                     said = Some(line);
                 }
                 if let Some(leftover) = &mut leftover
-                    && (pledge.word(clock::now()).is_some() || leftover.settle().await)
+                    && (pledge.given(clock::now()).is_some() || leftover.settle().await)
                 {
                     return Ok(Predecessor::Unknown);
                 }
@@ -163,13 +163,13 @@ impl Namesakes {
         }
     }
 
-    /// Returns the writer of this member's document, unless it is this process or was asked within `patience`.
-    fn stranger(&self, member: &Member, patience: Duration) -> Option<Writer> {
+    /// Returns the writer of this member's document, unless it is this process or was asked within `time_limit`.
+    fn stranger(&self, member: &Member, time_limit: Duration) -> Option<Writer> {
         let writer = Writer::of(member);
         let is_known = self
             .asked
             .as_ref()
-            .is_some_and(|(asked, at)| *asked == writer && clock::now().since(*at) < patience);
+            .is_some_and(|(asked, at)| *asked == writer && clock::now().since(*at) < time_limit);
         (member.instance.as_ref() != Some(&self.me) && !is_known).then_some(writer)
     }
 }
@@ -177,7 +177,7 @@ impl Namesakes {
 impl Agent {
     /// Checks whether another process has written this member's document, and decides which of the two exits: the one without data, or else the one
     /// that does not lead.
-    pub(in crate::agent) async fn meet_namesake(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn handle_namesake(&mut self, obs: &mut Observation) {
         let is_first = obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_unasked);
         if is_first {
             let member = obs.cluster().and_then(|it| it.members.get(&self.me));

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::peers::kept::Kept;
-use crate::peers::{Client, Sought};
+use crate::peers::{Client, ExpectedIdentity};
 use crate::types::Moment;
 
 /// How long the first member may take to answer before all the others are asked too.
@@ -34,7 +34,7 @@ struct Round {
 
 /// The handle of the task that listens for the other members. Dropping it ends the task.
 pub(in crate::agent) struct PeerHeartbeat {
-    whom: watch::Sender<Vec<(Sought, String)>>,
+    whom: watch::Sender<Vec<(ExpectedIdentity, String)>>,
     round: watch::Receiver<Round>,
 }
 
@@ -47,7 +47,7 @@ impl PeerHeartbeat {
     }
 
     /// Sets the members to listen to. With an empty list, the task is idle.
-    pub(in crate::agent) fn listen_to(&self, whom: Vec<(Sought, String)>) {
+    pub(in crate::agent) fn listen_to(&self, whom: Vec<(ExpectedIdentity, String)>) {
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
             *now = whom;
@@ -87,7 +87,7 @@ impl PeerHeartbeat {
 
 async fn listen(
     client: Client,
-    mut whom: watch::Receiver<Vec<(Sought, String)>>,
+    mut whom: watch::Receiver<Vec<(ExpectedIdentity, String)>>,
     round: watch::Sender<Round>,
 ) {
     let mut members: VecDeque<Kept> = VecDeque::new();

@@ -24,10 +24,10 @@ use chrono::{Local, TimeZone as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::{DISPROVEN, Inventory, Kind, Made, PROVEN, Repository};
+use crate::backup::inventory::{BackupInfo, DISPROVEN, Inventory, Kind, PROVEN, Repository};
 use crate::backup::options::{self, Address};
 use crate::backup::planning;
-use crate::backup::report::{self, BackupRequest, Backups, Report, Taken};
+use crate::backup::report::{self, BackupRequest, Backups, Report, RequestOutcome};
 use crate::backup::restoring::RestoreSpec;
 use crate::config::backup::Source;
 use crate::config::{Backup, Config};
@@ -49,7 +49,7 @@ use program::ProgramError;
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
 const REFRESH: Duration = Duration::from_secs(600);
 /// How often the leader checks the state of WAL archiving.
-const GLANCE: Duration = Duration::from_secs(15);
+const ARCHIVE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The first and the longest delay before a retry after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 
@@ -172,7 +172,7 @@ struct BackupWorker {
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<BackupRequest>,
     /// A pending request, and the channel on which its caller waits to learn whether it has begun.
-    asked: Option<(Asked, oneshot::Sender<Taken>)>,
+    asked: Option<(Asked, oneshot::Sender<RequestOutcome>)>,
     /// How many attempts in a row have failed.
     failed: u32,
     /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
@@ -204,7 +204,7 @@ struct Tried {
 }
 
 impl Tried {
-    fn is_of(&self, made: &Made) -> bool {
+    fn is_of(&self, made: &BackupInfo) -> bool {
         (self.repository, &self.label) == (made.repository, &made.label)
     }
 }
@@ -268,8 +268,8 @@ impl BackupWorker {
         let trouble = done.err().map(|trouble| causes::line(&trouble.into()));
         if let Some((_, reply)) = self.asked.take() {
             let taken = match &trouble {
-                Some(trouble) => Taken::Trouble(trouble.clone()),
-                None => Taken::NotLeader,
+                Some(trouble) => RequestOutcome::Trouble(trouble.clone()),
+                None => RequestOutcome::NotLeader,
             };
             let _gone = reply.send(taken).is_err();
         }
@@ -298,7 +298,7 @@ impl BackupWorker {
     async fn rest(&mut self, pause: Duration) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
         let was_on_duty = is_on_duty(&self.context.view.borrow_and_update(), clock::now());
-        let mut glance = clock::beat(Duration::ZERO);
+        let mut check_archive = clock::beat(Duration::ZERO);
         loop {
             tokio::select! {
                 request = self.requests.recv() => {
@@ -324,10 +324,10 @@ impl BackupWorker {
                         return true;
                     }
                 }
-                () = tokio::time::sleep_until(glance), if was_on_duty => {
+                () = tokio::time::sleep_until(check_archive), if was_on_duty => {
                     let settings = self.context.settings();
-                    self.glance(&settings).await;
-                    glance = clock::beat(GLANCE);
+                    self.check_archive(&settings).await;
+                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
                 }
                 () = &mut over => return true,
             }
@@ -335,7 +335,7 @@ impl BackupWorker {
     }
 
     /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
-    async fn glance(&mut self, settings: &Settings) {
+    async fn check_archive(&mut self, settings: &Settings) {
         let archive = archive(settings).await.ok();
         let now = clock::wall();
         let is_behind = |archive: &report::Archive| archive.behind(now).is_some();
@@ -388,8 +388,8 @@ impl BackupWorker {
             && let Some(made) = (parts.flat_map(|it| &mut it.backups)).find(|it| tried.is_of(it))
         {
             match &tried.reason {
-                None => made.proven = made.proven.max(Some(tried.at)),
-                Some(reason) => made.disproven = Some((tried.at, reason.clone())),
+                None => made.trial_succeeded_at = made.trial_succeeded_at.max(Some(tried.at)),
+                Some(reason) => made.trial_failure = Some((tried.at, reason.clone())),
             }
         }
         let now = clock::wall();
@@ -432,7 +432,7 @@ impl BackupWorker {
             update_report(&self.report, |report| report.archive = None);
             return Ok(false);
         };
-        let duty = relieved(self.context.view.clone());
+        let duty = duty_ended(self.context.view.clone());
         let leading = self.lead(backup, settings, inventory, system_id);
         let done = tokio::select! {
             done = leading => done.map(|restored| (true, restored)),
@@ -444,7 +444,7 @@ impl BackupWorker {
         update_report(&self.report, |report| report.running = None);
         let (on_duty, restored) = done?;
         match restored {
-            // This is outside the `select!` above because it stops the server, which makes `relieved` complete.
+            // This is outside the `select!` above because it stops the server, which makes `duty_ended` complete.
             Some(restored) => self.put_in_place(backup, settings, restored).await,
             None => self.no_restore("this member does not lead any more"),
         }
@@ -462,8 +462,8 @@ impl BackupWorker {
         tracing::info!(backup = last.label, "backups: trying a restore");
         let mut changed = std::pin::pin!(changes_part(self.context.view.clone()));
         let busy = "a restore is being tried here; ask again when it is over";
-        let busy = Taken::Trouble(busy.to_owned());
-        let trying = self.attend(try_restore(backup, settings, last), &busy);
+        let busy = RequestOutcome::Trouble(busy.to_owned());
+        let trying = self.run_while_answering(try_restore(backup, settings, last), &busy);
         let done = tokio::select! {
             done = trying => done,
             () = &mut changed => {
@@ -494,7 +494,7 @@ impl BackupWorker {
         &mut self,
         backup: &Backup,
         settings: &Settings,
-        made: &Made,
+        made: &BackupInfo,
         done: &Result<(), trial::TrialError>,
     ) {
         let reason = match done {
@@ -588,7 +588,7 @@ impl BackupWorker {
                 continue;
             };
             if let Some(reply) = reply.take() {
-                let _gone = reply.send(Taken::Begun(kind)).is_err();
+                let _gone = reply.send(RequestOutcome::Begun(kind)).is_err();
             }
             match self.make(backup, settings, there, kind, is_alone).await {
                 Ok(None) => {}
@@ -669,7 +669,11 @@ impl BackupWorker {
     }
 
     /// Runs `work` while answering requests. Requests for a backup or a restore get the answer `busy`.
-    async fn attend<T>(&mut self, work: impl Future<Output = T>, busy: &Taken) -> T {
+    async fn run_while_answering<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        busy: &RequestOutcome,
+    ) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -695,7 +699,7 @@ impl BackupWorker {
         there: &Repository,
         kind: Kind,
         is_alone: bool,
-    ) -> Result<Option<(RestoreSpec, oneshot::Sender<Taken>)>, BackupError> {
+    ) -> Result<Option<(RestoreSpec, oneshot::Sender<RequestOutcome>)>, BackupError> {
         let began = clock::now();
         update_report(&self.report, |report| {
             report.running = Some((kind, clock::wall()));
@@ -728,23 +732,23 @@ impl BackupWorker {
             }
         };
         let mut making = std::pin::pin!(making);
-        let mut glance = clock::beat(GLANCE);
+        let mut check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
         let made = loop {
             tokio::select! {
                 made = &mut making => break made,
                 Some(request) = self.requests.recv() => match request {
                     BackupRequest::Look(reply) => self.look(reply).await,
                     BackupRequest::Make(_, reply) => {
-                        let _gone = reply.send(Taken::Busy(kind)).is_err();
+                        let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
                     }
                     BackupRequest::Restore(restore_spec, reply) => {
                         tracing::warn!("backups: the {} one is given up for a restore", kind.word());
                         return Ok(Some((restore_spec, reply)));
                     }
                 },
-                () = tokio::time::sleep_until(glance) => {
-                    self.glance(settings).await;
-                    glance = clock::beat(GLANCE);
+                () = tokio::time::sleep_until(check_archive) => {
+                    self.check_archive(settings).await;
+                    check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
                 }
             }
         };
@@ -793,7 +797,7 @@ fn is_on_duty(view: &NodeView, now: Moment) -> bool {
 async fn try_restore(
     backup: &Backup,
     settings: &Settings,
-    made: &Made,
+    made: &BackupInfo,
 ) -> Result<(), trial::TrialError> {
     let address = Address::of(backup, &settings.data_dir);
     trial::run(&address, settings, made).await
@@ -824,7 +828,7 @@ async fn changes_part(mut view: ViewReceiver) {
 }
 
 /// Completes when this member stops being responsible for the backups ([`is_on_duty`]).
-async fn relieved(mut view: ViewReceiver) {
+async fn duty_ended(mut view: ViewReceiver) {
     loop {
         let now = clock::now();
         let until = {

@@ -180,7 +180,7 @@ impl Agent {
         let news = runs && !std::mem::replace(&mut citus.announced, runs);
         citus.announced = runs;
         if let (true, Some(notifier)) = (news, notifier) {
-            tokio::task::spawn_local(async move { notifier.tell(Phase::AfterPromote).await });
+            tokio::task::spawn_local(async move { notifier.notify(Phase::AfterPromote).await });
         }
     }
 }
@@ -201,14 +201,14 @@ pub(in crate::agent) struct CoordinatorNotifier {
 impl CoordinatorNotifier {
     /// Sends an event and logs the result. For `before_demote` this waits until the traffic is held, for which running queries get up to
     /// `retry_timeout` to finish.
-    pub(in crate::agent) async fn tell(&self, phase: Phase) {
-        let patience = match phase {
+    pub(in crate::agent) async fn notify(&self, phase: Phase) {
+        let time_limit = match phase {
             Phase::BeforeDemote => self.ttl.min(self.retry_timeout + ATTEMPT),
             Phase::BeforePromote | Phase::AfterPromote => ATTEMPT,
         };
-        let told = match tokio::time::timeout(patience, self.exchange(phase, patience)).await {
+        let told = match tokio::time::timeout(time_limit, self.exchange(phase, time_limit)).await {
             Ok(told) => told,
-            Err(_) => Err(format!("no answer within {} s", patience.as_secs())),
+            Err(_) => Err(format!("no answer within {} s", time_limit.as_secs())),
         };
         match told {
             Ok(()) => tracing::info!("citus: told the coordinator {}", phase.name()),
@@ -221,7 +221,7 @@ impl CoordinatorNotifier {
         }
     }
 
-    async fn exchange(&self, phase: Phase, patience: Duration) -> Result<(), String> {
+    async fn exchange(&self, phase: Phase, time_limit: Duration) -> Result<(), String> {
         let _turn = self.order.lock().await;
         let groups = self
             .store
@@ -245,7 +245,7 @@ impl CoordinatorNotifier {
         let post = hyper::Method::POST;
         let answer = members
             .member(&leader.name)
-            .call(post, coordinator, "citus", Some(&body), patience)
+            .call(post, coordinator, "citus", Some(&body), time_limit)
             .await
             .map_err(|error| error.to_string())?;
         match answer.status {

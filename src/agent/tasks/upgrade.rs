@@ -32,7 +32,7 @@ const FRESH: Duration = Duration::from_secs(10);
 /// How long the archive may take to accept one more segment, while clients are still served. After a few failures PostgreSQL waits for a minute.
 const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
 /// How long the new server may take to accept writes once the data is upgraded. This is longer than any start should take.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 /// Starts the task, which ends with the agent.
 pub(in crate::agent) fn start(context: Context) -> Upgrades {
@@ -119,7 +119,9 @@ impl UpgradeWorker {
         );
         let (view, settings_now) = (self.context.view.clone(), self.context.settings.clone());
         let upgrading = upgrade_now(view, settings_now, self.context.commands.clone(), to);
-        let end = self.attend(upgrading, "an upgrade is under way").await;
+        let end = self
+            .run_while_answering(upgrading, "an upgrade is under way")
+            .await;
         match &end {
             Ok(without) => tracing::warn!(
                 "the cluster runs PostgreSQL {}; nobody could write for {} ms",
@@ -149,7 +151,7 @@ impl UpgradeWorker {
     }
 
     /// Runs `work` while answering requests. Requests for an upgrade or a rebuild are refused with the message `busy`.
-    async fn attend<T>(&mut self, work: impl Future<Output = T>, busy: &str) -> T {
+    async fn run_while_answering<T>(&mut self, work: impl Future<Output = T>, busy: &str) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
@@ -264,7 +266,7 @@ async fn upgrade_now(
             to.major()
         )
     };
-    tokio::time::timeout(PATIENCE, runs)
+    tokio::time::timeout(TIME_LIMIT, runs)
         .await
         .unwrap_or_else(|_| Err(late()))
 }

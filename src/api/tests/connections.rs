@@ -288,7 +288,7 @@ async fn streams_of_strangers_leave_routers_their_news() {
 #[tokio::test]
 async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
     let settings = Settings {
-        patience: Duration::from_millis(200),
+        time_limit: Duration::from_millis(200),
         ..Settings::default()
     };
     let mut server = server_with(settings, FixedStore::that(Answers::Never)).await;
@@ -320,11 +320,11 @@ async fn whoever_waits_too_long_is_told_so_unless_it_is_a_long_call() {
 /// The checks before these operations take minutes in a large database.
 #[tokio::test]
 async fn upgrades_restores_and_reindexing_are_long_calls() {
-    use crate::backup::report::{BackupRequest, Backups, Report, Taken};
+    use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome};
     use crate::upgrade::{UpgradeRequest, Upgrades};
 
     let settings = Settings {
-        patience: Duration::from_millis(200),
+        time_limit: Duration::from_millis(200),
         ..Settings::default()
     };
     let server = server_with(settings, FixedStore::that(Answers::Never)).await;
@@ -368,7 +368,7 @@ async fn upgrades_restores_and_reindexing_are_long_calls() {
             panic!("no restore");
         };
         outlast().await;
-        reply.send(Taken::Restoring).unwrap();
+        reply.send(RequestOutcome::Restoring).unwrap();
     };
     let client = async {
         for (path, body) in [

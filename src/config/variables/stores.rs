@@ -1,7 +1,7 @@
 //! The variables of the store sections (spec/configuration.md §3.7).
 
+use super::DefaultValue::{Computed, Is};
 use super::Kind::{Boolean, Choice, Dict, Integer, List, Real, Text};
-use super::Preset::{Computed, Is};
 use super::{NONE, Rows};
 
 pub(super) fn add(rows: &mut Rows) {

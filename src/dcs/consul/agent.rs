@@ -263,7 +263,7 @@ impl Agent {
                         return Err(Failure::Rejected(format!("{status}: {}", answer.text())));
                     }
                 },
-                Err(error) if error.is_turned_away() => {
+                Err(error) if error.is_certificate_rejected() => {
                     return Err(Failure::Rejected(error.into_text()));
                 }
                 Err(NoAnswer::Unanswered(detail)) if kind == Kind::Once => {
@@ -326,9 +326,9 @@ impl Agent {
         let mut query = vec![("recurse", "1")];
         match wait {
             None => query.push(("consistent", "")),
-            Some((after, patience)) => {
+            Some((after, time_limit)) => {
                 index = after.to_string();
-                time = format!("{}ms", patience.as_millis());
+                time = format!("{}ms", time_limit.as_millis());
                 query.extend([("index", index.as_str()), ("wait", time.as_str())]);
                 consistency = self.access().consistency;
                 if consistency != "default" {
@@ -397,12 +397,12 @@ impl Agent {
 
     /// Runs a transaction, and retries it for up to `LOCK_DELAY` while only a lock delay blocks it. Such a delay is normally shorter than a turn.
     async fn run(&self, deadline: Moment, kind: Kind, ops: &[Op]) -> Result<Outcome, Failure> {
-        let patience = deadline.min(clock::now() + LOCK_DELAY);
+        let time_limit = deadline.min(clock::now() + LOCK_DELAY);
         let mut pause = Duration::from_millis(1);
         loop {
             return match self.run_once(deadline, kind, ops).await? {
                 Ok(revision) => Ok(Outcome::Done(revision)),
-                Err(Refusal::LockDelay) if clock::now() + pause < patience => {
+                Err(Refusal::LockDelay) if clock::now() + pause < time_limit => {
                     tokio::time::sleep(pause).await;
                     pause = (pause * 2).min(Duration::from_millis(50));
                     continue;

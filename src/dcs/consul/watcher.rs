@@ -93,7 +93,7 @@ mod tests {
             ttl: Duration::from_secs(30),
             retry_timeout: Duration::from_secs(10),
         };
-        let tls = Tls::with_anybody().unwrap();
+        let tls = Tls::accepting_any_certificate().unwrap();
         let agent = Agent::new(&settings, &tls, &identity).unwrap();
         (listener, agent, Keys::of(&identity))
     }

@@ -252,7 +252,7 @@ impl Pool {
                     }
                     Understood::Ambiguous(detail) => detail,
                 },
-                Err(error) if error.is_turned_away() => {
+                Err(error) if error.is_certificate_rejected() => {
                     turned_away += 1;
                     let detail = error.into_text();
                     if turned_away >= nodes {

@@ -25,7 +25,7 @@ use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::{DcsError, Timings};
 use crate::mutex::lock;
-use crate::tls::alert::is_turned_away;
+use crate::tls::alert::is_certificate_rejected;
 use crate::tls::client::Tls;
 use crate::types::{MemberName, Moment};
 
@@ -432,7 +432,7 @@ impl Pool {
     async fn client(&self, url: &str) -> Result<Client, Attempt> {
         let timings = self.timings();
         let share = self.share();
-        let patience = Timeouts {
+        let time_limit = Timeouts {
             connect: (share / 2).max(Duration::from_millis(500)),
             unacknowledged: (timings.ttl / 3).max(LEAST_SILENCE),
         };
@@ -440,7 +440,7 @@ impl Pool {
         let uri: Uri = url
             .parse()
             .map_err(|e| unusable(format!("not a URL: {e}")))?;
-        let channel = transport::channel(&uri, Some(&self.tls), patience)
+        let channel = transport::channel(&uri, Some(&self.tls), time_limit)
             .map_err(|e| unusable(format!("{e:#}")))?;
         // A node without a leader must say so instead of serving what may be old.
         let options = ConnectOptions::new().with_require_leader(true);
@@ -679,7 +679,7 @@ fn never_sent(error: &Error) -> bool {
 fn classify(error: &Error) -> Attempt {
     let text = detailed(error);
     let says = |phrase: &str| text.contains(phrase);
-    if is_turned_away(&text) {
+    if is_certificate_rejected(&text) {
         return Attempt::TurnedAway(text);
     }
     if never_sent(error) {

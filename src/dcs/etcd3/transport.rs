@@ -41,14 +41,14 @@ struct Connector {
     host: String,
     port: u16,
     tls: Option<Arc<Tls>>,
-    patience: Timeouts,
+    time_limit: Timeouts,
 }
 
 /// A channel to `url` that connects with the first request and again after every loss.
 pub(super) fn channel(
     url: &Uri,
     tls: Option<&Arc<Tls>>,
-    patience: Timeouts,
+    time_limit: Timeouts,
 ) -> anyhow::Result<Channel> {
     let host = url.host().context("no host in it")?;
     let port = url.port_u16().unwrap_or(2379);
@@ -57,7 +57,7 @@ pub(super) fn channel(
         host: host.trim_matches(['[', ']']).to_owned(),
         port,
         tls: encrypted.then(|| tls.cloned()).flatten(),
-        patience,
+        time_limit,
     };
     // tonic must not add its own TLS, so the endpoint is given as plain HTTP. The origin keeps the real URL for the server.
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
@@ -79,7 +79,7 @@ impl Service<Uri> for Connector {
         let connector = self.clone();
         Box::pin(async move {
             let connect = connector.connect();
-            match tokio::time::timeout(connector.patience.connect, connect).await {
+            match tokio::time::timeout(connector.time_limit.connect, connect).await {
                 Ok(stream) => Ok(TokioIo::new(stream?)),
                 Err(_) => Err(io::Error::new(
                     io::ErrorKind::TimedOut,
@@ -92,7 +92,7 @@ impl Service<Uri> for Connector {
 
 impl Connector {
     async fn connect(&self) -> io::Result<Pin<Box<dyn Stream>>> {
-        let tcp = dial(&self.host, self.port, self.patience.connect).await?;
+        let tcp = dial(&self.host, self.port, self.time_limit.connect).await?;
         tcp.set_nodelay(true)?;
         // Without these options the connection still works, and a dead peer is only noticed later.
         if let Err(error) = self.watch_for_death(&tcp) {
@@ -106,12 +106,12 @@ impl Connector {
         let stream = TlsConnector::from(http2(&tls.config()))
             .connect(name, tcp)
             .await?;
-        Ok(Box::pin(tls.heed(stream)))
+        Ok(Box::pin(tls.record_alerts(stream)))
     }
 
     fn watch_for_death(&self, tcp: &TcpStream) -> io::Result<()> {
         use rustix::net::sockopt;
-        let limit = self.patience.unacknowledged;
+        let limit = self.time_limit.unacknowledged;
         let idle = limit * 2 / 3;
         let interval = ((limit - idle) / 3).max(Duration::from_secs(1));
         sockopt::set_socket_keepalive(tcp, true)?;

@@ -174,11 +174,11 @@ async fn follow(
         if told.canceled() || told.compact_revision() > 0 {
             return Ok("cancelled by the node");
         }
-        copy.tell(changes(keys, &told));
+        copy.apply_events(changes(keys, &told));
         message = tokio::select! {
             message = stream.message() => message.map_err(|e| failed(e.to_string()))?,
             _ = departure.changed() => return Ok("requests go to another node"),
-            () = copy.deaf() => return Ok("it does not tell what has happened"),
+            () = copy.watch_stalled() => return Ok("it does not tell what has happened"),
         };
     }
 }

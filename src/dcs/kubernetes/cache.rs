@@ -199,7 +199,7 @@ impl Cache {
         let after = self.assemble(&state);
         drop(state);
         let leads = self.me.as_ref().is_some_and(|me| before.is_led_by(me));
-        if news::is_news_between(self.me.as_ref(), leads, &before, &after) {
+        if news::should_wake_between(self.me.as_ref(), leads, &before, &after) {
             self.announce();
         }
     }

@@ -214,7 +214,7 @@ impl Kubernetes {
     }
 
     /// Obtains the lease for a key that already holds this member's name.
-    pub(super) async fn take_up(&self, leader: &Leader) -> Write<Lease> {
+    pub(super) async fn adopt_key(&self, leader: &Leader) -> Write<Lease> {
         if self.name.as_ref() != Some(&leader.name) {
             return Write::Refused(Refusal::Precondition);
         }
@@ -267,7 +267,7 @@ impl Kubernetes {
     }
 
     /// Proves that this member still holds the key under `lease`, and renews it.
-    pub(super) async fn prolong(&self, lease: &Lease) -> Write {
+    pub(super) async fn renew_key(&self, lease: &Lease) -> Write {
         if let Err(refusal) = self.me() {
             return Write::Refused(refusal);
         }
@@ -291,7 +291,7 @@ impl Kubernetes {
     }
 
     /// Releases the key, so that any member can take it.
-    pub(super) async fn let_go(&self, lease: &Lease) -> Write {
+    pub(super) async fn release_key(&self, lease: &Lease) -> Write {
         let released = self.change_mine(self.api.deadline(), lease, |object| {
             let record = Record {
                 leader: None,
@@ -303,7 +303,7 @@ impl Kubernetes {
     }
 
     /// Writes the candidate's name into the key, where the candidate finds it. A Patroni node treats that as its own lease (spec/ha.md §23.4).
-    pub(super) async fn give(&self, lease: &Lease, candidate: &MemberName) -> Write {
+    pub(super) async fn hand_over_key(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
         let given = self.change_mine(self.api.deadline(), lease, |object| {
             let record = Record::of(object).claimed(candidate.as_str(), ttl, now);

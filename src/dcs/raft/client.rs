@@ -11,7 +11,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::messages::{Reply, Request};
-use super::peer::{Peer, PeerSettings, Troubles};
+use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Outcome, Record, RequestId};
 use super::transport::{Credentials, Introduction};
 use crate::config::Secret;
@@ -47,7 +47,7 @@ struct Reach {
     addresses: Vec<String>,
     peers: Vec<OnceLock<Peer>>,
     credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
-    troubles: Arc<Troubles>,
+    troubles: Arc<ProblemLog>,
     current: AtomicUsize,
 }
 
@@ -178,8 +178,8 @@ impl Reach {
             let attempt = left.min(ATTEMPT);
             let budget = u64::try_from(attempt.as_millis()).unwrap_or(u64::MAX);
             // Wait a little longer than the node's budget, so that its own explanation of a failure can arrive.
-            let patience = left.min(attempt + PAUSE);
-            why = match timeout(patience, peer.call(&request(budget))).await {
+            let time_limit = left.min(attempt + PAUSE);
+            why = match timeout(time_limit, peer.call(&request(budget))).await {
                 Ok(Ok(Reply::Failed(text))) => format!("{address} says: {text}"),
                 Ok(Ok(Reply::NotLeader)) => format!("{address} could not pass the request on"),
                 Ok(Ok(reply)) => return Ok(reply),

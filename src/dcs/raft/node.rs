@@ -29,7 +29,7 @@ use super::Settings;
 use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig};
 use super::messages::{Numbered, Reply, Request, Stage, Status};
 use super::pace::ElectionTimeout;
-use super::peer::{Peer, PeerSettings, Troubles};
+use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Due, Outcome, Record, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
 use crate::mutex::lock;
@@ -95,7 +95,7 @@ pub(crate) struct Node {
     life: watch::Sender<Option<Raft<TypeConfig>>>,
     founder: Mutex<bool>,
     peers: Mutex<HashMap<(String, Option<NodeId>), Peer>>,
-    troubles: Arc<Troubles>,
+    troubles: Arc<ProblemLog>,
     contact: Mutex<Contact>,
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
@@ -258,8 +258,8 @@ impl Node {
             None => self.settle(&directory).await,
         };
         loop {
-            let patience = self.patience();
-            match self.raise(&directory, &me, patience).await {
+            let time_limit = self.time_limit();
+            match self.raise(&directory, &me, time_limit).await {
                 Ok(raft) => {
                     self.life.send_replace(Some(raft.clone()));
                     let outpaced = tokio::select! {
@@ -267,7 +267,7 @@ impl Node {
                         () = self.seek_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
                         () = self.retire(&raft) => false,
-                        () = self.outpaced(&raft, patience) => true,
+                        () = self.outpaced(&raft, time_limit) => true,
                         error = failure(&raft) => {
                             tracing::error!("raft: this node has stopped: {error}");
                             false
@@ -298,29 +298,29 @@ impl Node {
     }
 
     /// The election timeout that suits the disk's current speed.
-    fn patience(&self) -> ElectionTimeout {
+    fn time_limit(&self) -> ElectionTimeout {
         ElectionTimeout::with(&self.who.shared.pace.borrow(), self.usual())
     }
 
     /// The timeout of one attempt at a request. It is longer on a slow disk, where nothing commits sooner and each retry is one more entry to write.
     fn attempt(&self) -> Duration {
-        ATTEMPT.max(self.patience().min)
+        ATTEMPT.max(self.time_limit().min)
     }
 
     /// Resolves when Raft must be restarted because its election timeout no longer suits the disk. Raft cannot change the timeout while it runs. A
     /// leader is not restarted, because the timeout matters only to nodes that wait for a leader.
-    async fn outpaced(&self, raft: &Raft<TypeConfig>, patience: ElectionTimeout) {
+    async fn outpaced(&self, raft: &Raft<TypeConfig>, time_limit: ElectionTimeout) {
         let mut pace = self.who.shared.pace.subscribe();
         let mut metrics = raft.server_metrics();
         // Raft was started with elections disabled, so that it first listens for an existing leader.
-        sleep(patience.min).await;
+        sleep(time_limit.min).await;
         loop {
-            let outdated = patience.is_outdated(&pace.borrow_and_update(), self.usual());
+            let outdated = time_limit.is_outdated(&pace.borrow_and_update(), self.usual());
             // If the timeout is too short, each tick begins an election whose flush lasts beyond the next tick. Raft would then not even report that
             // it has stopped leading.
             raft.runtime_config().elect(!outdated);
             if outdated && metrics.borrow_and_update().state != ServerState::Leader {
-                let now = self.patience();
+                let now = self.time_limit();
                 tracing::info!(
                     "raft: the disk has changed its pace: elections begin after {} to {} ms of silence from now on",
                     now.min.as_millis(),
@@ -343,7 +343,7 @@ impl Node {
         self: &Arc<Self>,
         directory: &Arc<Directory>,
         me: &NodeFile,
-        patience: ElectionTimeout,
+        time_limit: ElectionTimeout,
     ) -> anyhow::Result<Raft<TypeConfig>> {
         *lock(&self.contact) = Contact::default();
         let machine = Machine::open(directory, &self.who.shared).await?;
@@ -354,8 +354,8 @@ impl Node {
         #[expect(deprecated, reason = "the field has no other way to be filled")]
         let config = openraft::Config {
             cluster_name: settings.cluster.clone(),
-            election_timeout_min: milliseconds(patience.min),
-            election_timeout_max: milliseconds(patience.max),
+            election_timeout_min: milliseconds(time_limit.min),
+            election_timeout_max: milliseconds(time_limit.max),
             heartbeat_interval: milliseconds(settings.heartbeat()),
             install_snapshot_timeout: milliseconds(settings.connection_timeout),
             send_snapshot_timeout: 0,
@@ -832,7 +832,7 @@ impl Node {
                 budget,
                 forwarded,
             } => {
-                if let Some(why) = command.excess() {
+                if let Some(why) = command.size_error() {
                     return match forwarded {
                         true => Reply::Failed(why),
                         false => Reply::Rejected(why),

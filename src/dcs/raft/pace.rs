@@ -84,23 +84,26 @@ mod tests {
         assert_eq!(after(&mut pace, &[]), USUAL);
         assert_eq!(after(&mut pace, &[2, 1300, 5, 900, 3]), USUAL);
         assert!(!USUAL.is_outdated(&pace, USUAL));
-        let patience = after(&mut pace, &[800, 1000, 900]);
+        let time_limit = after(&mut pace, &[800, 1000, 900]);
         assert!(USUAL.is_outdated(&pace, USUAL));
-        assert!(patience.min >= Duration::from_millis(2700), "{patience:?}");
-        assert!(patience.max >= patience.min * 2, "{patience:?}");
+        assert!(
+            time_limit.min >= Duration::from_millis(2700),
+            "{time_limit:?}"
+        );
+        assert!(time_limit.max >= time_limit.min * 2, "{time_limit:?}");
     }
 
     #[test]
     fn patience_does_not_follow_every_change() {
         let mut pace = Pace::default();
-        let patience = after(&mut pace, &[300; 5]);
+        let time_limit = after(&mut pace, &[300; 5]);
         for flushes in [[440; 5], [150; 5], [300; 5]] {
             after(&mut pace, &flushes);
-            assert!(!patience.is_outdated(&pace, USUAL), "{flushes:?}");
+            assert!(!time_limit.is_outdated(&pace, USUAL), "{flushes:?}");
         }
         after(&mut pace, &[600; 5]);
-        assert!(patience.is_outdated(&pace, USUAL));
+        assert!(time_limit.is_outdated(&pace, USUAL));
         assert_eq!(after(&mut pace, &[4; 5]), USUAL);
-        assert!(patience.is_outdated(&pace, USUAL));
+        assert!(time_limit.is_outdated(&pace, USUAL));
     }
 }

@@ -64,7 +64,7 @@ pub(crate) struct PeerSettings {
     pub(crate) timeout: Duration,
     pub(crate) clock: fn() -> Moment,
     /// The problems that have been logged, by address.
-    pub(crate) troubles: Arc<Troubles>,
+    pub(crate) troubles: Arc<ProblemLog>,
 }
 
 impl Peer {
@@ -90,13 +90,13 @@ impl Peer {
 
 /// Remembers what was logged about each address, so that a problem is logged once and then repeated at most once a minute.
 #[derive(Default)]
-pub(crate) struct Troubles {
+pub(crate) struct ProblemLog {
     said: Mutex<HashMap<String, (String, Moment)>>,
     /// The peers that support only the first protocol.
     outdated: Mutex<HashSet<String>>,
 }
 
-impl Troubles {
+impl ProblemLog {
     /// Logs `text` about `subject`, unless the same text was logged recently.
     pub(crate) fn say(&self, subject: &str, text: &str, now: Moment) {
         let mut said = lock(&self.said);
@@ -290,7 +290,7 @@ mod tests {
             agreement: (!is_outdated).then(String::new),
             ..Introduction::default()
         };
-        let troubles = Troubles::default();
+        let troubles = ProblemLog::default();
         for (address, is_outdated, is_news) in [
             ("a", true, true),
             ("a", true, false),

@@ -40,7 +40,7 @@ pub(crate) struct Command {
 
 impl Command {
     /// Returns why this command is too large for the store, or `None` if it fits. Only incoming commands are checked, never those in the log.
-    pub(crate) fn excess(&self) -> Option<String> {
+    pub(crate) fn size_error(&self) -> Option<String> {
         let (mut names, mut values) = (Vec::new(), Vec::new());
         match &self.action {
             Action::Form { identity } => names.push(identity),

@@ -731,7 +731,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
     let nodes = Nodes::start(1).await;
     let store = nodes.store(0, "a");
     written(&store, r#"{"optime":1}"#).await;
-    let stranger = Foreigner::new(nodes.addresses.clone(), None);
+    let stranger = ExternalClient::new(nodes.addresses.clone(), None);
     let large = "x".repeat(LARGEST_VALUE + 1);
     for (key, value) in [("/service/demo/config", large.as_str()), (&large, "x")] {
         let began = crate::clock::now();

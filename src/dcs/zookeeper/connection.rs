@@ -114,9 +114,9 @@ impl Servers {
                     return Err(NotConnected::Unreachable(last));
                 }
                 let share = left / u32::try_from(addresses.len()).unwrap_or(1).max(1);
-                let patience = share.max(Duration::from_secs(1)).min(left);
-                let attempt = self.open(address, patience, session, seen);
-                match tokio::time::timeout(patience, attempt).await {
+                let time_limit = share.max(Duration::from_secs(1)).min(left);
+                let attempt = self.open(address, time_limit, session, seen);
+                match tokio::time::timeout(time_limit, attempt).await {
                     Ok(Ok(connection)) => {
                         self.note("");
                         return Ok(connection);
@@ -140,12 +140,12 @@ impl Servers {
     async fn open(
         &self,
         address: &str,
-        patience: Duration,
+        time_limit: Duration,
         session: &Session,
         seen: i64,
     ) -> Result<Connection, NotConnected> {
         let wire = self
-            .wire(address, patience)
+            .wire(address, time_limit)
             .await
             .map_err(|error| NotConnected::Unreachable(error.to_string()))?;
         let mut connection = Connection {
@@ -186,9 +186,9 @@ impl Servers {
         Ok(connection)
     }
 
-    async fn wire(&self, address: &str, patience: Duration) -> io::Result<Pin<Box<dyn Wire>>> {
+    async fn wire(&self, address: &str, time_limit: Duration) -> io::Result<Pin<Box<dyn Wire>>> {
         let (host, port) = dial::parts(address)?;
-        let tcp = dial::dial(host, port, patience).await?;
+        let tcp = dial::dial(host, port, time_limit).await?;
         tcp.set_nodelay(true)?;
         let Some(tls) = &self.tls else {
             return Ok(Box::pin(tcp));

@@ -26,7 +26,7 @@ pub struct Settings {
 }
 
 /// How long one Exhibitor may take to answer.
-const PATIENCE: Duration = Duration::from_millis(3100);
+const TIME_LIMIT: Duration = Duration::from_millis(3100);
 /// The delay before the next round if no Exhibitor has answered.
 const PAUSE: Duration = Duration::from_secs(5);
 
@@ -40,7 +40,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<s
         hosts: vec!["localhost:2181".to_owned()],
         ..settings.zookeeper.clone()
     };
-    let tls = Tls::with_anybody()?;
+    let tls = Tls::accepting_any_certificate()?;
     let settings = settings.clone();
     super::connect_with(identity, &unknown, |servers| {
         servers.replace(Vec::new());
@@ -99,7 +99,7 @@ async fn ask(host: &str, port: u16, tls: &Arc<Tls>) -> Result<(Vec<String>, u16)
     let server = Server::new(&format!("http://{host}:{port}"), port, tls)
         .map_err(|error| error.to_string())?;
     let request = Request::new(Method::GET, "/exhibitor/v1/cluster/list");
-    let answer = server.ask(clock::now() + PATIENCE, &request).await;
+    let answer = server.ask(clock::now() + TIME_LIMIT, &request).await;
     let answer = answer.map_err(super::super::http::NoAnswer::into_text)?;
     list(&answer.body).ok_or_else(|| format!("{}: {}", answer.status, answer.text()))
 }

@@ -96,10 +96,10 @@ impl Reader {
             }
         }
         let Timings { ttl, retry_timeout } = (self.timings)();
-        let patience = retry_timeout;
+        let time_limit = retry_timeout;
         let deadline = waiting
             .as_ref()
-            .map_or_else(|| clock::now() + patience, |(deadline, _)| *deadline);
+            .map_or_else(|| clock::now() + time_limit, |(deadline, _)| *deadline);
         let timeout = i32::try_from(ttl.as_millis()).unwrap_or(i32::MAX);
         let fresh = Session::fresh(timeout);
         let connecting = self.servers.connect(&fresh, 0, deadline);
@@ -116,7 +116,7 @@ impl Reader {
         let mut first = restarted;
         if waiting.is_none() {
             match self
-                .read(&mut connection, clock::now() + patience / 2)
+                .read(&mut connection, clock::now() + time_limit / 2)
                 .await
             {
                 Ok(_) => self.copy.set_alive(true),
@@ -167,8 +167,8 @@ impl Reader {
                 }
                 () = tokio::time::sleep(heartbeat(timings.ttl)) => {
                     let ping = connection.exchange(&[Request::Ping]);
-                    let patience = timings.retry_timeout / 4;
-                    if !matches!(tokio::time::timeout(patience, ping).await, Ok(Ok(_))) {
+                    let time_limit = timings.retry_timeout / 4;
+                    if !matches!(tokio::time::timeout(time_limit, ping).await, Ok(Ok(_))) {
                         return Some(());
                     }
                     self.copy.set_alive(true);

@@ -4,7 +4,7 @@
 //! The published `quorum` counts in both modes, because a state from quorum mode must not be read with the rules of priority mode while the cluster
 //! changes modes. A voter that never leads still votes, because what counts is the WAL that it has.
 
-use crate::cluster::{Cluster, SyncState, Tie};
+use crate::cluster::{Cluster, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Timeline};
 
 use super::super::decision::{Asked, Why};
@@ -133,7 +133,7 @@ impl Electorate<'_> {
 
 /// Whether the peer still streams WAL although the cluster has no leader. It will disconnect shortly, and until then its position is not final.
 pub(in crate::ha) fn may_confirm(answer: &PeerAnswer) -> bool {
-    answer.streaming && answer.tie == Tie::Kept
+    answer.streaming && answer.tie == WalLink::Kept
 }
 
 /// Whether `theirs` is ahead of `mine`. If the timelines differ, the newer one is ahead: the older one is either a prefix of it, or has a tail that

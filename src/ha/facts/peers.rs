@@ -10,7 +10,7 @@ use super::super::observation::PeerAnswer;
 use super::super::turn::Turn;
 
 /// How long a living member may take to answer (spec/ha.md §6.2).
-pub(in crate::ha) const PATIENCE: Duration = Duration::from_secs(2);
+pub(in crate::ha) const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
 const PATIENCE_ABSENT: Duration = Duration::from_millis(100);
 
@@ -39,7 +39,7 @@ impl Turn<'_> {
         Some(Asked {
             name: member.name.clone(),
             api_url: member.api_url.clone()?,
-            patience: if alive { PATIENCE } else { PATIENCE_ABSENT },
+            time_limit: if alive { TIME_LIMIT } else { PATIENCE_ABSENT },
         })
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::plan::{Change, Node, Nodes, Situation, State, Style, next};
 use super::*;
-use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, Tie};
+use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, WalLink};
 use crate::ha::decision::Job;
 use crate::ha::observation::*;
 use crate::ha::{Decision, Memory, decide};
@@ -1089,7 +1089,7 @@ fn answer(lsn: u64) -> PeerAnswer {
         cannot_serve: false,
         replaying: false,
         streaming: false,
-        tie: Tie::Unknown,
+        tie: WalLink::Unknown,
         suspects: None,
         received: None,
     }
@@ -1119,7 +1119,7 @@ fn member(index: usize) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: Tie::Unknown,
+        tie: WalLink::Unknown,
     }
 }
 
@@ -1217,7 +1217,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         failsafe: crate::ha::observation::FailsafeView::default(),
         heard: crate::ha::observation::Heard::default(),
         agent_since: Moment(Duration::ZERO),
-        ailment: None,
+        serving_problem: None,
         disk_hangs_since: None,
         silence: None,
         death: None,

@@ -17,20 +17,20 @@ use crate::postgres::files::write::{FileError, sync_directory};
 
 /// Why the data directory is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Occasion {
+pub enum Replacement {
     /// A restore to an earlier moment.
     Restore,
     /// An upgrade to another major version.
     Upgrade,
 }
 
-impl Occasion {
+impl Replacement {
     /// The suffix of the directory in which the replacement is prepared. A directory with this name is unfinished and may be removed, so the name
     /// must be one that users would not choose for a manual restore.
     fn growing(self) -> &'static str {
         match self {
-            Occasion::Restore => ".howdah-restoring",
-            Occasion::Upgrade => ".howdah-upgrading",
+            Replacement::Restore => ".howdah-restoring",
+            Replacement::Upgrade => ".howdah-upgrading",
         }
     }
 
@@ -38,17 +38,17 @@ impl Occasion {
     fn kept(self) -> &'static str {
         match self {
             // Only an operator removes this directory (S4).
-            Occasion::Restore => ".before-restore",
+            Replacement::Restore => ".before-restore",
             // This holds only links to the new directory's files. It is removed as soon as a server has been started on the new directory.
-            Occasion::Upgrade => ".before-upgrade",
+            Replacement::Upgrade => ".before-upgrade",
         }
     }
 
     /// The alternative to suggest when the exchange is impossible.
     fn instead(self) -> &'static str {
         match self {
-            Occasion::Restore => "restore into a new cluster",
-            Occasion::Upgrade => "import into a new cluster",
+            Replacement::Restore => "restore into a new cluster",
+            Replacement::Upgrade => "import into a new cluster",
         }
     }
 }
@@ -93,16 +93,16 @@ pub enum ExchangeError {
     File(#[from] FileError),
 }
 
-impl Occasion {
+impl Replacement {
     /// The path at which the replaced data directory is kept.
     #[must_use]
-    pub fn keeps(self, data_dir: &Path) -> PathBuf {
+    pub fn kept_path(self, data_dir: &Path) -> PathBuf {
         self.place(data_dir, self.kept())
     }
 
     /// The path at which the replacement is prepared.
     #[must_use]
-    pub fn grows(self, data_dir: &Path) -> PathBuf {
+    pub fn staging_path(self, data_dir: &Path) -> PathBuf {
         self.place(data_dir, self.growing())
     }
 
@@ -117,7 +117,7 @@ impl Occasion {
     /// Whether the working directories go inside the data directory. A restore's never do, because its kept directory stays for a long time and would
     /// end up in every copy and backup.
     fn is_inside(self, data_dir: &Path) -> bool {
-        self == Occasion::Upgrade && !data_dir.is_symlink() && is_mount_point(data_dir)
+        self == Replacement::Upgrade && !data_dir.is_symlink() && is_mount_point(data_dir)
     }
 
     /// Removes an unfinished replacement.
@@ -125,7 +125,7 @@ impl Occasion {
     /// # Errors
     /// Fails if the directory cannot be removed.
     pub fn clear(self, data_dir: &Path) -> Result<(), FileError> {
-        remove(&self.grows(data_dir), Removal::UnusedReplacement)
+        remove(&self.staging_path(data_dir), Removal::UnusedReplacement)
     }
 
     /// Removes the kept directory from a copy of a data directory that had one inside it.
@@ -142,13 +142,13 @@ impl Occasion {
     /// [`ExchangeError`] if the exchange is not possible or a file operation fails.
     pub fn begin(self, data_dir: &Path) -> Result<PathBuf, ExchangeError> {
         let instead = self.instead();
-        let before = self.keeps(data_dir);
+        let before = self.kept_path(data_dir);
         if before.exists() {
             return Err(ExchangeError::StillKept {
                 path: before,
                 word: match self {
-                    Occasion::Restore => "restore",
-                    Occasion::Upgrade => "upgrade",
+                    Replacement::Restore => "restore",
+                    Replacement::Upgrade => "upgrade",
                 },
             });
         }
@@ -159,7 +159,7 @@ impl Occasion {
         }
         self.check_inside(data_dir)?;
         self.clear(data_dir)?;
-        let place = self.grows(data_dir);
+        let place = self.staging_path(data_dir);
         let probe = with_suffix(&place, ".probe");
         let make = |path: &Path| {
             let made = fs::DirBuilder::new().mode(0o700).create(path);
@@ -207,13 +207,13 @@ impl Occasion {
         self.exchange_with(data_dir, sync_above)
     }
 
-    /// Like [`Occasion::exchange`], with `sync` to make the new names durable.
+    /// Like [`Replacement::exchange`], with `sync` to make the new names durable.
     fn exchange_with(
         self,
         data_dir: &Path,
         sync: impl FnOnce(&Path) -> Result<(), FileError>,
     ) -> Result<PathBuf, FileError> {
-        let (ready, kept) = (self.grows(data_dir), self.keeps(data_dir));
+        let (ready, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
         if self.is_inside(data_dir) {
             contents::exchange(data_dir, self.kept(), self.growing())?;
             return Ok(kept);
@@ -237,7 +237,7 @@ impl Occasion {
     /// Fails if a file operation fails. Then either nothing has changed, or only the replacement's rename is missing, or [`contents::resume`]
     /// completes the operation.
     pub fn take_back(self, data_dir: &Path) -> Result<(), FileError> {
-        let (unfinished, kept) = (self.grows(data_dir), self.keeps(data_dir));
+        let (unfinished, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
         remove(&unfinished, Removal::UnusedReplacement)?;
         if self.is_inside(data_dir) {
             return contents::exchange(data_dir, self.growing(), self.kept());
@@ -284,7 +284,7 @@ mod tests {
 
     use super::*;
 
-    const RESTORE: Occasion = Occasion::Restore;
+    const RESTORE: Replacement = Replacement::Restore;
 
     fn directory(root: &Path, content: &str) -> PathBuf {
         let data = root.join("data");
@@ -298,8 +298,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let data = directory(root.path(), "present");
         // The leftovers of an unfinished restore are removed.
-        fs::create_dir(RESTORE.grows(&data)).unwrap();
-        fs::write(RESTORE.grows(&data).join("half"), "").unwrap();
+        fs::create_dir(RESTORE.staging_path(&data)).unwrap();
+        fs::write(RESTORE.staging_path(&data).join("half"), "").unwrap();
         let place = RESTORE.begin(&data).unwrap();
         assert_eq!(fs::read_dir(&place).unwrap().count(), 0);
         fs::write(place.join("which"), "past").unwrap();
@@ -316,7 +316,7 @@ mod tests {
         assert_eq!(which(&kept), "present");
         RESTORE.take_back(&data).unwrap();
         assert_eq!(which(&data), "present");
-        assert_eq!(which(&RESTORE.grows(&data)), "past");
+        assert_eq!(which(&RESTORE.staging_path(&data)), "past");
         assert!(!kept.exists());
     }
 
@@ -337,7 +337,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let data = directory(root.path(), "present");
         RESTORE.exchange(&data).unwrap_err();
-        assert!(data.join("which").exists() && !RESTORE.keeps(&data).exists());
+        assert!(data.join("which").exists() && !RESTORE.kept_path(&data).exists());
     }
 
     #[test]
@@ -356,6 +356,6 @@ mod tests {
             Err(ExchangeError::NoDirectory { .. })
         ));
         assert!(is_mount_point(Path::new("/proc")) && !is_mount_point(&data));
-        assert!(!RESTORE.grows(&data).exists());
+        assert!(!RESTORE.staging_path(&data).exists());
     }
 }

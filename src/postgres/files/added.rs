@@ -37,7 +37,7 @@ fn parts(text: &str) -> Option<(&str, &str, &str)> {
 /// The lines that users have added or changed in `text`. `before` is the last known version of the file, which shows which generated settings were
 /// changed.
 #[must_use]
-pub fn by_people<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
+pub fn user_edits<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
     let Some((generated, end, added)) = parts(text) else {
         return Vec::new();
     };
@@ -91,7 +91,7 @@ pub(super) fn without(
     let is_replaced = before.starts_with(render::HEADER)
         && !found.starts_with(render::HEADER)
         && !found.trim().is_empty();
-    let lines = by_people(&found, &before);
+    let lines = user_edits(&found, &before);
     if lines.is_empty() && !is_replaced {
         return Ok(None);
     }
@@ -132,19 +132,19 @@ mod tests {
         );
         let file = sealed(&written, "postgresql.base.conf");
         assert_eq!(generated(&file), written);
-        assert!(by_people(&file, &file).is_empty());
+        assert!(user_edits(&file, &file).is_empty());
 
         let added = format!("{file}\n# mine\nwork_mem = 9MB");
-        assert_eq!(by_people(&added, &file), ["# mine", "work_mem = 9MB"]);
+        assert_eq!(user_edits(&added, &file), ["# mine", "work_mem = 9MB"]);
         assert_eq!(generated(&added), written);
         let edited = file.replace("'replica'", "logical");
-        assert_eq!(by_people(&edited, &file), ["wal_level = logical"]);
+        assert_eq!(user_edits(&edited, &file), ["wal_level = logical"]);
         // The agent itself rewrote the file with other settings.
         let newer = sealed(&written.replace("4MB", "5MB"), "postgresql.base.conf");
-        assert!(by_people(&newer, &file).is_empty());
+        assert!(user_edits(&newer, &file).is_empty());
         // A file without an end marker, and a file that was not generated at all.
-        assert!(by_people(&written, "").is_empty());
-        assert!(by_people("work_mem = 1MB\n", "").is_empty());
+        assert!(user_edits(&written, "").is_empty());
+        assert!(user_edits("work_mem = 1MB\n", "").is_empty());
     }
 
     #[test]

@@ -58,7 +58,7 @@ pub(in crate::postgres) const SERVICE: &str = "howdah";
 
 /// TCP settings for a tool that may run for hours, so that it detects a vanished server within a minute instead of two hours. They are no shorter
 /// because the server waits as long for a silent receiver (`wal_sender_timeout`), and a brief interruption should not abort a copy.
-pub(crate) const NOTICING_SILENCE: [(&str, &str); 4] = [
+pub(crate) const TCP_TIMEOUTS: [(&str, &str); 4] = [
     ("keepalives_idle", "30"),
     ("keepalives_interval", "10"),
     ("keepalives_count", "3"),
@@ -203,9 +203,9 @@ impl Conninfo {
 
     /// Adds the TCP timeouts that this version supports, so that a long-running tool fails soon after its server has vanished.
     #[must_use]
-    pub fn noticing_silence(&self, version: PgVersion) -> Self {
+    pub fn with_tcp_timeouts(&self, version: PgVersion) -> Self {
         let mut conninfo = self.clone();
-        for (key, value) in NOTICING_SILENCE {
+        for (key, value) in TCP_TIMEOUTS {
             if is_supported(key, version) {
                 conninfo.set(key, value);
             }
@@ -522,7 +522,7 @@ mod tests {
     fn a_tool_that_may_run_for_hours_notices_a_vanished_server() {
         let text = |version| {
             let conninfo = Conninfo::default().with("host", "a");
-            conninfo.noticing_silence(PgVersion(version)).to_string()
+            conninfo.with_tcp_timeouts(PgVersion(version)).to_string()
         };
         let keepalives = "host=a keepalives_idle=30 keepalives_interval=10 keepalives_count=3";
         assert_eq!(text(110_000), keepalives);

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use crate::postgres::directory::exchange::Occasion;
+use crate::postgres::directory::exchange::Replacement;
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::types::SystemId;
 
@@ -52,7 +52,7 @@ pub fn is_unused(data_dir: &Path) -> bool {
 ///
 /// # Errors
 /// The marker could not be removed.
-pub fn use_up(data_dir: &Path) -> Result<(), FileError> {
+pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
     let mark = data_dir.join(UNUSED);
     match fs::remove_file(&mark) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -66,7 +66,7 @@ pub fn use_up(data_dir: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// The file could not be renamed.
-pub fn revive(dir: &Path) -> Result<(), FileError> {
+pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
     let [name, disabled] = CONTROL.map(|name| dir.join(name));
     if name.exists() || !disabled.exists() {
         return Ok(());
@@ -79,8 +79,8 @@ pub fn revive(dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// The old directory could not be put back.
 pub fn take_back(data_dir: &Path) -> Result<(), FileError> {
-    revive(&Occasion::Upgrade.keeps(data_dir))?;
-    Occasion::Upgrade.take_back(data_dir)
+    restore_control_file(&Replacement::Upgrade.kept_path(data_dir))?;
+    Replacement::Upgrade.take_back(data_dir)
 }
 
 #[cfg(test)]
@@ -93,19 +93,22 @@ mod tests {
         let data = root.path().join("data");
         for (dir, control) in [
             (data.clone(), "global/pg_control.old"),
-            (Occasion::Upgrade.grows(&data), "global/pg_control"),
+            (
+                Replacement::Upgrade.staging_path(&data),
+                "global/pg_control",
+            ),
         ] {
             fs::create_dir_all(dir.join("global")).unwrap();
             fs::write(dir.join(control), "").unwrap();
         }
         let before: SystemId = "7000000001".parse().unwrap();
-        write(&Occasion::Upgrade.grows(&data), &before).unwrap();
-        Occasion::Upgrade.exchange(&data).unwrap();
+        write(&Replacement::Upgrade.staging_path(&data), &before).unwrap();
+        Replacement::Upgrade.exchange(&data).unwrap();
         assert_eq!(predecessor(&data), Some(before));
         assert!(is_unused(&data));
         take_back(&data).unwrap();
         assert!(data.join("global/pg_control").exists() && predecessor(&data).is_none());
-        assert!(!Occasion::Upgrade.keeps(&data).exists());
+        assert!(!Replacement::Upgrade.kept_path(&data).exists());
     }
 
     #[test]
@@ -113,22 +116,22 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let global = root.path().join("global");
         fs::create_dir(&global).unwrap();
-        revive(root.path()).unwrap();
+        restore_control_file(root.path()).unwrap();
         fs::write(global.join("pg_control.old"), "old").unwrap();
-        revive(root.path()).unwrap();
+        restore_control_file(root.path()).unwrap();
         assert_eq!(
             fs::read_to_string(global.join("pg_control")).unwrap(),
             "old"
         );
         fs::write(global.join("pg_control.old"), "older").unwrap();
-        revive(root.path()).unwrap();
+        restore_control_file(root.path()).unwrap();
         assert_eq!(
             fs::read_to_string(global.join("pg_control")).unwrap(),
             "old"
         );
         write(root.path(), &"7000000001".parse().unwrap()).unwrap();
-        use_up(root.path()).unwrap();
-        use_up(root.path()).unwrap();
+        mark_started(root.path()).unwrap();
+        mark_started(root.path()).unwrap();
         assert!(!is_unused(root.path()) && predecessor(root.path()).is_some());
     }
 }

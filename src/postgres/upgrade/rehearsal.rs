@@ -15,7 +15,7 @@ use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::sql::Target;
 use crate::types::PgVersion;
 
-use super::sorting::{self, Resort};
+use super::sorting::{self, CollationReindex};
 use super::{CONFIGURATION, UpgradeError, report_of};
 
 /// How long the empty server may take to start.
@@ -30,7 +30,7 @@ pub(super) struct Rehearsed {
     /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
     /// The work needed for text that the new binaries sort differently, and the affected objects.
-    pub(super) sorting: (Vec<Resort>, Vec<Stale>),
+    pub(super) sorting: (Vec<CollationReindex>, Vec<Stale>),
 }
 
 /// Restores the schema of the running server into the new cluster `empty`, which is of no use afterwards. `work` is the directory with both servers'
@@ -81,7 +81,7 @@ pub(super) async fn rehearse(
         let said = write(&inside, &schema, version).await?;
         Ok::<_, UpgradeError>(Rehearsed {
             refused: refusals(&said),
-            sorting: sorting::foresee(&inside, &rules).await?,
+            sorting: sorting::predict(&inside, &rules).await?,
         })
     };
     let rehearsed = tokio::select! {

@@ -29,7 +29,7 @@ const REFRESH_DATABASE: &str = "UPDATE pg_catalog.pg_database SET datcollversion
 
 /// The statements that rebuild the affected indexes of one database.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Resort {
+pub(super) struct CollationReindex {
     database: String,
     /// Statements that record the old collation versions.
     recall: Vec<String>,
@@ -40,10 +40,10 @@ pub(super) struct Resort {
 }
 
 /// Returns the work for each database and the affected objects. `inside` is a server of the new version that has the schema.
-pub(super) async fn foresee(
+pub(super) async fn predict(
     inside: &Settings,
     rules: &[Rules],
-) -> Result<(Vec<Resort>, Vec<Stale>), SqlError> {
+) -> Result<(Vec<CollationReindex>, Vec<Stale>), SqlError> {
     let target = Target::local(inside).named("Patroni");
     let version = target.connect().await?.version().await?;
     for rule in rules {
@@ -58,15 +58,17 @@ pub(super) async fn foresee(
         }
     }
     let found = collations::survey(inside).await?;
-    let work = found.iter().map(|stale| resort(stale, rules, version));
+    let work = found
+        .iter()
+        .map(|stale| reindex_collations(stale, rules, version));
     Ok((work.collect(), found))
 }
 
-fn resort(stale: &Stale, rules: &[Rules], version: PgVersion) -> Resort {
+fn reindex_collations(stale: &Stale, rules: &[Rules], version: PgVersion) -> CollationReindex {
     let ours = (rules.iter()).filter(|rule| rule.database() == stale.database);
     let refresh = [(0, REFRESH), (15, REFRESH_DATABASE)];
     let refresh = (refresh.iter()).filter(|(since, _)| version.at_least(*since));
-    Resort {
+    CollationReindex {
         database: stale.database.clone(),
         recall: ours.filter_map(|rule| rule.recall(version)).collect(),
         rebuild: (stale.indexes.iter())
@@ -78,7 +80,7 @@ fn resort(stale: &Stale, rules: &[Rules], version: PgVersion) -> Resort {
     }
 }
 
-impl Resort {
+impl CollationReindex {
     /// Runs the statements on the new data directory, where no server may be running. `archives` means that the cluster has an archive, which must
     /// get the WAL written here.
     pub(super) async fn run(

@@ -17,7 +17,7 @@ use crate::postgres::sql::{SqlError, Target};
 const ASK_LIMIT: Duration = Duration::from_millis(500);
 /// How long consumers get to confirm in an ordinary stop. An up-to-date consumer confirms within milliseconds of the last record. Any other receives
 /// the unconfirmed changes again from its slot.
-pub const MOMENT: Duration = Duration::from_secs(1);
+pub const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long consumers get to catch up before a major upgrade, which migrates a slot only if all its changes were confirmed.
 pub const BEFORE_UPGRADE: Duration = Duration::from_secs(60);
 
@@ -25,7 +25,7 @@ pub const BEFORE_UPGRADE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct Consumers {
     senders: Vec<Sender>,
-    patience: Duration,
+    time_limit: Duration,
 }
 
 /// A WAL sender process that serves a consumer.
@@ -37,8 +37,8 @@ struct Sender {
 }
 
 impl Consumers {
-    /// Lists the running server's consumers, or none if it does not answer. `patience` is how long they get to confirm what they are sent.
-    pub async fn find(settings: &Settings, patience: Duration) -> Consumers {
+    /// Lists the running server's consumers, or none if it does not answer. `time_limit` is how long they get to confirm what they are sent.
+    pub async fn find(settings: &Settings, time_limit: Duration) -> Consumers {
         let asked = tokio::time::timeout(ASK_LIMIT, ask(settings)).await;
         let senders = match asked.unwrap_or(Err(SqlError::Timeout("ask for consumers"))) {
             Ok(senders) => senders,
@@ -47,13 +47,16 @@ impl Consumers {
                 Vec::new()
             }
         };
-        Consumers { senders, patience }
+        Consumers {
+            senders,
+            time_limit,
+        }
     }
 
     /// Disconnects the consumers of a stopping server that have not left in time, then waits until the future is dropped. Call this once no client
     /// can write any more.
     pub(in crate::postgres) async fn end(&self) -> Infallible {
-        tokio::time::sleep(self.patience).await;
+        tokio::time::sleep(self.time_limit).await;
         for sender in self.senders.iter().filter(|it| it.process.is_alive()) {
             tracing::warn!(
                 "the consumer {:?} of the slot {:?} has not confirmed what it was sent and is disconnected, since PostgreSQL waits for it to stop",

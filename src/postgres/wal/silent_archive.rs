@@ -13,7 +13,7 @@ use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::promote::titled;
 
 /// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// The timeout for each file after the first timeout.
 const LESS_PATIENCE: Duration = Duration::from_millis(500);
 /// The time between two checks.
@@ -22,7 +22,7 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// Terminates restore commands that wait too long for the archive, until the future is dropped. `is_ours` recognises, by its command line, the
 /// process that may be sent SIGTERM. The shell around that process must turn the signal into an ordinary failure, or the server exits too.
 pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) -> Infallible {
-    let mut patience = PATIENCE;
+    let mut time_limit = TIME_LIMIT;
     let mut waiting: Option<(Process, crate::types::Moment)> = None;
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -33,13 +33,13 @@ pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) ->
         waiting = match (found, waiting) {
             (None, _) => None,
             (Some(found), Some((known, since))) if known.pid() == found.pid() => {
-                if now.since(since) >= patience {
+                if now.since(since) >= time_limit {
                     tracing::warn!(
                         "the WAL archive does not answer; the promotion goes on without it"
                     );
                     // The process may have just exited by itself.
                     let _ = found.signal(Signal::TERM);
-                    patience = LESS_PATIENCE;
+                    time_limit = LESS_PATIENCE;
                 }
                 Some((known, since))
             }

@@ -38,11 +38,11 @@ impl Forwarder {
         session.stage = Stage::Parting(ending);
         self.is_no_client(key);
         self.set_due(key, Some(clock::now() + FAREWELL));
-        self.hear_out(key, ending);
+        self.finish_forwarding(key, ending);
     }
 
     /// Discards the input of a client that was sent the reason for the end, until it disconnects.
-    pub(super) fn hear_out(&mut self, key: Key, ending: Ending) {
+    pub(super) fn finish_forwarding(&mut self, key: Key, ending: Ending) {
         while let Some(session) = self.sessions.get(key) {
             match (&session.client.stream).read(&mut self.buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,

@@ -101,7 +101,7 @@ impl Forwarder {
         let keys = self.sessions.keys().into_iter();
         let hesitate = keys.filter_map(|key| {
             let session = (self.sessions.get(key)).filter(|session| session.is_client)?;
-            Some((session.hesitates_since()?, key))
+            Some((session.silent_since()?, key))
         });
         let Some((since, longest)) = hesitate.min() else {
             return false;

@@ -45,7 +45,7 @@ impl Forwarder {
             let is_misplaced =
                 member.is_some_and(|member| self.routes.has_better(session.port, member));
             if is_misplaced {
-                let is_busy = session.dialogue.is_in_clear() && !session.dialogue.is_at_rest();
+                let is_busy = session.dialogue.is_in_clear() && !session.dialogue.is_idle();
                 session.rounds_at_rest = if is_busy {
                     0
                 } else {

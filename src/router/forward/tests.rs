@@ -18,7 +18,7 @@ struct Router {
     /// The address of the port for replicas.
     replicas: SocketAddr,
     route_sender: RouteSender,
-    figures: Arc<Figures>,
+    figures: Arc<LiveCounters>,
     routing: RoutingState,
     revision: u64,
     requests: tokio::sync::mpsc::UnboundedReceiver<ForwarderRequest>,
@@ -28,7 +28,7 @@ impl Router {
     fn start(limits: Limits) -> Router {
         let listeners = [Port::Primary, Port::Replica].map(|port| (port, server()));
         let [address, replicas] = [0, 1].map(|at| listeners[at].1.local_addr().unwrap());
-        let figures = Arc::new(Figures::default());
+        let figures = Arc::new(LiveCounters::default());
         let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
         let (forwarder, route_sender) =
             Forwarder::new(listeners.into(), limits, figures.clone(), sender).unwrap();

@@ -4,7 +4,7 @@ use crate::world::World;
 
 pub(crate) fn at_most_one(world: &mut World) {
     // Where the store ends a lease early the next leader may begin before the last one can know: that is bounded by `committed`.
-    if !world.keeps_leases {
+    if !world.guarantees_full_ttl {
         return;
     }
     // One whose key was taken cannot acknowledge anything: `takeover` looks after that.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use howdah::cluster::{Cluster, Grant, Leader, Tags, Tenure, Tie};
+use howdah::cluster::{Cluster, Grant, Leader, Tags, Tenure, WalLink};
 use howdah::ha::decision::Write;
 use howdah::ha::ledger::{Grantor, Holder, Limit};
 use howdah::ha::observation::{Peer, PeerAnswer, Position, Process, StoreView};
@@ -325,7 +325,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         cannot_serve: false,
         replaying: false,
         streaming: false,
-        tie: Tie::Unknown,
+        tie: WalLink::Unknown,
         suspects: None,
         received: None,
         grant,

@@ -104,10 +104,10 @@ impl World {
     pub(super) fn ask_failsafe(&mut self, node: usize, whom: &[Asked]) {
         self.order += 1;
         let id = self.order;
-        let patience = whom.iter().map(|asked| asked.patience).max();
-        let patience = patience.unwrap_or_default();
-        let limit = self.budget(node, patience * ATTEMPTS);
-        let attempt = u64::try_from(patience.min(limit / ATTEMPTS).as_millis())
+        let time_limit = whom.iter().map(|asked| asked.time_limit).max();
+        let time_limit = time_limit.unwrap_or_default();
+        let limit = self.budget(node, time_limit * ATTEMPTS);
+        let attempt = u64::try_from(time_limit.min(limit / ATTEMPTS).as_millis())
             .unwrap_or(0)
             .max(1);
         let sent = (self.now, self.local(node));
@@ -161,14 +161,14 @@ impl World {
             self.hear_word(node, whom, false);
             return;
         }
-        let patience = round.attempt;
+        let time_limit = round.attempt;
         let (refused, leadership) = (round.refused_by_store, round.leadership);
         let again = AgentEvent::Question {
             id,
             whom: whom.clone(),
             attempt: attempt + 1,
         };
-        self.agent_at(node, patience, again);
+        self.agent_at(node, time_limit, again);
         let Some(member) = self
             .index(whom)
             .filter(|member| self.reaches(node, *member) && self.nodes[*member].agent.is_some())
@@ -239,7 +239,7 @@ impl World {
                 tags: &n.tags,
                 cluster,
                 answers,
-                lists_the_silent: false,
+                lists_silent_members: false,
             };
             objection(&asks, &listener).is_some()
         });

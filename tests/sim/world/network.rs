@@ -26,7 +26,7 @@ pub(crate) struct Network {
     /// The store hears them and they do not hear the store.
     pub(crate) unanswered: BTreeSet<usize>,
     /// Their watch says nothing any more.
-    pub(crate) deaf: BTreeSet<usize>,
+    pub(crate) watch_stalled: BTreeSet<usize>,
     /// The first cannot open a connection to the second.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// Per mille of store messages lost.
@@ -87,7 +87,7 @@ impl World {
                 && !self.network.cut_from_store.contains(&node)
                 && !self.network.unanswered.contains(&node)
                 && !self.network.refused.contains(&node)
-                && !self.network.deaf.contains(&node);
+                && !self.network.watch_stalled.contains(&node);
             if hears {
                 let delay = self.rng.between(1, 20.max(self.network.delay));
                 self.agent_at(node, delay, AgentEvent::Notified);
@@ -315,7 +315,7 @@ impl World {
             });
             let answer = talks.and_then(|i| self.nodes[i].answer(self.now));
             if talks.is_none() {
-                wait = wait.max(u64::try_from(asked.patience.as_millis()).unwrap_or(0));
+                wait = wait.max(u64::try_from(asked.time_limit.as_millis()).unwrap_or(0));
             }
             peers.push(Peer {
                 name: asked.name.clone(),

@@ -149,7 +149,7 @@ impl World {
                 .iter()
                 .map(|(name, at)| (name.clone(), Lsn(*at)))
                 .collect();
-        let backed = slots::backed(&members(cluster, None), &n.name, &positions);
+        let backed = slots::slots_to_retain(&members(cluster, None), &n.name, &positions);
         let known = &cluster.status.retain_slots;
         let (retained, _) = agent
             .retention

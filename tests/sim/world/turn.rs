@@ -143,7 +143,7 @@ impl World {
             .as_ref()
             .map_or(Outcome::Unknown, |reply| reply.outcome);
         let relied_on = self.relied_on(node);
-        let keeps_leases = self.keeps_leases;
+        let guarantees_full_ttl = self.guarantees_full_ttl;
         let rejected = reply.is_none() && self.is_refused(node);
         let mut planned = None;
         {
@@ -170,7 +170,7 @@ impl World {
                         agent.held = Some(Held {
                             session: agent.session,
                             sent: shown,
-                            expires: shown + lease_term(&obs.settings, keeps_leases),
+                            expires: shown + lease_term(&obs.settings, guarantees_full_ttl),
                         });
                         obs.tried.renew = Some(outcome);
                         // The answer may be late, and the key another's by now.
@@ -306,7 +306,7 @@ impl World {
             let obs = agent.obs.as_mut().expect("it has observed");
             let whom = howdah::ha::heartbeat_peers(obs);
             let watched = howdah::ha::watched(obs).map(|leader| leader.name.clone());
-            let outlived = howdah::ha::outlived(obs).cloned();
+            let watched_container = howdah::ha::watched_container(obs).cloned();
             let decision = core(obs, &agent.memory);
             let ailed = agent.memory.cannot_serve().is_some();
             agent.memory = decision.memory;
@@ -347,7 +347,7 @@ impl World {
             }
             self.listen_to(node, whom.into_iter().map(|(name, _)| name).collect());
             self.watch_leader(node, watched);
-            self.watch_container(node, outlived);
+            self.watch_container(node, watched_container);
             if !self.act(node, decision.step) {
                 return;
             }

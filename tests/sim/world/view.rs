@@ -29,7 +29,7 @@ impl World {
             watchdog: self.watchdog_view(node),
             agent_since: agent.since,
             disk_hangs_since: n.disk_hangs_since(self.now),
-            ailment: n
+            serving_problem: n
                 .ails
                 .filter(|(_, until)| self.now < *until)
                 .map(|_| "no space".to_owned()),

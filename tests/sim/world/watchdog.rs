@@ -199,7 +199,7 @@ impl World {
 
     /// What was acknowledged so long after a renewal was sent was rightly acknowledged.
     pub(super) fn relied_on(&self, node: usize) -> Duration {
-        if self.keeps_leases {
+        if self.guarantees_full_ttl {
             return TTL;
         }
         // As long as Patroni's leader goes on, and the time that a stop may take.

@@ -111,7 +111,7 @@ impl Agent {
                 );
             }
         }
-        let lasting = users::lasting(of_users, ignored);
+        let lasting = users::to_make_permanent(of_users, ignored);
         let key = Document::Config.key();
         let is_readable = !cluster.unreadable.iter().any(|it| it.key == key);
         let Some(revision) = cluster.config_revision.filter(|_| is_readable) else {

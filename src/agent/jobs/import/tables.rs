@@ -59,14 +59,14 @@ impl Copy<'_> {
                 continue;
             };
             let loader = Loader::create(self.inside).await?;
-            let limit = loader.stand_in_for(owner, database).await?;
+            let limit = loader.grant_owner(owner, database).await?;
             let (login, options) = loader.login();
             let mut restore = login.client("dbname", "pg_restore", database, self.version);
             restore.env("PGOPTIONS", options);
             self.restore_listed(restore, section, &chosen, dump)
                 .await
                 .with_context(|| format!("restore the tables of the role {owner}"))?;
-            loader.stand_back(owner, database, limit).await?;
+            loader.revoke_owner(owner, database, limit).await?;
             loader.remove().await?;
         }
         fs::remove_file(&chosen).with_context(|| format!("remove {}", chosen.display()))

@@ -22,7 +22,7 @@ use crate::types::{Moment, SystemId};
 use super::program;
 
 /// How long a member waits for a missing directory before it creates a new stanza at that path.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 /// A directory as it was when it held this cluster's stanza.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,8 +91,8 @@ impl Away {
             };
             let since = *self.0.entry(there.number).or_insert(now);
             let waited = now.since(since);
-            if waited < PATIENCE {
-                let left = (PATIENCE - waited).as_secs().div_ceil(60);
+            if waited < TIME_LIMIT {
+                let left = (TIME_LIMIT - waited).as_secs().div_ceil(60);
                 there.trouble = Some(format!(
                     "{} is not the directory that has the backups: is it mounted? Without it this member begins anew there in {left} min",
                     path.display()
@@ -104,7 +104,7 @@ impl Away {
     /// Whether this member is still waiting for any directory. If so, no stanza may be created, because that acts on all repositories at once.
     pub(super) fn is_any(&self) -> bool {
         let now = clock::now();
-        self.0.values().any(|since| now.since(*since) < PATIENCE)
+        self.0.values().any(|since| now.since(*since) < TIME_LIMIT)
     }
 }
 

@@ -13,14 +13,14 @@ use tokio::task::spawn_blocking;
 
 use crate::agent::tasks::update_report;
 use crate::backup::options::{Address, Home};
-use crate::backup::report::{Restoration, Taken};
+use crate::backup::report::{RequestOutcome, Restoration};
 use crate::backup::restoring::{self, RestoreSpec};
 use crate::backup::timelines;
 use crate::config::{self, Backup};
 use crate::ha::decision::Data;
 use crate::node::{Command, RestartOutcome};
 use crate::postgres::bootstrap::{self, BootstrapError};
-use crate::postgres::directory::exchange::{ExchangeError, Occasion};
+use crate::postgres::directory::exchange::{ExchangeError, Replacement};
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::process::pidfile::{self, Found};
@@ -101,7 +101,7 @@ impl BackupWorker {
         backup: &Backup,
         settings: &Settings,
         restore_spec: &RestoreSpec,
-        reply: oneshot::Sender<Taken>,
+        reply: oneshot::Sender<RequestOutcome>,
     ) -> Option<Restored> {
         let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
@@ -114,12 +114,12 @@ impl BackupWorker {
                 clear(settings).await;
                 let reason = causes::line(&obstacle.into());
                 tracing::error!("no restore to {}: {reason}", restore_spec.target);
-                let _gone = reply.send(Taken::Trouble(reason)).is_err();
+                let _gone = reply.send(RequestOutcome::Trouble(reason)).is_err();
                 return None;
             }
         };
         // The caller has been told of a failure or has given up, and does not expect to lose commits.
-        if reply.send(Taken::Restoring).is_err() {
+        if reply.send(RequestOutcome::Restoring).is_err() {
             clear(settings).await;
             tracing::warn!(
                 "no restore to {}: the request ended before its check did; ask again",
@@ -140,8 +140,11 @@ impl BackupWorker {
                 end: None,
             });
         });
-        let busy = Taken::Trouble("the cluster is being restored".to_owned());
-        match self.attend(prepare(backup, settings, &task), &busy).await {
+        let busy = RequestOutcome::Trouble("the cluster is being restored".to_owned());
+        match self
+            .run_while_answering(prepare(backup, settings, &task), &busy)
+            .await
+        {
             Ok(disabled) => {
                 update_report(&self.report, |report| {
                     if let Some(restore) = &mut report.restore {
@@ -178,9 +181,9 @@ impl BackupWorker {
             commands.send(command).await.ok()?;
             outcome.await.ok()
         };
-        let busy = Taken::Trouble("the cluster is being restored".to_owned());
-        let outcome = self.attend(asking, &busy).await;
-        let kept = Occasion::Restore.keeps(&settings.data_dir);
+        let busy = RequestOutcome::Trouble("the cluster is being restored".to_owned());
+        let outcome = self.run_while_answering(asking, &busy).await;
+        let kept = Replacement::Restore.kept_path(&settings.data_dir);
         let looked_at = kept.clone();
         let is_exchanged = spawn_blocking(move || looked_at.exists()).await;
         if !matches!(is_exchanged, Ok(true)) {
@@ -239,7 +242,9 @@ async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
     let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
     archiver::mark_time(&session).await?;
-    let wal = Occasion::Restore.grows(&settings.data_dir).join("pg_wal");
+    let wal = Replacement::Restore
+        .staging_path(&settings.data_dir)
+        .join("pg_wal");
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
     Ok(spawn_blocking(note)
         .await
@@ -295,7 +300,7 @@ pub(super) async fn clear(settings: &Settings) {
     let home = place(&data_dir);
     let clearing = spawn_blocking(move || {
         let _missing = fs::remove_dir_all(home).is_err();
-        Occasion::Restore.clear(&data_dir)
+        Replacement::Restore.clear(&data_dir)
     });
     match clearing.await {
         Ok(Ok(())) => {}
@@ -321,7 +326,7 @@ async fn examine(
         return Err(Obstacle::Old(version.major().to_string()));
     }
     let data_dir = settings.data_dir.clone();
-    let beginning = spawn_blocking(move || Occasion::Restore.begin(&data_dir)).await;
+    let beginning = spawn_blocking(move || Replacement::Restore.begin(&data_dir)).await;
     beginning.map_err(std::io::Error::other)??;
     let shared = session.query(SHARED, &[]).await?;
     let shared = shared.iter().map(|row| {
@@ -333,7 +338,7 @@ async fn examine(
 
     let address = Address::of(backup, &settings.data_dir);
     let found = source::find(&restore_spec.of(backup), &address).await?;
-    let above = Occasion::Restore.grows(&settings.data_dir);
+    let above = Replacement::Restore.staging_path(&settings.data_dir);
     let free = spawn_blocking(move || directory::free_space(&above)).await;
     let free = free.map_err(std::io::Error::other)??;
     let size = found.backup.size;
@@ -373,13 +378,13 @@ async fn prepare(
     settings: &Settings,
     task: &Task,
 ) -> Result<Vec<String>, Obstacle> {
-    let dir = Occasion::Restore.grows(&settings.data_dir);
+    let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let home = place(&settings.data_dir);
     let address = Address::of(backup, &settings.data_dir);
     let scratch = Scratch::prepare(&home, &dir, settings)?;
     let spaces = home.join("tablespaces");
     program::restore_beside(&address, &task.found.backup, &dir, &spaces).await?;
-    Occasion::Restore.check_inside(&dir)?;
+    Replacement::Restore.check_inside(&dir)?;
     crate::postgres::files::write::clean_auto_conf(&scratch.settings)
         .map_err(std::io::Error::other)?;
     tokio::fs::write(dir.join("recovery.signal"), "").await?;
@@ -398,7 +403,7 @@ async fn prepare(
         reason,
     };
     let disabled = tokio::select! {
-        ended = &mut server => return Err(not_reached(scratch::last_words(&ended?))),
+        ended = &mut server => return Err(not_reached(scratch::exit_reason(&ended?))),
         done = finish(&scratch) => match done {
             Ok(disabled) => disabled,
             Err(Obstacle::NotReached { reason, .. }) => return Err(not_reached(reason)),
@@ -407,7 +412,7 @@ async fn prepare(
     };
     let ended = server.await?;
     if !ended.status.success() || directory::is_standby(&dir) {
-        return Err(not_reached(scratch::last_words(&ended)));
+        return Err(not_reached(scratch::exit_reason(&ended)));
     }
     let wal = dir.join("pg_wal");
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.

@@ -153,13 +153,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::backup::inventory::{Made, Part, Repository};
+    use crate::backup::inventory::{BackupInfo, Part, Repository};
     use crate::types::WallTime;
 
     #[test]
     fn members_with_different_directories_are_told_from_late_ones() {
         let part = Part {
-            backups: vec![Made::full("20261222-030558F", WallTime(0))],
+            backups: vec![BackupInfo::full("20261222-030558F", WallTime(0))],
             ..Part::default()
         };
         let ours = Inventory {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use crate::backup::inventory::{self, InfoError, Inventory, Kind, Made};
+use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
 use crate::backup::options::{self, Address, Archive, Home, PROGRAM};
 use crate::backup::replica::{self, Files, Server};
 use crate::backup::timelines::{Epoch, Newest, Tree};
@@ -211,7 +211,7 @@ async fn epoch(
     known: &mut Histories,
 ) -> Result<Epoch, ProgramError> {
     let (repository, archive, timeline) = file;
-    let came = tree.came(timeline);
+    let came = tree.history_archived_at(timeline);
     let ancestors = match (tree.history(timeline), known.get(file, came, clock::now())) {
         (Some(_), Some(ancestors)) => ancestors,
         (Some(name), None) => {
@@ -305,7 +305,7 @@ pub(in crate::agent) async fn push(
 /// Fails if pgBackRest cannot be run or the restore fails.
 pub(in crate::agent) async fn restore_on_trial(
     address: &Address,
-    made: &Made,
+    made: &BackupInfo,
     dir: &Path,
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
@@ -324,7 +324,7 @@ pub(in crate::agent) async fn restore_on_trial(
 /// Fails if pgBackRest cannot be run or the restore fails.
 pub(in crate::agent) async fn restore_beside(
     address: &Address,
-    made: &Made,
+    made: &BackupInfo,
     dir: &Path,
     spaces: &Path,
 ) -> Result<(), ProgramError> {
@@ -343,7 +343,7 @@ pub(in crate::agent) async fn restore_beside(
 /// Fails if pgBackRest fails or times out. Releases before 2.41 have no annotations.
 pub(in crate::agent) async fn annotate(
     address: &Address,
-    made: &Made,
+    made: &BackupInfo,
     name: &str,
     text: &str,
 ) -> Result<(), ProgramError> {
@@ -479,7 +479,7 @@ fn is_recent(version: &str) -> bool {
 /// Fails if pgBackRest fails or times out, or its output is unusable.
 pub(in crate::agent) async fn has_tablespaces(
     address: &Address,
-    made: &Made,
+    made: &BackupInfo,
 ) -> Result<bool, ProgramError> {
     let mut command = question(address);
     choose(&mut command, made);
@@ -490,7 +490,7 @@ pub(in crate::agent) async fn has_tablespaces(
 }
 
 /// Names the backup that a command is about.
-fn choose(command: &mut Command, made: &Made) {
+fn choose(command: &mut Command, made: &BackupInfo) {
     command
         .arg(format!("--repo={}", made.repository))
         .arg(format!("--set={}", made.label));

@@ -94,7 +94,7 @@ impl Scratch {
             "hot_standby=off".to_owned(),
             "shared_buffers=32MB".to_owned(),
             "autovacuum=off".to_owned(),
-            // `last_words` parses the server's log, and `ALTER SYSTEM` may have set another language in the restored data.
+            // `exit_reason` parses the server's log, and `ALTER SYSTEM` may have set another language in the restored data.
             "lc_messages=C".to_owned(),
         ];
         let major = directory::major_version(&self.settings.data_dir);
@@ -132,7 +132,7 @@ fn access(dir: &Path) -> PathBuf {
 }
 
 /// Extracts from the server's log why it exited.
-pub(super) fn last_words(output: &ToolOutput) -> String {
+pub(super) fn exit_reason(output: &ToolOutput) -> String {
     let mut lines = output.stderr.lines().rev();
     let last = lines.find(|line| line.contains("FATAL") || line.contains("PANIC"));
     let last = last.map(|line| line.split_once("FATAL:").map_or(line, |(_, reason)| reason));

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::backup::inventory::{Inventory, Made, Part, Repository};
+use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Unreachable};
 use crate::backup::timelines::Newest;
@@ -16,7 +16,7 @@ use super::program::{self, ProgramError};
 /// The backup with which a restore begins.
 #[derive(Debug)]
 pub(in crate::agent) struct Found {
-    pub(in crate::agent) backup: Made,
+    pub(in crate::agent) backup: BackupInfo,
     /// The backup's major version.
     pub(in crate::agent) major: Option<PgVersion>,
     /// The restore, with its target and timeline as they must be passed to PostgreSQL.
@@ -117,7 +117,7 @@ async fn find_of(
 
 /// Whether `one` is a better start than `other`. The later backup leaves less WAL to replay. If the target's position is unknown, the earlier backup
 /// is the safe choice.
-fn is_nearer(restore: &Restore, one: &Made, other: &Made) -> bool {
+fn is_nearer(restore: &Restore, one: &BackupInfo, other: &BackupInfo) -> bool {
     match restore.target {
         Target::Name(_) | Target::Transaction(_) => one.ended < other.ended,
         Target::End | Target::Time(_) | Target::Position(_) => one.ended > other.ended,
@@ -152,7 +152,7 @@ async fn find_in(
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
     let backup = restoring::choose(restore, part, epoch.as_ref(), latest)?;
     Ok(Found {
-        restore: restoring::settled(restore, backup, epoch.as_ref()),
+        restore: restoring::with_pinned_timeline(restore, backup, epoch.as_ref()),
         backup: backup.clone(),
         major: part.major,
         range: restoring::range(part, latest),

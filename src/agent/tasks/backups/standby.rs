@@ -69,7 +69,7 @@ impl ReplicaBackupWorker {
             let begins = progress == Progress::Running;
             let _gone = reply.send(progress).is_err();
             if begins {
-                let (progress, other) = self.attend(&task, &mut requests).await;
+                let (progress, other) = self.run_while_answering(&task, &mut requests).await;
                 last = Some((task.id, progress));
                 next = other;
             }
@@ -80,7 +80,7 @@ impl ReplicaBackupWorker {
     }
 
     /// Makes a backup while answering the leader's polls. Returns the result, and the request for another backup if one interrupted it.
-    async fn attend(
+    async fn run_while_answering(
         &self,
         task: &Task,
         requests: &mut mpsc::Receiver<Request>,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::Made;
+use crate::backup::inventory::BackupInfo;
 use crate::backup::options::{Address, Home};
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
@@ -85,7 +85,7 @@ pub(in crate::agent) async fn clear(settings: &Settings) -> Result<(), TrialErro
 pub(in crate::agent) async fn run(
     address: &Address,
     settings: &Settings,
-    made: &Made,
+    made: &BackupInfo,
 ) -> Result<(), TrialError> {
     clear(settings).await?;
     let dir = place(settings);
@@ -106,7 +106,7 @@ pub(in crate::agent) async fn run(
 async fn restore_and_read(
     address: &Address,
     settings: &Settings,
-    made: &Made,
+    made: &BackupInfo,
     dir: &Path,
 ) -> Result<(), TrialError> {
     let data_dir = dir.join("data");
@@ -139,7 +139,7 @@ async fn restore_and_read(
     };
     // Whichever finishes first, the server is killed when this function returns.
     tokio::select! {
-        ended = &mut server => Err(TrialError::Server(scratch::last_words(&ended?))),
+        ended = &mut server => Err(TrialError::Server(scratch::exit_reason(&ended?))),
         done = reading => done,
     }
 }

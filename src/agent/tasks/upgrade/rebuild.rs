@@ -30,7 +30,9 @@ impl UpgradeWorker {
         }
         update_report(&self.report, |report| report.rebuilt = Some(None));
         let rebuilding = rebuild_indexes(&settings);
-        let end = self.attend(rebuilding, "indexes are being rebuilt").await;
+        let end = self
+            .run_while_answering(rebuilding, "indexes are being rebuilt")
+            .await;
         let end = end.map_err(|error| error.to_string());
         match &end {
             Ok(()) => tracing::info!("text is sorted by the rules of this system everywhere"),

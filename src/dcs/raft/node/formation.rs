@@ -171,13 +171,13 @@ impl Node {
                 }
                 // A node whose disk was replaced by another one in the meantime is not notified. It only sees that there is no leader.
                 let now = (self.clock)();
-                let patience = if led || !formed {
+                let time_limit = if led || !formed {
                     leaderless = None;
                     Duration::MAX
                 } else {
                     now.until(*leaderless.get_or_insert(now) + LEADERLESS)
                 };
-                match timeout(patience, metrics.changed()).await {
+                match timeout(time_limit, metrics.changed()).await {
                     Ok(Ok(())) => continue,
                     Ok(Err(_)) => break,
                     Err(_) => {}
@@ -220,10 +220,10 @@ impl Node {
     ///
     /// A node is gone if it has been silent for `retire_after` and no remaining node lists it. If it returns, it is admitted like a new node.
     pub(super) async fn retire(&self, raft: &Raft<TypeConfig>) {
-        let patience = self.settings().retire_after;
+        let time_limit = self.settings().retire_after;
         let mut reign = None;
         loop {
-            sleep(patience / 4).await;
+            sleep(time_limit / 4).await;
             let metrics = raft.server_metrics().borrow().clone();
             let now = (self.clock)();
             let term = metrics.vote.leader_id().term;
@@ -248,7 +248,7 @@ impl Node {
                 };
                 let nodes = membership.nodes().filter(|(id, _)| voters.contains(id));
                 nodes
-                    .filter(|(id, _)| **id != metrics.id && now.since(heard(id)) >= patience)
+                    .filter(|(id, _)| **id != metrics.id && now.since(heard(id)) >= time_limit)
                     .map(|(id, node)| (*id, node.addr.as_str()))
                     .collect()
             };

@@ -74,8 +74,8 @@ impl Node {
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }
-            let patience = ElectionTimeout::with(&self.who.shared.pace.borrow(), AGAIN);
-            let pause = rand::random_range(patience.min..patience.max) * turn;
+            let time_limit = ElectionTimeout::with(&self.who.shared.pace.borrow(), AGAIN);
+            let pause = rand::random_range(time_limit.min..time_limit.max) * turn;
             let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {
                 return;
@@ -83,7 +83,7 @@ impl Node {
             // If this node has voted for another one, that node is about to lead. Standing again would force it to start over.
             let vote = raft.with_raft_state(|state| state.vote_ref().leader_id().voted_for());
             if vote.await.ok().flatten() != self.id() {
-                let _ = timeout(self.patience().min, metrics.wait_for(elected)).await;
+                let _ = timeout(self.time_limit().min, metrics.wait_for(elected)).await;
                 return;
             }
         }

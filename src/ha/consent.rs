@@ -28,7 +28,7 @@ pub struct Listener<'a> {
     /// The store has answered this member since the leader asked.
     pub answers: bool,
     /// The store lists a member for as long as it exists, however long it is silent.
-    pub lists_the_silent: bool,
+    pub lists_silent_members: bool,
 }
 
 /// The evidence in the store against the leader that asks for a promise.
@@ -59,7 +59,7 @@ pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Opti
                 .is_none_or(|url| url == request.api_url)
         })
     };
-    if listener.lists_the_silent && !is_listed() {
+    if listener.lists_silent_members && !is_listed() {
         return Some(Objection::Removed);
     }
     (request.refused && listener.answers && may_lead(listener)).then_some(Objection::Refused)
@@ -110,7 +110,7 @@ mod tests {
             tags: &tags,
             cluster,
             answers: true,
-            lists_the_silent: false,
+            lists_silent_members: false,
         };
         change(&mut listener);
         objection(&request, &listener)
@@ -147,7 +147,7 @@ mod tests {
             tags: &never,
             cluster: &cluster,
             answers: true,
-            lists_the_silent: false,
+            lists_silent_members: false,
         };
         assert_eq!(objection(&request, &listener), None);
         let synchronous = |standby: &str| Cluster {
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn where_members_are_listed_for_as_long_as_they_exist_an_absent_leader_was_removed() {
-        let pods = |it: &mut Listener<'_>| it.lists_the_silent = true;
+        let pods = |it: &mut Listener<'_>| it.lists_silent_members = true;
         assert_eq!(said(&led_by("a"), false, pods), Some(Objection::Removed));
         let mut cluster = led_by("a");
         let mut member = super::super::failsafe::as_member(&crate::ha::observation::Promise {

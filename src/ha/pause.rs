@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
 
 use super::decision::{Step, Why};
+use super::facts::histories;
 use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{bootstrap, leader, race, recovery, replica, standby, switchover};
@@ -94,11 +95,13 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             }
             if turn.promotion_has_begun() {
                 leader::finish_promotion(turn)
-            } else if named {
+            } else if !named {
+                (Step::Release { publish: None }, Why::NotPrimaryPaused)
+            } else if let Some(why) = histories::must_not_lead(turn, cluster) {
+                (Step::Release { publish: None }, why)
+            } else {
                 // The requested promotion includes any restart that it needs.
                 replica::make_room(turn).unwrap_or_else(|| leader::promote(turn, cluster))
-            } else {
-                (Step::Release { publish: None }, Why::NotPrimaryPaused)
             }
         }
         None if turn.promotion_has_begun() => take_free_key(turn),

@@ -250,6 +250,9 @@ pub fn passed_over(obs: &Observation, before: &Cluster) -> Option<Why> {
 /// Decides for the named candidate in a paused cluster. As in any cluster, a switchover in a synchronous mode needs an up-to-date synchronous
 /// standby.
 pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
+    if let Some(why) = histories::must_not_lead(turn, cluster) {
+        return (Step::Rest, why);
+    }
     let planned =
         switchover::in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
     match election::electorate(turn, cluster).filter(|_| planned) {

@@ -239,7 +239,7 @@ pub trait Dcs: Send + Sync {
     /// The name of the store's section in the configuration, such as "etcd3" or "raft".
     fn store(&self) -> &'static str;
 
-    /// Reads one consistent snapshot of the cluster.
+    /// Reads the cluster's documents, at one revision if the store can. Kubernetes cannot, so there they may be from different instants.
     async fn load(&self, freshness: Freshness) -> Result<Cluster, DcsError>;
 
     /// Reads every Citus group below the base path, whichever group this node belongs to. The read is linearizable. The result is empty if there are
@@ -273,7 +273,8 @@ pub trait Dcs: Send + Sync {
     async fn renew(&self, lease: &Lease) -> Write;
 
     /// Whether the most recently granted or renewed lease is sure to last its whole `ttl`, whatever happens to this node or to the server that it is
-    /// connected to. If not, a leader relies on the lease for a shorter time ([`crate::ha::lease_term`]).
+    /// connected to. If not, a leader relies on the lease for a shorter time ([`crate::ha::lease_term`]), and a silent leader is not
+    /// replaced early in the synchronous modes.
     fn guarantees_full_ttl(&self) -> bool {
         true
     }

@@ -13,6 +13,8 @@
 //! | 28.5 s | without init, the agent sends SIGQUIT itself     | [`TIME_FOR_IMMEDIATE_STOP`] |
 //! | 30 s   | the store may give the key to another member     | [`term`]                    |
 //!
+//! With a `ttl` below 15 s there is no time for a fast shutdown, so the agent's stop is immediate from the start.
+//!
 //! An armed watchdog device resets the host after [`watchdog_timeout`]. The agent and init then finish before that moment instead.
 //!
 //! This file is arithmetic only, so that the decision core, the agent, init and the simulator can all use it.
@@ -69,8 +71,8 @@ pub fn earliest_renewal(ttl: Duration, loop_wait: Duration) -> Duration {
     renewal_interval(ttl, loop_wait) / 2
 }
 
-/// How long a lease is valid, counted from when it was requested. `kept` means that the store keeps the key for the whole `ttl`, whatever
-/// happens to this member and to the server it talks to.
+/// How long a lease is valid, counted from when it was requested. `guarantees_full_ttl` means that the store keeps the key for the whole
+/// `ttl`, whatever happens to this member and to the server it talks to.
 ///
 /// A store that may end a lease earlier is relied on for as long as Patroni relies on any store: one interval and `retry_timeout` after the
 /// last renewal (spec/ha.md §5.13). Then the stop begins.
@@ -80,9 +82,9 @@ pub fn term(
     loop_wait: Duration,
     retry_timeout: Duration,
     stop_margin: Duration,
-    kept: bool,
+    guarantees_full_ttl: bool,
 ) -> Duration {
-    if kept {
+    if guarantees_full_ttl {
         return ttl;
     }
     let relied_on = renewal_interval(ttl, loop_wait) + retry_timeout;
@@ -111,7 +113,7 @@ pub struct Margins {
 pub fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
     let lead = timeout.map_or(Duration::ZERO, |timeout| ttl.saturating_sub(timeout));
     let stop = stop_margin(ttl - lead);
-    // A fast shutdown has the first half of the margin to itself. Init ends it in the second half, even if the agent is healthy.
+    // The agent has the first half of the margin to itself. In the second half init stops a server that still runs, even if the agent is healthy.
     let reserve = (stop / 2).saturating_sub(QUIT_LEAD);
     Margins {
         stop: lead + stop,

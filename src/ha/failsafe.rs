@@ -424,7 +424,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// The members of the topology that must be asked in addition to those in `known` (spec/ha.md §6.1 row 12).
-pub(super) fn more_voters(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -> Vec<Asked> {
+pub(super) fn more_to_ask(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -> Vec<Asked> {
     in_force(turn, cluster)
         .into_iter()
         .flatten()

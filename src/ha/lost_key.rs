@@ -8,7 +8,11 @@
 //! | is being started, restarted or promoted      | stops                      | stops                             |
 //! | cannot be queried, or is in a clean shutdown | stops                      | stops, if another member may lead |
 //!
-//! A paused cluster leaves the server running. A renewal that fails is not a lost key: `deadline` stops that server when its lease ends.
+//! The key is also lost when the store answers a renewal by saying that the key is not this member's. The server then stops without trying
+//! to take it again. A renewal that gets no answer, or is denied for a reason such as bad credentials, says nothing about the key: `deadline`
+//! stops that server when its lease ends.
+//!
+//! A paused cluster leaves the server running.
 
 use crate::cluster::{Cluster, Initialize, Member};
 use crate::types::Timeline;

@@ -98,7 +98,7 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
     }
-    let whom = voters(turn, cluster, switchover::in_force(turn, cluster));
+    let whom = members_to_ask(turn, cluster, switchover::in_force(turn, cluster));
     let Some(answers) = turn.answers(&whom) else {
         return Some((Step::AskPeers { whom }, Why::AskingPeers));
     };
@@ -108,7 +108,8 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::CutOff { from: revision }, Why::LeavingLast { leader }))
 }
 
-/// Keeps this member out of the race for reasons that not even a request naming it overrides.
+/// Keeps this member out of the race for reasons that apply even if a request names it. The one exception is a known divergence, which a
+/// failover to this member overrides. A paused cluster uses [`as_named`] instead.
 fn barred(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     if let Some(until) = turn.memory.retry.race {
@@ -197,7 +198,7 @@ pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     if !receives || is_foreign || has_tried || obs.tags.never_leads() {
         return PASS;
     }
-    let whom = voters(turn, cluster, None);
+    let whom = members_to_ask(turn, cluster, None);
     let Some(answers) = turn.answers(&whom) else {
         return Some((Step::AskPeers { whom }, Why::AskingPeers));
     };
@@ -267,7 +268,7 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 /// Lets the named candidate take the key. It asks the others first only if a leader may be continuing in failsafe mode without its promise.
 pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if failsafe::must_ask(turn, cluster) {
-        let whom = voters(turn, cluster, switchover::in_force(turn, cluster));
+        let whom = members_to_ask(turn, cluster, switchover::in_force(turn, cluster));
         let Some(answers) = turn.answers(&whom) else {
             return (Step::AskPeers { whom }, Why::AskingPeers);
         };
@@ -300,7 +301,7 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 /// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
 fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let request = switchover::in_force(turn, cluster);
-    let whom = voters(turn, cluster, request);
+    let whom = members_to_ask(turn, cluster, request);
     let Some(answers) = turn.answers(&whom) else {
         return (Step::AskPeers { whom }, Why::AskingPeers);
     };
@@ -399,12 +400,12 @@ fn returning(turn: &Turn<'_>, cluster: &Cluster, until: Moment) -> Option<Why> {
 
 /// The members to ask in an election: those in the store, and those that were there under the last leader. Most members that never lead
 /// are left out.
-pub(super) fn voters(
+pub(super) fn members_to_ask(
     turn: &Turn<'_>,
     cluster: &Cluster,
     request: Option<&FailoverRequest>,
 ) -> Vec<Asked> {
-    let mut voters: Vec<Asked> = Vec::new();
+    let mut whom: Vec<Asked> = Vec::new();
     let electorate = election::electorate(turn, cluster);
     let is_dead = |member: &Member| turn.dead.as_ref() == Some(&member.name);
     let absent = turn
@@ -427,7 +428,7 @@ pub(super) fn voters(
         let votes = electorate.is_some_and(|electorate| electorate.includes(&member.name));
         if !member.tags.never_leads() || led || candidate || votes {
             let asked = turn.asked(member, alive);
-            voters.extend(asked.map(|asked| Asked {
+            whom.extend(asked.map(|asked| Asked {
                 // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
                 time_limit: if led {
                     asked.time_limit.min(LAST_LEADER_TIME_LIMIT)
@@ -438,15 +439,15 @@ pub(super) fn voters(
             }));
         }
     }
-    let more = failsafe::more_voters(turn, cluster, &voters);
-    voters.extend(more);
+    let more = failsafe::more_to_ask(turn, cluster, &whom);
+    whom.extend(more);
     if let Some(dead) = &turn.dead {
-        voters.retain(|asked| asked.name != *dead);
-        for asked in &mut voters {
+        whom.retain(|asked| asked.name != *dead);
+        for asked in &mut whom {
             asked.time_limit = asked.time_limit.min(death::ANSWER);
         }
     }
-    voters
+    whom
 }
 
 /// Holds this member back for a requested switchover or failover while the key is free (spec/ha.md §6.5).
@@ -506,7 +507,7 @@ pub(super) fn primary_alive(answers: &[(MemberName, PeerAnswer)]) -> Option<Why>
 }
 
 /// Returns the first objection to this member in the answers. A mere preference comes last (spec/ha.md §6.3). A member that cannot serve normally
-/// counts only against others that cannot serve either.
+/// counts only if this member cannot serve either, or is on an older timeline.
 fn objection(
     turn: &Turn<'_>,
     cluster: &Cluster,

@@ -133,7 +133,7 @@ fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if mine < cluster.timeline() {
         return rejoin::start_alone(turn);
     }
-    let whom = race::voters(turn, cluster, None);
+    let whom = race::members_to_ask(turn, cluster, None);
     let Some(answers) = turn.answers(&whom) else {
         return (Step::AskPeers { whom }, Why::AskingPeers);
     };

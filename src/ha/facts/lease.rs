@@ -13,13 +13,13 @@ use super::super::turn::Turn;
 
 /// [`term`] under these settings.
 #[must_use]
-pub fn lease_term(settings: &Settings, kept: bool) -> Duration {
+pub fn lease_term(settings: &Settings, guarantees_full_ttl: bool) -> Duration {
     term(
         settings.ttl,
         settings.loop_wait,
         settings.retry_timeout,
         settings.stop_margin,
-        kept,
+        guarantees_full_ttl,
     )
 }
 

@@ -41,7 +41,9 @@ use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::SignalOnly;
 
 pub use container::Container;
-pub use guard::{Guard, GuardError, Lifelines, is_guarded, watchdog_left_armed};
+pub use guard::{
+    Guard, GuardError, Lifelines, enforces_earlier_deadline, is_guarded, watchdog_left_armed,
+};
 pub use process::ProcessId;
 pub(crate) use process::postmaster_of;
 
@@ -697,6 +699,10 @@ impl Init {
         match &self.watchdog {
             Some(device) => command.env(guard::WATCHDOG_VARIABLE, device),
             None => command.env_remove(guard::WATCHDOG_VARIABLE),
+        };
+        match self.deadline {
+            Some(_) => command.env(guard::DEADLINE_VARIABLE, "1"),
+            None => command.env_remove(guard::DEADLINE_VARIABLE),
         };
         let child = command
             .args(&self.options.args)

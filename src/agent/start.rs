@@ -137,7 +137,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let leftover = Leftover::of(&guard, &dynamic, &effective.settings);
+    let leftover = Leftover::of(&dynamic, &effective.settings);
     let identity = peers::Identity {
         name: &config.name,
         scope: &config.scope,

@@ -25,6 +25,16 @@ pub(super) const VARIABLE: &str = "HOWDAH_GUARD_PID";
 /// The internal variable that tells an agent which watchdog device its dead predecessor had armed.
 pub(super) const WATCHDOG_VARIABLE: &str = "HOWDAH_GUARD_WATCHDOG";
 
+/// The internal variable that tells an agent that init still enforces the deadline of its dead predecessor.
+pub(super) const DEADLINE_VARIABLE: &str = "HOWDAH_GUARD_DEADLINE";
+
+/// Whether init will stop a primary that this agent's predecessor left running. A new init will not: it knows no deadline for a server that
+/// has outlived the previous init.
+#[must_use]
+pub fn enforces_earlier_deadline() -> bool {
+    is_guarded() && std::env::var_os(DEADLINE_VARIABLE).is_some()
+}
+
 /// The watchdog device that was armed when this agent's predecessor died. It keeps counting until it is taken over or disarmed.
 #[must_use]
 pub fn watchdog_left_armed() -> Option<PathBuf> {

@@ -96,6 +96,24 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     }
 }
 
+/// On a host, PostgreSQL outlives init, and the service manager starts a new one.
+#[test]
+fn a_new_init_does_not_leave_an_inherited_primary_running_without_the_store() {
+    let etcd = Etcd::start();
+    let (mut cluster, wires) = Cluster::start_over(&etcd, 1, &[("PATRONI_GUARD", "on")]);
+    let node = &mut cluster.nodes[0];
+    let agent = node.guarded_agent();
+    kill_process(agent, Signal::STOP).unwrap();
+    node.signal(Signal::KILL);
+    node.ended(PATIENCE);
+    // The agent may have been killed with its parent.
+    let _gone = kill_process(agent, Signal::KILL).is_err();
+    wires[0].cut();
+    node.query("CREATE TABLE still_a_primary ()");
+    node.start();
+    await_reads(node);
+}
+
 #[test]
 fn the_last_member_of_the_embedded_store_is_read() {
     let mut cluster = Cluster::start(3);

@@ -1,13 +1,13 @@
 //! Handles a server that an earlier agent has left running, when this agent cannot ask the store whether it still leads. A primary is stopped in
 //! time, and the node can then serve reads without waiting for the store.
 //!
-//! Under init, the earlier agent's deadline stands: init stops PostgreSQL in time, and no sooner. Without init, only this agent can stop it.
+//! If the same init guarded the earlier agent, that agent's deadline stands: init stops PostgreSQL in time, and no sooner. Without init, or
+//! under a new one, only this agent can stop it.
 
 use std::time::Duration;
 
 use crate::clock;
 use crate::config::dynamic::Dynamic;
-use crate::init::Guard;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::stop::{self, Mode};
@@ -31,11 +31,7 @@ pub(in crate::agent) struct Leftover<'a> {
 impl<'a> Leftover<'a> {
     /// Returns `None` if a running server is to be left alone: the cluster is paused, or the server has never been in a cluster and has no lease to
     /// lose.
-    pub(in crate::agent) fn of(
-        guard: &Guard,
-        dynamic: &Dynamic,
-        settings: &'a Settings,
-    ) -> Option<Self> {
+    pub(in crate::agent) fn of(dynamic: &Dynamic, settings: &'a Settings) -> Option<Self> {
         let was_in_a_cluster = settings
             .data_dir
             .join(crate::agent::settings::DYNAMIC_CACHE)
@@ -43,7 +39,7 @@ impl<'a> Leftover<'a> {
         (was_in_a_cluster && !dynamic.pause).then(|| Leftover {
             settings,
             limit: crate::lease::stop_margin(dynamic.ttl) / 2,
-            guarded: guard.is_active(),
+            guarded: crate::init::enforces_earlier_deadline(),
             over_at: clock::now() + dynamic.ttl,
             was_primary: false,
         })

@@ -13,7 +13,7 @@
 //! | 28.5 s | without init, the agent sends SIGQUIT itself     | [`TIME_FOR_IMMEDIATE_STOP`] |
 //! | 30 s   | the store may give the key to another member     | [`term`]                    |
 //!
-//! With a `ttl` below 15 s there is no time for a fast shutdown, so the agent's stop is immediate from the start.
+//! Without a watchdog device, a `ttl` of 15 s or less leaves no time for a fast shutdown, so the agent's stop is immediate from the start.
 //!
 //! An armed watchdog device resets the host after [`watchdog_timeout`]. The agent and init then finish before that moment instead.
 //!

@@ -7,8 +7,8 @@
 //! |---|---|---|
 //! | `list`, `/cluster`, the upgrade's check | [`behind_optime`] | as in its member document |
 //! | the router, for a member it cannot hear | [`behind_optime`] | replayed, as in its member document |
-//! | elections (`maximum_lag_on_failover`) | [`behind_optime`] | its own, up to where its history left the cluster's |
-//! | a leader that chooses a successor (`able_to_lead`) | its own or `optime`, whichever is further; at the hand-over, its shutdown position, with no lag allowed | as the member answers |
+//! | elections (`maximum_lag_on_failover`) | [`behind_optime`] | the standby's own, up to where its history left the cluster's |
+//! | a leader that chooses a successor (`able_to_lead`) | the leader's own or `optime`, whichever is further; at the hand-over, its shutdown position, with no lag allowed | as the member answers |
 //! | `explain` | [`behind_leader_document`] | as in its member document |
 //! | health checks, reports to routers | [`leader_position`] | replayed, as its own PostgreSQL reports it; received for `/readiness?mode=write` |
 //!

@@ -22,7 +22,8 @@ macro_rules! stores {
             $($kind),*
         }
 
-        /// Every store. If several are configured, the first one wins (spec/configuration.md §3.7).
+        /// Every store. If several are configured with a file, the first one wins (spec/configuration.md §3.7). With variables alone, that is an
+        /// error.
         pub const STORES: &[StoreRow] = &[$(StoreRow {
             kind: StoreKind::$kind,
             section: $section,

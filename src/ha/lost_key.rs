@@ -9,8 +9,8 @@
 //! | cannot be queried, or is in a clean shutdown | stops                      | stops, if another member may lead |
 //!
 //! The key is also lost when the store answers a renewal by saying that the key is not this member's. The server then stops without trying
-//! to take it again. A renewal that gets no answer, or is denied for a reason such as bad credentials, says nothing about the key: `deadline`
-//! stops that server when its lease ends.
+//! to take it again, unless a failsafe agreement still lasts (`failsafe::take_back`). A renewal that gets no answer, or is denied for a reason
+//! such as bad credentials, says nothing about the key: `deadline` stops that server when its lease ends.
 //!
 //! A paused cluster leaves the server running.
 

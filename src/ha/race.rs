@@ -506,8 +506,8 @@ pub(super) fn primary_alive(answers: &[(MemberName, PeerAnswer)]) -> Option<Why>
     Some(Why::PrimaryAlive { peer: peer.clone() })
 }
 
-/// Returns the first objection to this member in the answers. A mere preference comes last (spec/ha.md §6.3). A member that cannot serve normally
-/// counts only if this member cannot serve either, or is on an older timeline.
+/// Returns the first objection to this member in the answers. A mere preference comes last (spec/ha.md §6.3). A peer that is unable to serve
+/// counts only if this member is unable too, or is on an older timeline than that peer.
 fn objection(
     turn: &Turn<'_>,
     cluster: &Cluster,

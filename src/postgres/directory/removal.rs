@@ -40,7 +40,8 @@ pub enum Removal {
 }
 
 /// Deletes `path`, which may be missing. The reason decides how far that reaches: only the first three follow the links to the WAL
-/// directory and the tablespaces, because the links in any other copy may lead to files that are in use.
+/// directory and the tablespaces, because the links in any other copy may lead to files that are in use. A `.diverged` copy is safe,
+/// because setting it aside also renamed what its links lead to.
 ///
 /// # Errors
 /// Something could not be removed.

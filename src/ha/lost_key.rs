@@ -71,9 +71,12 @@ pub(super) fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     if !lease::may_write(turn) {
         return PASS;
     }
+    if cluster.is_led_by(&turn.obs.me) {
+        return stop_if_unconfirmed(turn, cluster);
+    }
     if let Some(holder) = &cluster.leader {
         let leader = holder.name.clone();
-        return (leader != turn.obs.me).then(|| stop_at_once(Why::SomebodyElseLeads { leader }));
+        return Some(stop_at_once(Why::SomebodyElseLeads { leader }));
     }
     let is_rival = |member: &Member| member.name != turn.obs.me && !member.tags.never_leads();
     let has_rivals =

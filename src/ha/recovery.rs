@@ -24,9 +24,7 @@ pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         (None, _) if down || control.is_none() => Some(if turn.leads && down {
             (Step::Release { publish: None }, Why::NoDataWithLock)
         } else {
-            lost_key::stop_if_unconfirmed(turn, cluster)
-                .or_else(|| lost_key::stop_if_unfit(turn, cluster))
-                .unwrap_or((Step::Rest, Why::DirectoryBroken))
+            lost_key::stop_if_unfit(turn, cluster).unwrap_or((Step::Rest, Why::DirectoryBroken))
         }),
         (Some(mine), Initialize::Done(theirs)) if mine != theirs => {
             let choice = upgrade::succession(turn, cluster, mine, theirs);

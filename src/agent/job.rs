@@ -26,7 +26,7 @@ use crate::types::{Lsn, Moment};
 /// What a running job reports.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Progress {
-    /// The stop's safe point: the position at which the shutdown checkpoint has been written.
+    /// The position at which a stop has written the shutdown checkpoint.
     pub(super) shut_down_at: Option<Lsn>,
     /// A progress line for users ("base backup: 42 %").
     pub(super) text: Option<String>,
@@ -190,7 +190,7 @@ impl JobSlot {
             // The result channel is closed, so `collect` reports the job as failed.
             tracing::error!("cannot start a thread for {}: {error}", job.name());
         }
-        // Progress wakes the loop too: the safe point of a stop is an event.
+        // Progress wakes the loop too: the shutdown checkpoint of a stop is an event.
         let mut watched = progress.clone();
         let wake = Arc::clone(&self.wake);
         tokio::spawn(async move {

@@ -32,7 +32,7 @@ enum Wake {
     Store,
     /// The postmaster is gone.
     PostmasterExit,
-    /// The job ended or reached its safe point.
+    /// The job ended, or a stop has written its shutdown checkpoint.
     Job,
     /// A command from the API.
     Command(crate::node::Command),

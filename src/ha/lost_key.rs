@@ -1,12 +1,13 @@
 //! Stops a server that may take writes when this member finds that it does not hold the leader key (S1).
 //!
-//! Every stop for that reason is decided in this file. What happens depends on the key and on the state of the server:
+//! This file decides those stops, except that `members_lease::give_way` kills a frozen server. What happens depends on the key and on the
+//! state of the server:
 //!
-//! | the server                                   | another member has the key | the key is free                   |
-//! |----------------------------------------------|----------------------------|-----------------------------------|
-//! | is a running primary                         | stops                      | tries to take it, or stops        |
-//! | is being started, restarted or promoted      | stops                      | stops                             |
-//! | cannot be queried, or is in a clean shutdown | stops                      | stops, if another member may lead |
+//! | the server                                                             | another member has the key | the key is free                   |
+//! |------------------------------------------------------------------------|----------------------------|-----------------------------------|
+//! | is a running primary                                                   | stops                      | tries to take it, or stops        |
+//! | is being started as a primary by a job, or has been told to promote    | stops                      | stops                             |
+//! | cannot be queried, is starting by itself, or is in a clean shutdown    | stops                      | stops, if another member may lead |
 //!
 //! The key is also lost when the store answers a renewal by saying that the key is not this member's. The server then stops without trying
 //! to take it again, unless a failsafe agreement still lasts (`failsafe::take_back`). A renewal that gets no answer, or is denied for a reason

@@ -11,7 +11,8 @@ use super::observation::{JobView, Position, Process};
 use super::turn::{Choice, PASS, Turn};
 use super::{switchover, sync};
 
-/// Decides during a shutdown while a job runs. Most jobs are cancelled. A stop continues, and the key is given away at its safe point.
+/// Decides during a shutdown while a job runs. Most jobs are cancelled. A stop continues, and the key is given away once the shutdown
+/// checkpoint is written.
 pub(super) fn while_running(
     turn: &mut Turn<'_>,
     cluster: &Cluster,

@@ -263,7 +263,7 @@ pub(super) fn done(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     Some((Step::Write(write), Why::RequestDone))
 }
 
-/// Decides while the leader stops for a switchover. The key is given away at the safe point.
+/// Decides while the leader stops for a switchover. The key is given away once the shutdown checkpoint is written.
 pub(super) fn while_stopping(
     turn: &mut Turn<'_>,
     cluster: &Cluster,

@@ -563,7 +563,7 @@ pub enum Why {
     SwitchingOver {
         candidate: Option<MemberName>,
     },
-    /// PostgreSQL is stopping and has not reached the safe point yet.
+    /// PostgreSQL is stopping and has not written its shutdown checkpoint yet.
     StoppingForSwitchover,
     /// PostgreSQL has shut down, and the leader asks which candidate is up to date.
     VerifyingCandidates {

@@ -166,7 +166,7 @@ pub enum StopMode {
 /// Why a stop happens (spec/ha.md §7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopPurpose {
-    /// A switchover or failover was requested. The key goes to another member at the safe point.
+    /// A switchover or failover was requested. The key goes to another member once the shutdown checkpoint is written.
     Switchover,
     /// The lease is lost or about to end, or another member leads.
     LostLease,
@@ -218,7 +218,7 @@ pub enum JobView {
     Running {
         job: Job,
         since: Moment,
-        /// The position at which a stop has written its shutdown checkpoint. This is the safe point: no more commits can be acknowledged, although
+        /// The position at which a stop has written its shutdown checkpoint. From then on no more commits can be acknowledged, although
         /// the postmaster may still be running for archiving or slow walsenders.
         shut_down_at: Option<Lsn>,
         /// The job has been asked to cancel.

@@ -15,7 +15,7 @@ pub enum Removal {
     /// A bootstrap or clone of ours did not finish, or a clone is about to fill a directory that counts as empty. Such a directory can
     /// hold hidden files, which pg_basebackup would refuse.
     OwnUnfinished,
-    /// An operator asked for a reinitialisation, or for a major upgrade, after which each replica needs a new copy.
+    /// An operator asked for a reinitialisation, or for a major upgrade in which a replica's new copy cannot be made beside its old data.
     Reinitialise,
     /// The configuration allows it, as with `remove_data_directory_on_rewind_failure` or `remove_data_directory_on_diverged_timelines`.
     /// This also covers a `.diverged` copy whose space a clone needs. Without such a setting, a directory that cannot be rewound is
@@ -40,8 +40,8 @@ pub enum Removal {
 }
 
 /// Deletes `path`, which may be missing. The reason decides how far that reaches: only the first three follow the links to the WAL
-/// directory and the tablespaces, because the links in any other copy may lead to files that are in use. A `.diverged` copy is safe,
-/// because setting it aside also renamed what its links lead to.
+/// directory and the tablespaces, because the links in any other copy may lead to files that are in use. `Configured` may follow the
+/// links of a `.diverged` copy, because they lead to renamed directories.
 ///
 /// # Errors
 /// Something could not be removed.

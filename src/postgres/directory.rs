@@ -558,6 +558,9 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
 fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), String> {
     if !given_up {
+        if data_dir.is_symlink() {
+            return Err("it is a link, and the new copy would land outside its volume".to_owned());
+        }
         let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
         let places = parts.into_iter().map(|part| part.place);
         let mut names = places
@@ -886,6 +889,16 @@ mod tests {
         let data = cluster(root.path());
         let kept = set_aside_diverged(&data, u64::MAX, true);
         assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
+    }
+
+    #[test]
+    fn a_link_is_not_set_aside_unless_a_setting_gives_the_data_up() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = root.path().join("data");
+        symlink(cluster(volume.path()), &data).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, false);
+        assert!(matches!(kept, SetAside::NotKept { reason } if reason.contains("a link")));
+        assert!(data.is_symlink());
     }
 
     #[test]

@@ -264,8 +264,8 @@ pub trait Dcs: Send + Sync {
     /// counts as a change in stores where it changes the revision.
     async fn take_over(&self, from: &Leader) -> Write<Lease>;
 
-    /// Makes this member the leader right after bootstrap, overwriting any stale key. The Kubernetes backend takes only a free key, as Patroni does
-    /// on ZooKeeper, Consul and Kubernetes. A new backend may do either.
+    /// Makes this member the leader right after bootstrap, overwriting any stale key. The Kubernetes backend takes only a free key.
+    /// A new backend may do either.
     async fn take(&self) -> Write<Lease>;
 
     /// Proves ownership and extends it for another `ttl`. A refusal for a failed precondition means that the key is lost. A rejected

@@ -49,6 +49,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) 
 
 fn lost(turn: &mut Turn<'_>, outcome: Outcome) -> (Step, Why) {
     match outcome {
+        // With `Done`, this member got the key but no longer has it, or it would not be in the race.
         Outcome::Done | Outcome::Refused => (Step::Rest, Why::LostRace),
         Outcome::Unknown => {
             turn.wake_in(100);

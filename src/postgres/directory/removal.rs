@@ -9,7 +9,8 @@ use std::path::Path;
 use super::outside;
 use crate::postgres::files::write::FileError;
 
-/// Why data may be deleted. Only the first three delete the member's data directory under its own name, and they appear in the log.
+/// Why data may be deleted. Only `OwnUnfinished`, `Reinitialise` and `Configured` delete the member's data directory under its own name, and
+/// they appear in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
     /// A bootstrap or clone of ours did not finish, or a clone is about to fill a directory that counts as empty. Such a directory can
@@ -39,9 +40,9 @@ pub enum Removal {
     SlotsOfRewindSource,
 }
 
-/// Deletes `path`, which may be missing. The reason decides how far that reaches: only the first three follow the links to the WAL
-/// directory and the tablespaces, because the links in any other copy may lead to files that are in use. `Configured` may follow the
-/// links of a `.diverged` copy, because they lead to renamed directories.
+/// Deletes `path`, which may be missing. Only `OwnUnfinished`, `Reinitialise` and `Configured` follow the links to the WAL directory and the
+/// tablespaces, because the links in any other copy may lead to files that are in use. `Configured` may follow the links of a `.diverged` copy,
+/// because they lead to renamed directories.
 ///
 /// # Errors
 /// Something could not be removed.

@@ -15,6 +15,11 @@ const PERIOD: Duration = Duration::from_millis(5);
 const CONSIDERATE: Duration = Duration::from_millis(50);
 /// How long a session must have been idle to be ended during [`CONSIDERATE`].
 const REST: Duration = Duration::from_millis(5);
+/// How long a session is spared after a health check, or after it was opened. Its client is about to use it, and would not check it again. On a
+/// busy machine that can take much longer than [`REST`].
+pub const AFTER_CHECK: Duration = Duration::from_millis(250);
+/// Matches the statements with which drivers and pools check a connection, and the empty statement of a new session.
+const HEALTH_CHECK: &str = "^ *(select 1|-- ping|/[*] *ping *[*]/.*)? *;? *$";
 /// Replaces [`CONSIDERATE`] and [`REST`] in a cluster with poolers. A paused pooler closes its own connections. One that it keeps open belongs to a
 /// client whose transaction is about to arrive, although the server shows it as idle.
 const POOLER_GRACE: Duration = Duration::from_millis(500);
@@ -46,9 +51,11 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
                 false => Whom::Unbound,
             };
             let is_over = clock::now().since(began) >= limit;
-            if is_over || look(&session, whom).await? == 0 {
+            // A client that does nothing but check its connection must not hold the stop up.
+            let spares_checked = clock::now().since(began) < (AFTER_CHECK * 2).min(limit / 2);
+            if is_over || look(&session, whom, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
-                let left = look(&session, Whom::Everybody).await?;
+                let left = look(&session, Whom::Everybody, spares_checked).await?;
                 if is_over || left == 0 {
                     return Ok(left);
                 }
@@ -73,8 +80,8 @@ enum Whom {
 }
 
 /// Ends idle sessions. Returns how many sessions are in a transaction, run a statement, or have not been idle for long enough.
-async fn look(session: &Session, whom: Whom) -> Result<usize, SqlError> {
-    let rows = session.simple(&statement(whom)).await?;
+async fn look(session: &Session, whom: Whom, spares_checked: bool) -> Result<usize, SqlError> {
+    let rows = session.simple(&statement(whom, spares_checked)).await?;
     let is_busy = |row: &&Vec<Option<String>>| row.first() == Some(&Some("busy".to_owned()));
     Ok(rows.iter().filter(is_busy).count())
 }
@@ -85,7 +92,7 @@ async fn look(session: &Session, whom: Whom) -> Result<usize, SqlError> {
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
 /// while the sessions before it are being ended.
-fn statement(whom: Whom) -> String {
+fn statement(whom: Whom, spares_checked: bool) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
     let recent = |rest: Duration| {
         format!(
@@ -98,10 +105,14 @@ fn statement(whom: Whom) -> String {
         Whom::Unbound => ("false".to_owned(), bound),
         Whom::Everybody => ("false".to_owned(), "false"),
     };
+    let is_checked = match spares_checked {
+        true => format!("(query ~* '{HEALTH_CHECK}' AND {})", recent(AFTER_CHECK)),
+        false => "false".to_owned(),
+    };
     format!(
         "SELECT CASE WHEN state <> 'idle' THEN 'busy' WHEN {is_bound} THEN 'bound' \
          WHEN pg_catalog.pg_stat_clear_snapshot() IS NULL THEN 'busy' \
-         WHEN (SELECT state <> 'idle' OR {is_busy} FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
+         WHEN (SELECT state <> 'idle' OR {is_busy} OR {is_checked} FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
          ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END \
          FROM pg_catalog.pg_stat_activity a \
          WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid() \

@@ -500,6 +500,26 @@ async fn sessions_are_ended_between_transactions() {
     endless.execute("COMMIT").await.unwrap();
 }
 
+/// A pool uses a connection right after it has checked it, and would pass an error on to the application.
+#[tokio::test]
+async fn a_session_that_was_just_checked_is_given_time_to_begin() {
+    drop_root();
+    let cluster = Cluster::create();
+    cluster.start().await;
+    let target = Target::local(&cluster.settings).named("client");
+    for check in ["", ";", "SELECT 1", "-- ping", "/* ping */ SELECT 1"] {
+        let session = target.connect().await.unwrap();
+        session.execute("SELECT 2").await.unwrap();
+        let checked = clock::now();
+        session.execute(check).await.unwrap();
+        let left = drain::drain(&cluster.settings, Duration::from_secs(20)).await;
+        assert_eq!(left.unwrap(), 0);
+        let spared = clock::now().since(checked);
+        assert!(spared >= drain::AFTER_CHECK, "{check:?}: {spared:?}");
+        eventually("it is ended", async || session.is_closed()).await;
+    }
+}
+
 /// A server with a consumer of the slot `cdc`, which stands still, and with a row that it has not been sent.
 async fn with_a_consumer_that_stands_still() -> (Cluster, Postmaster, Process, tokio::process::Child)
 {

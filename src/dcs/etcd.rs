@@ -406,7 +406,7 @@ impl Etcd {
                 (_, Some((name, index))) => Next::Written { name, index },
                 (_, None) => Next::Untold,
             },
-            // So much has happened since that etcd has dropped the event from its history.
+            // etcd keeps a limited history, and later writes have pushed the event out of it.
             Some(Reply::Cleared) => Next::RanOut,
             Some(Reply::Absent | Reply::Conflict) | None => Next::Untold,
         })

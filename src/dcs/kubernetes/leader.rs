@@ -42,7 +42,7 @@ impl Kubernetes {
     }
 
     /// Returns the leader object if it satisfies `wanted`. The cache may be behind or ahead of what the caller has seen or written by another path.
-    /// So if the cached object does not match, a fresh read decides.
+    /// If the cached object does not match, a fresh read decides.
     async fn leader_object_if(
         &self,
         deadline: Moment,

@@ -5,7 +5,7 @@
 //! standby had received from it, or from a restored copy that archived to the same place. A server that is past the start of such a timeline does not
 //! start ("requested timeline … is not a child of this server's history"). Any other server stops following its leader.
 //!
-//! So a standby's `restore_command` fetches no history file newer than the one named in [`LIMIT`], which is updated as the cluster's timeline
+//! A standby's `restore_command` therefore fetches no history file newer than the one named in [`LIMIT`], which is updated as the cluster's timeline
 //! advances. That needs neither a restart nor a reload, in any PostgreSQL release.
 
 use crate::types::Timeline;

@@ -1,17 +1,17 @@
-//! Addresses are handed out again: another cluster's primary answers where a member was that is gone. Both clusters have the same passwords.
+//! Reused addresses: another cluster's primary answers at the address of a lost member. Both clusters have the same passwords.
 
 use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, TTL};
 use crate::etcd::Wire;
 use crate::port::free_port;
 
-/// Another cluster with one member.
+/// Starts a single-member cluster with a different scope.
 fn foreign() -> Cluster {
     let foreign = Cluster::start_with(1, &[("PATRONI_SCOPE", "other")]);
     foreign.nodes[0].query("CREATE TABLE theirs ()");
     foreign
 }
 
-/// Leads everybody who looks for the one to the other.
+/// Forwards connections for the API and PostgreSQL ports of `from` to `to`.
 fn hand_over(from: &Node, to: &Node) {
     Wire::at(from.rest, to.rest);
     Wire::at(from.port, to.port);
@@ -27,7 +27,7 @@ fn a_member_that_comes_back_under_another_name_keeps_its_data() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     node.query("CREATE TABLE orders AS SELECT generate_series(1, 1000) id");
-    // On a later timeline than the other one its history looks diverged from that one's.
+    // The restart moves the member to a later timeline than the foreign primary's, so their histories look diverged.
     node.stop();
     node.start();
     cluster.await_healthy();
@@ -60,7 +60,7 @@ fn a_primary_of_another_cluster_does_not_keep_the_members_from_electing_one() {
     let node = &cluster.nodes[new];
     let tables = "SELECT count(*) FROM pg_class WHERE relname IN ('orders', 'theirs')";
     assert_eq!(node.query(tables), "1");
-    // The lost one comes back to another address, and follows.
+    // The lost member returns at a new address and follows the new leader.
     let lost = &mut cluster.nodes[old];
     (lost.port, lost.rest) = (free_port(), free_port());
     lost.start();

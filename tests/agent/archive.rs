@@ -1,4 +1,4 @@
-//! A WAL archive with history files of timelines that are not the cluster's, or not any more.
+//! A WAL archive that holds history files of foreign or abandoned timelines.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::etcd::Etcd;
 use crate::failures::part;
 
-/// Members that archive into this folder and restore from there.
+/// The settings of a cluster that archives WAL to `archive` and restores it from there.
 fn settings(archive: &Path) -> String {
     let archive = archive.display();
     format!(
@@ -20,7 +20,7 @@ fn settings(archive: &Path) -> String {
     )
 }
 
-/// A leader is lost with commits that its standby lacks; the standby leads, archives its history, and is lost for good.
+/// The leader fails with commits that its standby lacks. The standby is promoted, archives its timeline history, and is then lost for good.
 #[test]
 fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     let archive = tempfile::tempdir().unwrap();
@@ -44,7 +44,7 @@ fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     cluster.await_healthy();
 }
 
-/// Somebody has tried the backup, and the restored server archived into the place of the cluster.
+/// Someone restored a backup as a test, and that server archived its timeline history into the cluster's archive.
 #[test]
 fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
     let archive = tempfile::tempdir().unwrap();
@@ -70,10 +70,10 @@ fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
     cluster.nodes[standby].start();
     cluster.await_healthy();
 
-    // The next timeline has a number that the archive does not know, and who lacks WAL from before it follows all the same.
+    // The next timeline must get a number that is not in the archive yet. A standby that lacks WAL from before the failover must still follow it.
     cluster.nodes[last].signal_all(Signal::STOP);
     let node = &cluster.nodes[leader];
-    // Its connection must end, because the kernel may buffer all of the following WAL for it.
+    // End the stopped standby's connection, because the kernel may buffer all of the following WAL for it.
     let ended = format!(
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication WHERE application_name = '{}'",
         cluster.nodes[last].name
@@ -103,7 +103,8 @@ fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
     assert_eq!(kept, foreign);
 }
 
-/// Two members without an archive, one of which is away until the other has removed the WAL that it needs. The index of the leader.
+/// Starts two members without an archive, and keeps the replica down until the leader has removed the WAL that it needs.
+/// The returned index is the leader's.
 fn away_for_too_long(postgresql: &str) -> (Etcd, Cluster, usize) {
     let etcd = Etcd::start();
     let settings = format!(
@@ -130,7 +131,8 @@ fn away_for_too_long(postgresql: &str) -> (Etcd, Cluster, usize) {
     (etcd, cluster, leader)
 }
 
-/// Waits for the rows. A WAL receiver counts as streaming from its request on, also where the answer will be that the WAL is gone.
+/// Waits until the replica has the rows.
+/// Its state is not enough: a WAL receiver counts as streaming once it sends its request, even if the WAL is gone.
 fn await_copy(node: &Node) {
     wait_until("the copy has the rows", PATIENCE, || {
         node.sql("SELECT count(*) FROM t").as_deref() == Ok("8")
@@ -158,7 +160,7 @@ fn a_replica_whose_wal_is_gone_and_that_may_not_be_replaced_names_the_wal_and_th
     cluster.await_healthy();
 }
 
-/// The timelines in the archive are another cluster's.
+/// The archive has a history file from another cluster, which the standby cluster must ignore.
 #[test]
 fn a_standby_cluster_goes_where_its_remote_server_goes() {
     let archive = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Backups by one variable: archiving, the first one and the next, and what goes wrong with them. pgBackRest is the real one.
+//! Backups enabled by a single variable: WAL archiving, the first and later backups, and their failures. The tests run the real pgBackRest.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::etcd::Etcd;
 use crate::small::Small;
 
-/// A backup waits for checkpoints and for its WAL in the archive, on a machine that has other things to do.
+/// The timeout for a backup, which waits for checkpoints and for its WAL to be archived, possibly on a busy machine.
 const MADE: Duration = Duration::from_secs(300);
 
 /// A directory that the members may write to.
@@ -35,7 +35,7 @@ impl Node {
             .unwrap_or(Value::Null)
     }
 
-    /// How the backups there are were made, oldest first.
+    /// The types of the existing backups, oldest first.
     pub(crate) fn kinds(&self) -> Vec<String> {
         let told = self.backups();
         let backups = told["backups"].as_array().cloned().unwrap_or_default();
@@ -49,7 +49,7 @@ impl Node {
         wait_until(&what, MADE, || self.kinds() == kinds);
     }
 
-    /// What keeps it from making one.
+    /// Waits until the member reports a backup problem that contains `text`.
     #[track_caller]
     pub(crate) fn await_trouble(&self, text: &str) {
         let what = format!("{} has trouble with backups: {text}", self.name);
@@ -93,7 +93,7 @@ fn one_variable_is_enough_for_an_archive_and_a_first_backup() {
     );
     assert_eq!(told["trouble"], Value::Null);
 
-    // The user's own word reaches the archiver, too: nothing is packed.
+    // The user's own pgBackRest variable also reaches the archiver, so no segment is compressed.
     node.query("SELECT pg_switch_wal()");
     let is_wal = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -107,7 +107,7 @@ fn one_variable_is_enough_for_an_archive_and_a_first_backup() {
     let is_packed = |path: &PathBuf| path.extension().is_some_and(|it| it == "zst");
     assert!(!segments.iter().any(is_packed), "{segments:?}");
 
-    // Everybody knows of it, and could restore from it.
+    // The standby also lists the backup, and is configured to restore from the archive.
     let standby = &cluster.nodes[cluster.others(leader)[0]];
     standby.await_backups(&["full"]);
     assert!(
@@ -131,7 +131,7 @@ fn one_variable_is_enough_for_an_archive_and_a_first_backup() {
     node.await_backups(&["full", "diff"]);
 }
 
-/// pgBackRest's own variables add one. Each has its own backups, and neither pushes out those of the other.
+/// pgBackRest's own variables add a second repository. Each repository has its own backups, which do not expire those of the other.
 #[test]
 fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() {
     let dir = repository();
@@ -157,7 +157,7 @@ fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() 
     assert_eq!(status, 202, "{text}");
     node.await_backups(&["full", "full", "incr", "incr"]);
 
-    // What the first one does not have any more comes from the second.
+    // When the first repository loses its backups and archive, the restore uses the second.
     node.query("CREATE TABLE kept AS SELECT 1 AS v");
     let then = node.query("SELECT clock_timestamp()");
     node.query("DROP TABLE kept");
@@ -171,7 +171,7 @@ fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() 
     });
 }
 
-/// Somebody has started another cluster of the same name.
+/// A second cluster with the same name uses the same repository.
 #[test]
 fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same() {
     let dir = repository();
@@ -185,7 +185,7 @@ fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same(
         node.query("CREATE TABLE IF NOT EXISTS t (v int); INSERT INTO t VALUES (1)");
         node.query("SELECT pg_switch_wal()");
     }
-    // WAL that nobody takes would fill the disk.
+    // WAL that cannot be archived must not pile up, or it would fill the disk.
     wait_until("no WAL is kept for the archive", MADE, || {
         node.query(WAITING) == "0"
     });
@@ -227,7 +227,7 @@ fn a_full_repository_is_told_and_used_again_once_there_is_room() {
     drop(small);
 }
 
-/// PostgreSQL keeps its WAL for a repository that takes nothing, until it has no room itself.
+/// While the repository rejects writes, PostgreSQL keeps its WAL until its own disk is full.
 #[test]
 fn a_disk_that_was_filled_by_waiting_wal_goes_on_with_more_room() {
     let dir = repository();
@@ -277,7 +277,7 @@ fn a_disk_that_was_filled_by_waiting_wal_goes_on_with_more_room() {
     drop(small);
 }
 
-/// The schedule is every minute here; the time of the last one is in the repository, which the next leader reads.
+/// A backup is due every minute. The next leader reads the time of the last backup from the repository.
 #[test]
 fn a_leader_that_is_killed_in_the_middle_of_a_backup_leaves_it_to_the_next_one() {
     let dir = repository();
@@ -291,7 +291,7 @@ fn a_leader_that_is_killed_in_the_middle_of_a_backup_leaves_it_to_the_next_one()
     cluster.await_healthy();
     let old = cluster.await_primary();
     cluster.nodes[old].await_backups(&["full"]);
-    // Seen from outside: the program is at work.
+    // The API shows when pgBackRest is running.
     let is_running = || cluster.nodes[old].backups()["running"].is_object();
     wait_until("the next one begins by itself", MADE, is_running);
     cluster.nodes[old].kill();
@@ -304,7 +304,7 @@ fn a_leader_that_is_killed_in_the_middle_of_a_backup_leaves_it_to_the_next_one()
     node.await_log("backups: made one, incr");
 }
 
-/// The leader hands out only what was written since.
+/// The replica restores the last backup, so the leader only has to send the WAL written since.
 #[test]
 fn a_replica_begins_with_the_last_backup() {
     let dir = repository();
@@ -328,7 +328,7 @@ fn a_replica_begins_with_the_last_backup() {
     });
 }
 
-/// The schedule is every minute here.
+/// A trial restore is due every minute.
 #[test]
 fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     let dir = repository();
@@ -353,7 +353,7 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     let middle = bytes.len() / 2;
     bytes[middle..middle + 4096].fill(0);
     fs::write(&largest, bytes).unwrap();
-    // pgBackRest tries what it cannot read again, and has a low priority.
+    // This takes a while, because pgBackRest retries what it cannot read and runs at low priority.
     wait_until("the next one fails", MADE, || trial()["failed"].is_string());
     node.await_log("the restore that was tried has failed");
 }

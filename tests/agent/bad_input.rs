@@ -1,4 +1,4 @@
-//! Mistakes in what a node is given: each is named, nothing is touched, and it goes on once the mistake is gone.
+//! Invalid input to a member: it reports each mistake, changes nothing, and continues once the mistake is corrected.
 
 use std::fs;
 use std::net::TcpListener;
@@ -12,7 +12,7 @@ use rustix::process::{Signal, kill_process};
 use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
 use crate::etcd::Etcd;
 
-/// How often a text was logged.
+/// How often `text` occurs in `log`.
 fn count(log: &str, text: &str) -> usize {
     log.matches(text).count()
 }
@@ -42,7 +42,7 @@ fn a_wrong_replication_password_is_named_and_does_not_make_the_node_spin() {
     let tries = count(&cluster.nodes[1].log(), "trying to bootstrap from");
     let most = 6 + clock::now().since(began).as_secs() as usize * 4;
     assert!(tries <= most, "{tries} lines about clones");
-    // Once the password fits it goes on by itself.
+    // Once the password matches, the member continues without intervention.
     let leader = &cluster.nodes[cluster.await_primary()];
     leader.query("ALTER ROLE replicator PASSWORD 'mistyped'");
     cluster.nodes[2].stop();
@@ -65,7 +65,7 @@ fn a_copy_from_a_leader_that_does_not_let_the_member_in_costs_it_no_data() {
     assert_eq!(now, made);
 }
 
-/// psql as superuser with this password; whether it worked.
+/// Runs `statement` as superuser with `password`, and returns whether it succeeded.
 fn try_password(node: &Node, password: &str, statement: &str) -> bool {
     let address = format!("host=127.0.0.1 port={} user=postgres", node.port);
     Command::new(format!("{PROGRAMS}/psql"))
@@ -76,7 +76,7 @@ fn try_password(node: &Node, password: &str, statement: &str) -> bool {
         .success()
 }
 
-/// The password is in the database; a container that is made anew with another one finds its volume as it was.
+/// The password is stored in the database, so a container that is recreated with a different one finds the old password on its volume.
 #[test]
 fn another_superuser_password_on_existing_data_is_named_and_the_node_leads_on() {
     let mut cluster = Cluster::start(1);
@@ -97,7 +97,7 @@ fn another_superuser_password_on_existing_data_is_named_and_the_node_leads_on() 
     assert!(try_password(node, "another", "SELECT 1"));
 }
 
-/// Nobody else is locked out: a stop would be the only harm.
+/// Only the agent is locked out. Clients can still connect, so stopping the server would only cause an outage.
 #[test]
 fn a_primary_that_lets_its_agent_in_by_no_way_is_left_running() {
     let mut cluster = Cluster::prepare(1);
@@ -139,7 +139,7 @@ fn data_of_another_cluster_or_another_major_is_left_alone() {
     assert!(mine.nodes[0].stop().success());
     assert!(theirs.nodes[0].stop().success());
 
-    // Another cluster's directory in my place.
+    // The data directory belongs to another cluster.
     let (data, aside) = (mine.nodes[0].data(), mine.nodes[0].dir.join("aside"));
     fs::rename(&data, &aside).unwrap();
     fs::rename(theirs.nodes[0].data(), &data).unwrap();
@@ -156,7 +156,7 @@ fn data_of_another_cluster_or_another_major_is_left_alone() {
     fs::rename(&data, theirs.nodes[0].data()).unwrap();
     fs::rename(&aside, &data).unwrap();
 
-    // Another major.
+    // The data directory is from another major version.
     let version = data.join("PG_VERSION");
     fs::write(&version, "14\n").unwrap();
     mine.nodes[0].start();
@@ -176,7 +176,7 @@ fn a_port_in_use_is_named_and_waited_for() {
     let mut cluster = Cluster::start(1);
     assert!(cluster.nodes[0].stop().success());
 
-    // PostgreSQL's own: tried again until it is free.
+    // PostgreSQL's port is taken. The agent retries the start until the port is free.
     let thief = TcpListener::bind(("127.0.0.1", cluster.nodes[0].port)).unwrap();
     cluster.nodes[0].start();
     let port = cluster.nodes[0].port.to_string();
@@ -186,7 +186,7 @@ fn a_port_in_use_is_named_and_waited_for() {
     cluster.await_healthy();
     assert!(cluster.nodes[0].stop().success());
 
-    // The API's and the embedded store's.
+    // The port of the API or of the embedded store is taken.
     for (port, whose) in [
         (cluster.nodes[0].rest, "restapi.listen"),
         (cluster.nodes[0].raft, "raft.bind_addr"),
@@ -198,7 +198,7 @@ fn a_port_in_use_is_named_and_waited_for() {
         cluster.await_healthy();
         assert!(cluster.nodes[0].stop().success());
     }
-    // It can also be told to stop meanwhile.
+    // The agent can be stopped while it waits for a port.
     let _thief = TcpListener::bind(("127.0.0.1", cluster.nodes[0].raft)).unwrap();
     let before = count(&cluster.nodes[0].log(), "raft.bind_addr");
     cluster.nodes[0].start();
@@ -236,8 +236,8 @@ fn a_setting_that_postgresql_cannot_start_with_is_taken_back_without_a_restart_o
     assert!(node.about()["pending_restart"].is_null());
 }
 
-/// A server that runs keeps its old value; with this one in its files it would not start again. In which language PostgreSQL says so is the
-/// user's affair.
+/// A running server keeps its old value, but would not start again with the invalid one in its files. The agent must detect this in any language that
+/// the user has chosen for PostgreSQL's messages.
 #[test]
 fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_starting() {
     let mut cluster = Cluster::start_with(2, &[("LANGUAGE", "de")]);
@@ -313,7 +313,7 @@ fn initial_settings_that_come_too_late_are_told() {
     cluster.nodes[0].start();
     cluster.nodes[0]
         .await_log("these settings of the environment are not used: ttl = 9 (the cluster has 5)");
-    // That one would be ignored in any case.
+    // The misspelled key would be ignored even in a new cluster, and gets its own warning.
     cluster.nodes[0].await_log("did you mean synchronous_mode?");
     cluster.await_healthy();
 }
@@ -327,21 +327,21 @@ fn a_document_that_cannot_be_understood_is_named() {
     etcd.put("/service/demo/config", "{ttl: 7, my_note: precious}");
     node.await_log("the store's key failover cannot be understood");
     node.await_log("the store's key config cannot be understood");
-    // The leader puts the last known one in its place, and what it replaces is not lost.
+    // The leader restores the last known configuration, and logs the text that it overwrites.
     node.await_log("it was: {ttl: 7, my_note: precious}");
     let (status, config) = node.ask("GET", "/config", "").unwrap();
     assert!(status == 200 && config.contains("loop_wait"), "{config}");
     cluster.await_healthy();
 }
 
-/// Neither has written anything yet when the other one looks whether its name is free.
+/// Both nodes check whether the name is free before either has written its member key.
 #[test]
 fn of_two_nodes_with_one_name_that_start_together_one_gives_way() {
     let mut cluster = Cluster::prepare(3);
     cluster.nodes[1]
         .environment
         .insert("PATRONI_NAME".to_owned(), "n1".to_owned());
-    // So that it is the two who compete for the key.
+    // The third member must not lead, so that the two with the same name compete for the leader key.
     cluster.nodes[2]
         .environment
         .insert("PATRONI_TAGS_NOFAILOVER".to_owned(), "true".to_owned());

@@ -1,4 +1,4 @@
-//! Backups in a bucket, behind TLS as everywhere: of a small server that speaks S3, with keys and certificates that are right, wrong and expired.
+//! Backups in an S3 bucket, served by a small local server behind TLS. The tests use valid and wrong keys, and valid and expired certificates.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -15,16 +15,16 @@ use crate::backups::repository;
 use crate::cluster::{Cluster, PATIENCE, wait_until};
 use crate::port::free_port;
 
-/// `tests/interop/fetch.sh s3` installs it.
+/// The path of the S3 server, which `tests/interop/fetch.sh s3` installs.
 fn program() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     root.join("target/interop/s3/bin/moto_server")
 }
 
-/// A server with an empty bucket `shop`, and the port of its front.
+/// An S3 server with an empty bucket `shop`, behind a TLS proxy at `port`.
 struct Bucket {
     server: Child,
-    /// Without TLS.
+    /// The server's own port, without TLS.
     plain: u16,
     port: u16,
     _dir: tempfile::TempDir,
@@ -32,13 +32,13 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// `until`: the year in which its certificate expires. `open`: it knows no keys, and takes any.
+    /// Starts a server whose certificate expires in the year `until`. If `open`, it accepts any key. Otherwise it rejects every key.
     fn start(until: i32, open: bool) -> Bucket {
-        // The bucket is made before it begins to look at keys.
+        // The first request creates the bucket, so it must pass without a valid key.
         Bucket::start_after(until, (!open).then_some(1))
     }
 
-    /// `free`: after so many requests it looks at keys; `None`: never.
+    /// Like `start`, but the server checks keys after the first `free` requests, or never for `None`.
     fn start_after(until: i32, free: Option<u32>) -> Bucket {
         let port = free_port();
         let program = program();
@@ -69,7 +69,7 @@ impl Bucket {
         bucket
     }
 
-    /// What a member has to be told.
+    /// The variables that make a member use this bucket.
     fn variables(&self) -> Vec<(&'static str, String)> {
         vec![
             ("PATRONI_BACKUP_REPOSITORY", "s3://shop/pg".to_owned()),
@@ -105,7 +105,7 @@ impl Bucket {
 }
 
 impl Bucket {
-    /// Connections are taken, and nothing is answered any more.
+    /// Freezes the server. Connections are still accepted, but no request is answered.
     fn hang(&self) {
         let server = rustix::process::Pid::from_child(&self.server);
         rustix::process::kill_process(server, rustix::process::Signal::STOP).unwrap();
@@ -119,7 +119,7 @@ impl Drop for Bucket {
     }
 }
 
-/// Makes the bucket; the answer.
+/// Creates the bucket and returns the HTTP response.
 fn make(port: u16) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.write_all(
@@ -130,7 +130,7 @@ fn make(port: u16) -> std::io::Result<String> {
     Ok(answer)
 }
 
-/// Speaks TLS and hands everything on; its port.
+/// Starts a TLS proxy for the port `to`, writes its certificate to `authorities`, and returns its port.
 fn front(to: u16, until: i32, authorities: &Path) -> u16 {
     let mut parameters = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
     parameters.not_after = rcgen::date_time_ymd(until, 1, 1);
@@ -209,7 +209,7 @@ fn wrong_keys_and_an_expired_certificate_are_told_and_stop_nobody() {
     }
 }
 
-/// One outage takes the leader and its archive.
+/// A single outage takes down both the leader and the archive.
 #[test]
 fn a_standby_is_promoted_although_the_bucket_hangs() {
     let bucket = Bucket::start(2100, true);
@@ -218,14 +218,15 @@ fn a_standby_is_promoted_although_the_bucket_hangs() {
     cluster.nodes[leader].await_backups(&["full"]);
     bucket.hang();
     cluster.nodes[leader].kill();
-    // The lease, an election, and a few seconds for the archive; with each of its files to wait for it would be more than a minute.
+    // The failover takes the rest of the lease, an election, and a few seconds for the archive.
+    // Waiting for each archive request to time out would take more than a minute.
     let next = cluster.await_other(leader, PATIENCE);
     wait_until("it takes writes", Duration::from_secs(20), || {
         cluster.nodes[next].sql("CREATE TABLE goes_on ()").is_ok()
     });
 }
 
-/// Makes a user with two pairs of keys, and removes the first pair with the second one when a file says so.
+/// A script that creates a user with two access keys. When the file `rotate` appears, it uses the second key to delete the first.
 const KEYS: &str = r#"
 import boto3, json, os, sys, time
 port, place = sys.argv[1:]

@@ -1,6 +1,6 @@
-//! A coordinator and a worker group. Citus is not at hand here: an extension of its name stands in for it, with its table of nodes, the
-//! functions that change it and nothing behind them, and a library of PostgreSQL's own under its library's name. What that cannot show
-//! is said in ARCHITECTURE.md.
+//! A Citus coordinator and one worker group, with a stub in place of Citus. The stub extension has only the node table and the functions that change
+//! it. One of PostgreSQL's own libraries is installed under the name of Citus' library. `docs/development/guarantee-tests.md` lists what the stub
+//! cannot test.
 
 use std::fs;
 use std::io::Write as _;
@@ -16,14 +16,14 @@ use howdah::clock;
 use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
 use crate::owners::{assert_uncalled, plant};
 
-/// Settings that win over those of the database.
+/// Session options that override the database's `search_path`.
 const OWN_PATH: &str = "-c search_path=public";
 
-/// What a program that looks for a file of PostgreSQL's expects relative to itself.
+/// PostgreSQL's programs find this directory and `SHARED` relative to their own location.
 const LIBRARIES: &str = "usr/lib/postgresql/15/lib";
 const SHARED: &str = "usr/share/postgresql/15";
 
-/// PostgreSQL's programs in a tree of their own, in which there is an extension `citus`.
+/// Copies PostgreSQL's programs into a separate tree that has the stub extension `citus`, and returns their directory.
 fn programs_with_the_stub(root: &Path) -> PathBuf {
     let tree = root.join("programs");
     let programs = tree.join(&PROGRAMS[1..]);
@@ -107,7 +107,7 @@ impl Groups {
         });
     }
 
-    /// The worker that leads, and the other one.
+    /// Returns the leading worker, then the other one.
     fn leader_first(&self) -> (&Node, &Node) {
         let workers = self.workers();
         wait_until("a worker leads", PATIENCE, || {
@@ -125,13 +125,13 @@ impl Groups {
         answer.unwrap_or_else(|error| panic!("{statement}: {error}"))
     }
 
-    /// With PostgreSQL's own functions, whatever the owner of the database has in their way.
+    /// Runs `statement` on the coordinator, with a `search_path` that skips the objects planted by the database's owner.
     fn ask(&self, statement: &str) -> Result<String, String> {
         let session = self.coordinator().session();
         session.run_with(OWN_PATH, "app", statement)
     }
 
-    /// Waits until the table says exactly this: group, port and role in each line.
+    /// Waits until `pg_dist_node` has exactly these rows, each given as group, member and role.
     #[track_caller]
     fn await_table(&self, wanted: &[(u32, &Node, &str)]) {
         let mut wanted: Vec<String> = wanted
@@ -159,8 +159,7 @@ impl Groups {
     }
 }
 
-/// Writes through the coordinator, as Citus does: looks up where the group's primary is and keeps that from changing until the write is
-/// done.
+/// A client that writes through the coordinator as Citus does. It looks up the group's primary and locks that row until the write is done.
 struct Traffic {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<Vec<(String, Duration)>>,
@@ -182,7 +181,7 @@ impl Traffic {
         Traffic { stop, thread }
     }
 
-    /// What each write said, and how long it took.
+    /// Stops the client, and returns the output and duration of each write.
     fn finish(self) -> Vec<(String, Duration)> {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().unwrap()
@@ -259,7 +258,7 @@ fn what_bootstrap_leaves(groups: &Groups) {
     assert_eq!(calls, format!("add {port} to 0 as primary"));
 }
 
-/// No write fails, because those that come meanwhile wait for the new primary.
+/// No write fails, because writes that arrive during the switchover wait for the new primary.
 fn a_switchover_holds_the_traffic(groups: &Groups) {
     let (old, new) = groups.leader_first();
     old.query("CREATE TABLE written (n int)");
@@ -285,7 +284,7 @@ fn a_switchover_holds_the_traffic(groups: &Groups) {
     let kept = new.query("SELECT count(*) FROM written");
     assert_eq!(kept, writes.len().to_string());
 
-    // The moves that made it are one transaction, and their order is the one that never has two nodes at one place.
+    // The rows are updated in one transaction, in an order that never gives two nodes the same address.
     let moves = groups.app(&format!(
         "SELECT call FROM citus_stub.calls WHERE transaction = (SELECT transaction FROM citus_stub.calls \
          WHERE number > {before} AND call LIKE '%-demoted:%' LIMIT 1) ORDER BY number"
@@ -344,7 +343,7 @@ fn its_slots_are_left_alone(groups: &Groups) {
     groups.app(&format!("SELECT pg_drop_replication_slot('{own}')"));
 }
 
-/// A primary that says it stops and does not: its traffic is held for the time it has asked for, and goes on to it.
+/// A primary announces its demotion but keeps running. Its traffic is held for the requested timeout and then resumes.
 fn a_promise_that_is_not_kept(groups: &Groups) {
     let (leader, other) = groups.leader_first();
     let event = |who: &Node| {
@@ -359,7 +358,7 @@ fn a_promise_that_is_not_kept(groups: &Groups) {
     };
     let lock = "SET lock_timeout = 100; SELECT 1 FROM pg_dist_node WHERE groupid = 1 AND noderole = 'primary' FOR SHARE";
     let waits = || groups.ask(lock).is_err();
-    // Who does not lead has no say.
+    // An event from a member that is not the leader is ignored.
     post(other);
     assert!(!waits());
     post(leader);
@@ -372,7 +371,7 @@ fn a_promise_that_is_not_kept(groups: &Groups) {
     ]);
 }
 
-/// Nobody has said goodbye.
+/// The worker's leader is killed, so it cannot notify the coordinator.
 fn a_failover(groups: &mut Groups) {
     let row = groups.primary_row();
     let dead = groups.leader_first().0.name.clone();

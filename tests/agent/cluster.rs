@@ -1,7 +1,7 @@
-//! Clusters of real daemons on loopback with the embedded store: started, asked, hurt and removed again.
+//! The test harness: clusters of real daemons on loopback, with the embedded store by default.
 //!
-//! PostgreSQL refuses root, so the daemons run as `postgres` when the tests run as root. Everything of a cluster lies below one
-//! temporary directory, by which its processes are found again at the end.
+//! PostgreSQL refuses to run as root, so the daemons run as `postgres` when the tests run as root. All files of a cluster are below one temporary
+//! directory. Cleanup finds the cluster's processes by that directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,19 +19,19 @@ use serde_json::Value;
 use crate::etcd::{Etcd, Wire};
 use crate::port::free_port;
 
-/// PostgreSQL's programs.
+/// The directory of PostgreSQL's programs.
 pub(crate) const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 
-/// How long anything that is not itself the measured thing may take.
+/// The timeout for any wait whose duration the test does not measure.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
 
-/// The timings of these clusters: short, and within the rule `loop_wait + 2 * retry_timeout <= ttl`.
+/// The `ttl` in `TIMINGS`. The timings are short, but keep the rule `loop_wait + 2 * retry_timeout <= ttl`.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
-/// What an election may take beyond the lease of a lost leader, until the first write.
+/// The time allowed from the end of a lost leader's lease until the first write.
 pub(crate) const ELECTION: Duration = Duration::from_millis(2000);
 const TIMINGS: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, postgresql: {use_pg_rewind: true}}";
 
-/// Waits for a condition; the only way to wait here.
+/// Polls `condition` until it holds, and panics after `limit`. Tests use this instead of sleeping.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let end = clock::now() + limit;
@@ -42,13 +42,13 @@ pub(crate) fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut(
         }
         let now = clock::now();
         assert!(now < end, "not within {limit:?}: {what}");
-        // What is dear to ask is asked less often: the members need the processor, too.
+        // Poll an expensive condition less often, to leave CPU time for the members.
         let pause = now.since(asked) * 9;
         std::thread::sleep(pause.clamp(Duration::from_millis(25), Duration::from_millis(250)));
     }
 }
 
-/// User and group of `postgres`, when this process may become it.
+/// The user and group ID of `postgres`, if this process runs as root.
 pub(crate) fn database_user() -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
@@ -62,7 +62,7 @@ pub(crate) fn database_user() -> Option<(u32, u32)> {
     Some((fields[2].parse().unwrap(), fields[3].parse().unwrap()))
 }
 
-/// Gives a path to the user that the daemons run as.
+/// Makes the user that the daemons run as the owner of `path`.
 pub(crate) fn give(path: &Path) {
     if let Some((uid, gid)) = database_user() {
         std::os::unix::fs::chown(path, Some(uid), Some(gid)).unwrap();
@@ -84,9 +84,9 @@ pub(crate) struct Node {
     pub(crate) rest: u16,
     pub(crate) raft: u16,
     pub(crate) environment: BTreeMap<String, String>,
-    /// A configuration file besides.
+    /// A configuration file to use in addition to the variables.
     pub(crate) file: Option<PathBuf>,
-    /// A program with its arguments that is started instead of our binary with its variables; it gets `environment` alone.
+    /// A command line to run instead of the default one. It gets only `environment`, without the defaults from `variables`.
     pub(crate) program: Option<Vec<PathBuf>>,
     daemon: Option<Child>,
 }
@@ -114,7 +114,7 @@ impl Node {
         self.dir.join("data")
     }
 
-    /// What its daemon is started with, as a user would write it.
+    /// The environment variables that the daemon is started with, as a user would set them.
     pub(crate) fn variables(&self) -> BTreeMap<String, String> {
         let local = |port: u16| format!("127.0.0.1:{port}");
         let dir = self.dir.display();
@@ -204,7 +204,7 @@ impl Node {
         kill_process(self.pid(), signal).unwrap();
     }
 
-    /// The agent below an init.
+    /// The agent process of a member that runs under init.
     pub(crate) fn guarded_agent(&self) -> Pid {
         self.find_guarded_agent().expect("init has an agent")
     }
@@ -213,7 +213,7 @@ impl Node {
         self.child_that(|words| words.get(1) != Some(&"router"))
     }
 
-    /// The program below an init that was started with this word.
+    /// The child of init that was started with the subcommand `word`.
     pub(crate) fn child(&self, word: &str) -> Option<Pid> {
         self.child_that(|words| words.get(1) == Some(&word))
     }
@@ -239,7 +239,7 @@ impl Node {
         Pid::from_raw(pid)
     }
 
-    /// PostgreSQL's processes that receive WAL.
+    /// PostgreSQL's WAL receiver processes.
     pub(crate) fn receivers(&self) -> Vec<Pid> {
         self.server_processes("walreceiver")
     }
@@ -262,7 +262,7 @@ impl Node {
         pids.filter(is_meant).filter_map(Pid::from_raw).collect()
     }
 
-    /// Waits for the daemon's own end.
+    /// Waits for the daemon to exit, without signalling it.
     #[track_caller]
     pub(crate) fn ended(&mut self, limit: Duration) -> ExitStatus {
         let name = self.name.clone();
@@ -275,26 +275,26 @@ impl Node {
         status
     }
 
-    /// Whether the daemon has ended by itself; [`Node::ended`] tells how.
+    /// Whether the daemon has exited. [`Node::ended`] returns its exit status.
     pub(crate) fn has_ended(&mut self) -> bool {
         let daemon = self.daemon.as_mut();
         daemon.is_some_and(|daemon| daemon.try_wait().unwrap().is_some())
     }
 
-    /// SIGTERM, and its status.
+    /// Sends SIGTERM, waits for the daemon to exit, and returns its exit status.
     #[track_caller]
     pub(crate) fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.ended(PATIENCE)
     }
 
-    /// The machine is gone: nothing of this node runs on.
+    /// Kills every process of this node, as if its machine had failed.
     pub(crate) fn kill(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
-        // Postmaster first, so that it starts nothing new.
+        // Kill the postmaster first, so that it starts no new processes.
         if let Some(postmaster) = self.postmaster() {
             let _ = kill_process(postmaster, Signal::KILL);
         }
@@ -303,7 +303,7 @@ impl Node {
         });
     }
 
-    /// Signals every process of this node; how many there are.
+    /// Signals every process of this node, and returns how many there are.
     pub(crate) fn signal_all(&self, signal: Signal) -> usize {
         let dir = fs::canonicalize(&self.dir).unwrap_or(self.dir.clone());
         let everything: Vec<i32> = fs::read_dir("/proc")
@@ -319,12 +319,12 @@ impl Node {
         everything.len()
     }
 
-    /// One HTTP request; `None`: no answer.
+    /// Sends one request to the REST API. Returns the status and body, or `None` if there is no response.
     pub(crate) fn ask(&self, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
         self.ask_with("", method, path, body)
     }
 
-    /// Like `ask`, but with more header lines, each with its end.
+    /// Like `ask`, but with extra header lines. Each line must end in CRLF.
     pub(crate) fn ask_with(
         &self,
         headers: &str,
@@ -334,7 +334,7 @@ impl Node {
     ) -> Option<(u16, String)> {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], self.rest));
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-        // The check before an upgrade starts servers, which takes minutes beside many other tests.
+        // The check before an upgrade starts servers, which takes minutes while many other tests run.
         let limit = Duration::from_secs(if path == "/upgrade" { 240 } else { 60 });
         stream.set_read_timeout(Some(limit)).unwrap();
         write!(
@@ -366,17 +366,17 @@ impl Node {
             .unwrap_or(Value::Null)
     }
 
-    /// Runs SQL as superuser; the error is psql's.
+    /// Runs SQL as superuser. On failure, returns psql's error output.
     pub(crate) fn sql(&self, statement: &str) -> Result<String, String> {
         self.session().run(statement)
     }
 
-    /// Like `sql`, but in this database.
+    /// Like `sql`, but in `database`.
     pub(crate) fn sql_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.session().run_in(database, statement)
     }
 
-    /// The way to run SQL here, also on another thread.
+    /// A handle for running SQL on this member, which can be moved to another thread.
     pub(crate) fn session(&self) -> Session {
         Session { port: self.port }
     }
@@ -387,7 +387,7 @@ impl Node {
             .unwrap_or_else(|error| panic!("{}: {statement}: {error}", self.name))
     }
 
-    /// Streams, and has seen for itself that the start is over: Patroni ignores a changed setting until then.
+    /// Whether the member streams and reports its state as `running`. Patroni ignores a changed setting until it has seen the start finish.
     pub(crate) fn streams(&self) -> bool {
         let about = self.about();
         about["role"] == "replica"
@@ -402,17 +402,17 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// One statement in a connection of its own; the error is psql's.
+    /// Runs `statement` on a new connection. On failure, returns psql's error output.
     pub(crate) fn run(&self, statement: &str) -> Result<String, String> {
         self.run_in("postgres", statement)
     }
 
-    /// Like `run`, but in this database.
+    /// Like `run`, but in `database`.
     pub(crate) fn run_in(&self, database: &str, statement: &str) -> Result<String, String> {
         self.run_with("", database, statement)
     }
 
-    /// Like `run_in`, but with settings that win over those of the database, as `PGOPTIONS` has them.
+    /// Like `run_in`, but with `options` as `PGOPTIONS`, which override the database's settings.
     pub(crate) fn run_with(
         &self,
         options: &str,
@@ -441,13 +441,13 @@ impl Session {
 /// Members of one scope.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
-    /// What goes when nobody works there any more, and before the directories.
+    /// Mounted file systems. They are dropped after the members are killed and before the directory is removed.
     pub(crate) mounted: Vec<Box<dyn std::any::Any>>,
     _dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// Members with their directories, none started.
+    /// Creates the members and their directories without starting them.
     pub(crate) fn prepare(count: usize) -> Cluster {
         let dir = tempfile::Builder::new()
             .prefix("howdah-agent-")
@@ -477,7 +477,7 @@ impl Cluster {
         }
     }
 
-    /// A healthy cluster.
+    /// Starts a cluster and waits until it is healthy.
     pub(crate) fn start(count: usize) -> Cluster {
         Cluster::start_with(count, &[])
     }
@@ -496,7 +496,7 @@ impl Cluster {
         cluster
     }
 
-    /// Members that know a way of their own to etcd, none started.
+    /// Like `prepare`, but each member reaches etcd through its own `Wire`.
     pub(crate) fn prepare_over(etcd: &Etcd, count: usize) -> (Cluster, Vec<Wire>) {
         let mut cluster = Cluster::prepare(count);
         let wires: Vec<Wire> = (0..count).map(|_| etcd.wire()).collect();
@@ -508,7 +508,7 @@ impl Cluster {
         (cluster, wires)
     }
 
-    /// A healthy cluster over etcd, with more variables for each member.
+    /// Like `start_with`, but each member reaches etcd through its own `Wire`.
     pub(crate) fn start_over(
         etcd: &Etcd,
         count: usize,
@@ -526,7 +526,7 @@ impl Cluster {
         (cluster, wires)
     }
 
-    /// The index of the one who says that it leads. Where a member is gone, somebody else may answer at its address.
+    /// The index of the member that reports itself as primary. Stopped members are skipped, because another server may answer at their address.
     pub(crate) fn primary(&self) -> Option<usize> {
         let leads = |node: &Node| node.daemon.is_some() && node.is_primary();
         self.nodes.iter().position(leads)
@@ -542,7 +542,7 @@ impl Cluster {
         leader.expect("somebody leads")
     }
 
-    /// Waits until somebody other than `old` leads.
+    /// Waits until a member other than `old` leads, and returns its index.
     #[track_caller]
     pub(crate) fn await_other(&self, old: usize, limit: Duration) -> usize {
         let mut new = old;
@@ -554,7 +554,7 @@ impl Cluster {
         new
     }
 
-    /// One primary, and everybody else streams from it.
+    /// Waits until one member is the primary and all other started members stream.
     #[track_caller]
     pub(crate) fn await_healthy(&self) {
         let running: Vec<usize> = (0..self.nodes.len())
@@ -562,7 +562,7 @@ impl Cluster {
             .collect();
         wait_until("one leads and the others stream", PATIENCE, || {
             self.primary().is_some_and(|leader| {
-                // `/primary` follows the leader key alone, and PostgreSQL runs while it is promoted.
+                // `/primary` depends only on the leader key, and `/health` succeeds during a promotion, so check the role too.
                 self.nodes[leader].status_of("/health") == Some(200)
                     && self.nodes[leader].about()["role"] == "primary"
                     && running
@@ -576,7 +576,7 @@ impl Cluster {
         (0..self.nodes.len()).filter(|at| *at != than).collect()
     }
 
-    /// `POST /switchover`, asked of the leader; what it answers.
+    /// Sends `POST /switchover` to the leader, asserts that it succeeds, and returns the response body.
     #[track_caller]
     pub(crate) fn switchover(&self, to: usize) -> String {
         let leader = &self.nodes[self.await_primary()];
@@ -596,7 +596,7 @@ impl Cluster {
         self.configure_at(self.await_primary(), change);
     }
 
-    /// Like `configure`, but asked of this member.
+    /// Like `configure`, but sends the request to the member `at`.
     #[track_caller]
     pub(crate) fn configure_at(&self, at: usize, change: &str) {
         let answer = self.nodes[at].ask("PATCH", "/config", change);

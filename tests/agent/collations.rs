@@ -1,10 +1,10 @@
-//! Text that sorts by other rules than where the indexes were made, as after a change of the image. Here only the versions that PostgreSQL has
-//! written down are others.
+//! Collations that have changed since the indexes were built, as after a change of image.
+//! The tests simulate this by editing the collation versions that PostgreSQL has recorded.
 
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 use crate::restore::ctl;
 
-/// An index by a collation of its own, and a database whose text sorts by ICU's rules.
+/// Creates an index with an explicit ICU collation, and a database whose default collation is from ICU.
 fn populate(node: &Node) {
     node.query("CREATE TABLE names (name text)");
     node.query("CREATE INDEX by_name ON names (name COLLATE \"en-x-icu\")");
@@ -76,7 +76,7 @@ fn indexes_that_sort_otherwise_are_named_at_the_start_and_rebuilt_when_asked() {
     assert!(!said.contains(&complains), "{said}");
 }
 
-/// PostgreSQL makes no new database from one with another version.
+/// PostgreSQL refuses to create a database from a template whose recorded collation version is out of date.
 #[test]
 fn databases_can_be_made_after_a_change_of_the_image() {
     let mut cluster = Cluster::start(1);
@@ -93,7 +93,7 @@ fn databases_can_be_made_after_a_change_of_the_image() {
     assert!(!node.log().contains("text may sort otherwise"));
 }
 
-/// It has rows that the other rules took for different ones, or the same.
+/// The table has rows that are duplicates under the current collation, so its unique index cannot be rebuilt.
 #[test]
 fn an_index_that_cannot_be_rebuilt_is_named_and_stays() {
     let cluster = Cluster::start(1);

@@ -1,4 +1,4 @@
-//! The binary's other programs as somebody starts them: the command line on a terminal, the voter of the embedded store.
+//! The binary's other programs, started as a user would: `ctl` on a terminal, and the voter of the embedded store.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -12,7 +12,7 @@ use crate::port::free_port;
 
 const HOWDAH: &str = env!("CARGO_BIN_EXE_howdah");
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -24,7 +24,7 @@ impl Drop for Running {
 
 #[test]
 fn ctrl_c_at_a_hidden_question_aborts_and_leaves_a_terminal_that_shows_what_is_typed() {
-    // The shell survives the signal, which all programs on the terminal get, and tells what is left.
+    // Ctrl-C signals every program on the terminal. The shell survives it, and prints the exit status and the terminal's settings.
     let story = format!(
         "trap : INT; {HOWDAH} ctl query demo --command x --password; echo status $?; stty -a"
     );

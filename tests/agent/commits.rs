@@ -1,4 +1,4 @@
-//! Commits that wait for a quorum go on as soon as PostgreSQL does, and never without the standbys that they wait for.
+//! Commits that wait for a quorum resume as soon as PostgreSQL is back, and never complete without their standbys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use crate::cluster::{Cluster, PATIENCE, wait_until};
 use crate::synchronous::await_on_duty;
 use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
-/// The usual timings: nothing here may depend on a turn of the loop or on the lease.
+/// The default timings. They are long enough to expose any wait for a turn of the loop or for the lease.
 const SETTINGS: (&str, &str) = (
     "PATRONI_BOOTSTRAP_DCS",
     "{ttl: 30, loop_wait: 10, retry_timeout: 10, synchronous_mode: quorum, postgresql: {use_pg_rewind: true}}",
 );
-/// A standby left to itself connects again after `wal_retrieve_retry_interval`, 5 s.
+/// Half of `wal_retrieve_retry_interval` (5 s), after which a standby would reconnect without the agent's help.
 const SOON: Duration = Duration::from_millis(2500);
 
 fn quorum() -> (Cluster, usize) {
@@ -65,13 +65,13 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
     }
 }
 
-/// The first commit of the new leader finds its quorum there.
+/// The other standby is then already connected when the new leader's first commit needs its quorum.
 #[test]
 fn the_other_standby_follows_the_next_leader_before_its_promotion() {
     let (cluster, _) = quorum();
     let writer = Writer::start(&cluster);
     let mut followed = false;
-    // On a busy machine the promotion can be the faster of the two.
+    // Retry, because on a busy machine the promotion can finish before the other standby follows.
     for _ in 0..5 {
         let old = cluster.await_primary();
         await_all_on_duty(&cluster, old);
@@ -85,7 +85,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
         let said = third.log().len();
         cluster.switchover(cluster.others(old)[0]);
         cluster.await_healthy();
-        // Until then it may receive from the old leader, which is a standby by now.
+        // At first the third member may still stream from the old leader, which is already a standby.
         let follows = format!("receiving from {}", new.name);
         wait_until(&follows, PATIENCE, || {
             third.log()[said..].contains(&follows)
@@ -147,7 +147,7 @@ fn commits_wait_for_standbys_throughout_a_restart_of_the_leader() {
             let asked = node.ask("POST", "/restart", "{}").expect("an answer");
             assert_eq!(asked.0, 200, "{asked:?}");
             assert_ne!(started(), before);
-            // What was empty for a while is complete again when both are.
+            // Keep sampling until both standbys are synchronous again, to catch a list that is only briefly empty.
             await_all_on_duty(&cluster, leader);
             done.store(true, Ordering::SeqCst);
             let mut seen = looking.join().unwrap();

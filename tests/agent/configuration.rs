@@ -1,4 +1,4 @@
-//! What a real node makes of configurations as people bring them.
+//! How a real member handles configurations that users bring with them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -28,7 +28,7 @@ fn credentials_in_the_old_spelling_protect_the_api() {
     assert_eq!(reload("Authorization: Basic b3BlcmF0b3I6c2VjcmV0\r\n"), 202);
 }
 
-/// On a host others have accounts, too.
+/// On a host, other users have accounts too, and can reach the socket.
 #[test]
 fn on_the_socket_of_a_new_cluster_local_users_are_who_they_are() {
     let mut cluster = Cluster::prepare(1);
@@ -40,7 +40,7 @@ fn on_the_socket_of_a_new_cluster_local_users_are_who_they_are() {
     for directory in [node.dir.as_path(), node.dir.parent().unwrap()] {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    // The service's own user, or root.
+    // The service's own user and root may log in as the superuser.
     assert_eq!(on_socket(node, "postgres", None).as_deref(), Ok("postgres"));
     node.query("CREATE ROLE nobody LOGIN");
     if rustix::process::geteuid().is_root() {
@@ -53,7 +53,7 @@ fn on_the_socket_of_a_new_cluster_local_users_are_who_they_are() {
     }
 }
 
-/// Whom PostgreSQL takes this process, or a user of this number, for.
+/// Logs in as `role` over the Unix socket, as this process's user or as `uid`, and returns `current_user`.
 fn on_socket(node: &Node, role: &str, uid: Option<u32>) -> Result<String, String> {
     let mut psql = Command::new(format!("{PROGRAMS}/psql"));
     psql.args(["-wXqAt", "-c", "SELECT current_user", "-d"])

@@ -1,4 +1,4 @@
-//! New clusters that are made from the backups of another one: of which moment, and what happens where there is none.
+//! New clusters restored from another cluster's backups: recovery targets, and what happens when a target cannot be reached.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,17 +10,17 @@ use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::restore::take_back;
 use crate::small::Small;
 
-/// Restoring, recovering and starting twice, beside others who do the same.
+/// The timeout for a restore, its recovery and two starts, while other tests do the same.
 pub(crate) const RESTORED: Duration = Duration::from_secs(180);
 
-/// One member that is made from the cluster `demo` in this repository, where its own backups go as well.
+/// Starts a member that is restored from the cluster `demo` in the repository `dir`. Its own backups go to `dir` too.
 pub(crate) fn copy_of(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = prepare_copy(dir, scope, variables);
     cluster.nodes[0].start();
     cluster
 }
 
-/// A member that is to be made of the backups in `dir`, not started.
+/// Like `copy_of`, but does not start the member.
 fn prepare_copy(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
@@ -37,7 +37,7 @@ fn prepare_copy(dir: &Path, scope: &str, variables: &[(&str, &str)]) -> Cluster 
     cluster
 }
 
-/// Writes a row; the time right after it, by the server's clock.
+/// Inserts a row, and returns the server's time right after the commit.
 fn write(node: &Node, row: u32) -> String {
     node.query(&format!("INSERT INTO sales VALUES ({row})"));
     node.query("SELECT clock_timestamp()")
@@ -70,7 +70,7 @@ fn a_copy_has_everything_that_is_archived_or_is_none() {
     let name = segment.file_name().unwrap().to_str().unwrap()[..24].to_owned();
     let whole = fs::read(segment).unwrap();
 
-    // One that is torn, and one that is missing.
+    // First the segment is truncated, then it is missing.
     fs::write(segment, &whole[..whole.len() / 2]).unwrap();
     let mut cluster = copy_of(dir.path(), "torn", &[]);
     assert!(!cluster.nodes[0].ended(RESTORED).success());
@@ -107,7 +107,7 @@ fn what_lies_before_a_gap_or_after_the_next_backup_can_be_restored() {
     let (status, text) = node.ask("POST", "/backup", "").unwrap();
     assert_eq!(status, 202, "{text}");
     node.await_backups(&["full", "incr"]);
-    // The repository knows to the second when the backup has ended.
+    // The repository records the end of a backup only to the second.
     let second = "SELECT date_trunc('second', clock_timestamp())";
     let ended = node.query(second);
     wait_until("another second", PATIENCE, || node.query(second) != ended);
@@ -157,7 +157,7 @@ fn a_copy_begins_just_before_or_just_after_what_was_written_at_a_known_time() {
         ("transaction", "XID", &transaction, "1,2,3,4"),
         ("end", "TIMELINE", "latest", "1,2,3,4,5"),
     ];
-    // Two at a time: each of them wants a processor for itself.
+    // Restore two copies at a time, because each needs a whole CPU.
     for pair in copies.chunks(2) {
         let clusters: Vec<(Cluster, &str)> = pair
             .iter()
@@ -168,7 +168,7 @@ fn a_copy_begins_just_before_or_just_after_what_was_written_at_a_known_time() {
             .collect();
         for (cluster, rows) in &clusters {
             let node = &cluster.nodes[0];
-            // It is started once more before it leads.
+            // The server is restarted once before it leads, so check its health too.
             wait_until("the copy leads", RESTORED, || {
                 node.is_primary() && node.status_of("/health") == Some(200)
             });
@@ -176,7 +176,7 @@ fn a_copy_begins_just_before_or_just_after_what_was_written_at_a_known_time() {
             let there = "SELECT string_agg(v::text, ',' ORDER BY v) FROM sales WHERE v < 6";
             assert_eq!(node.query(there), *rows, "{}", node.name);
         }
-        // It is a cluster of its own, also in the repository.
+        // The copy is an independent cluster, with its own backups and archive in the repository.
         let node = &clusters[0].0.nodes[0];
         node.await_backups(&["full"]);
         archive_everything(node);
@@ -232,7 +232,7 @@ fn a_target_that_cannot_be_reached_ends_with_what_can_be_had() {
     );
     assert!(!log.contains("restoring demo"), "nothing is copied for it");
 
-    // Nobody can know before the end of the archive.
+    // That a transaction ID is unreachable only shows when recovery reaches the end of the archive.
     let unknown = ("PATRONI_RESTORE_TARGET_XID", "4000000000");
     let mut cluster = copy_of(dir.path(), "copy", &[unknown]);
     let node = &mut cluster.nodes[0];
@@ -259,7 +259,7 @@ fn a_lost_passphrase_is_told_before_anything_is_touched() {
         node.await_log(reason);
         assert!(!node.data().exists());
     }
-    // The cluster itself goes on, and keeps its WAL.
+    // With a wrong passphrase, the existing cluster keeps running and keeps its WAL.
     let node = &mut source.nodes[0];
     node.stop();
     let wrong = "battery staple".to_owned();
@@ -293,7 +293,7 @@ fn a_backup_that_is_larger_than_the_disk_is_not_copied() {
     drop(small);
 }
 
-/// The source goes on making backups, and keeps one.
+/// The source keeps only one full backup, and makes a new one while the copies are being restored.
 #[test]
 fn when_its_backup_expires_under_a_copy_the_next_start_takes_another_one() {
     let dir = repository();
@@ -306,7 +306,7 @@ fn when_its_backup_expires_under_a_copy_the_next_start_takes_another_one() {
     let node = &source.nodes[0];
     node.await_backups(&["full"]);
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
-    // Just before the files are read, and when the recovery wants its first WAL.
+    // Pause one copy just before it restores the files, and the other when its recovery asks for the first WAL segment.
     let named = ("PATRONI_RESTORE_TARGET_NAME", "sold");
     let copies = [
         ("files", "restore", &[][..]),
@@ -345,7 +345,8 @@ fn when_its_backup_expires_under_a_copy_the_next_start_takes_another_one() {
     }
 }
 
-/// Has pgBackRest wait where this word ends its arguments, or begins one of them: it says so with a file `there`, and goes on with `go`.
+/// Makes pgBackRest pause when its command line ends in a match for the shell pattern `word`.
+/// It creates the file `there` and waits for the file `go`.
 fn stop_at(node: &mut Node, word: &str) {
     let programs = node.dir.join("programs");
     fs::create_dir(&programs).unwrap();
@@ -381,7 +382,7 @@ fn tablespaces_come_back_where_they_were_or_where_they_are_sent() {
     let refused = take_back(node, &["--to-time", &then]).unwrap_err();
     assert!(refused.contains("lies elsewhere"), "{refused}");
 
-    // The path is the source's own here.
+    // Without a mapping, the copy would use the tablespace directory of the source, which runs on the same machine.
     let mut copy = copy_of(dir.path(), "taken", &[]);
     assert!(!copy.nodes[0].ended(RESTORED).success());
     copy.nodes[0].await_log("or below PGBACKREST_TABLESPACE_MAP_ALL");

@@ -1,6 +1,6 @@
-//! A file system that takes nothing, as a stalled volume in a cloud: its leader makes way, and nobody else waits for it.
+//! A file system that blocks all writes, like a stalled cloud volume. The leader on it gives up the leader key, and no other member waits for it.
 //!
-//! These stories mount a file system from a loop device and freeze it. Where a test may not do that they fail and say so.
+//! These tests mount a file system from a loop device and freeze it. Without the privilege to do so, they fail and say why.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use rustix::process::{Signal, kill_process};
 use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::etcd::Etcd;
 
-/// Room for a small cluster and its WAL; what is not written takes none.
+/// Enough for a small cluster and its WAL. The image file is sparse.
 const SIZE: u64 = 600 << 20;
 
-/// A file system of its own, unmounted when it is dropped.
+/// A separate file system that is unmounted on drop.
 struct Volume {
     place: PathBuf,
 }
@@ -34,7 +34,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
 }
 
 impl Volume {
-    /// Below the directory of this node, and its user's.
+    /// Mounts a new file system below the node's directory, owned by the database user.
     #[track_caller]
     fn mount(node: &Node) -> Volume {
         let (image, place) = (node.dir.join("image"), node.dir.join("volume"));
@@ -65,7 +65,7 @@ impl Drop for Volume {
     }
 }
 
-/// Whoever writes there waits, until this is dropped.
+/// A frozen file system. Writes to it block until this value is dropped.
 struct Frozen(String);
 
 impl Frozen {
@@ -83,7 +83,7 @@ impl Drop for Frozen {
     }
 }
 
-/// The first of two members leads, with its data on a volume of its own.
+/// Starts two members. The first one leads and has its data on a separate volume, whose path is returned.
 fn led_from_a_volume(etcd: &Etcd) -> (Cluster, PathBuf) {
     let (mut cluster, _wires) = Cluster::prepare_over(etcd, 2);
     let volume = Volume::mount(&cluster.nodes[0]);
@@ -104,7 +104,7 @@ fn led_from_a_volume(etcd: &Etcd) -> (Cluster, PathBuf) {
     (cluster, place)
 }
 
-/// Its API answers at once, all the time until somebody else leads.
+/// Waits until the second member leads, and asserts that the old leader's API responds promptly throughout.
 #[track_caller]
 fn others_take_over_and_its_api_answers(cluster: &Cluster) {
     let old = &cluster.nodes[0];
@@ -145,11 +145,11 @@ fn a_leader_whose_disk_hangs_makes_way_and_comes_back_by_itself() {
     assert!(told.is_err(), "a killed server has acknowledged a commit");
     cluster.await_healthy();
     assert_eq!(old.query("SELECT v FROM kept ORDER BY v"), "1\n3");
-    // To init there was nothing left to stop when the lease ended.
+    // The agent had already killed PostgreSQL, so init had nothing to stop when the lease ended.
     assert!(!old.log().contains("was not renewed: stopping PostgreSQL"));
 }
 
-/// Nothing of the loop, a job or init may wait for it either.
+/// When the postmaster dies, the loop, the jobs and init must not block on the frozen disk.
 #[test]
 fn a_postmaster_that_dies_over_a_disk_that_hangs_stops_nobody_else() {
     let etcd = Etcd::start();

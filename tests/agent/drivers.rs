@@ -8,7 +8,7 @@ use crate::pgbench::{await_poolers, switchovers};
 use crate::pooler::{self, await_pooler};
 use crate::router;
 
-/// Each driver's name in its rows, and the command that runs its client. `tests/run.sh` fetches and builds them.
+/// Each driver's name, as it appears in its rows, and the command that runs its client. `tests/run.sh` fetches and builds the drivers.
 const DRIVERS: [(&str, &str); 4] = [
     (
         "psycopg",
@@ -25,7 +25,7 @@ const DRIVERS: [(&str, &str); 4] = [
     ("lib/pq", "target/drivers/go-client"),
 ];
 
-/// A running client, with what it has said.
+/// A running client and its output.
 struct Client {
     driver: &'static str,
     program: Child,
@@ -52,7 +52,7 @@ impl Client {
         }
     }
 
-    /// Waits until it has committed one more row on this primary.
+    /// Waits until the client has committed another row on `primary`. Panics if the client has exited.
     fn await_row(&mut self, primary: &Node, switchovers: usize) {
         let driver = self.driver;
         let count = format!("SELECT count(*) FROM written WHERE driver = '{driver}'");

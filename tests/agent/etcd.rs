@@ -1,4 +1,4 @@
-//! One etcd, and for each member a way to it that can be cut.
+//! A single etcd server, and a TCP proxy for each member that can be cut.
 
 use base64::Engine as _;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster::{PATIENCE, wait_until};
 use crate::port::free_port;
 
-/// It ends with this.
+/// An etcd process that is killed on drop.
 pub(crate) struct Etcd {
     process: Child,
     pub(crate) port: u16,
@@ -22,7 +22,7 @@ impl Etcd {
         Etcd::start_with(&[])
     }
 
-    /// Like `start`, but with more of its options.
+    /// Like `start`, but with extra command-line options.
     pub(crate) fn start_with(options: &[&str]) -> Etcd {
         let dir = tempfile::Builder::new()
             .prefix("howdah-etcd-")
@@ -45,7 +45,7 @@ impl Etcd {
             .stderr(Stdio::null())
             .spawn()
             .expect("etcd is installed");
-        // It listens before it knows its cluster's version, without which Patroni's client fails for good.
+        // etcd listens before it knows its cluster version. Patroni's client fails permanently if it connects before that.
         wait_until("etcd knows its cluster's version", PATIENCE, || {
             version(port)
                 .is_some_and(|said| said.contains("etcdcluster") && !said.contains("not_decided"))
@@ -57,7 +57,7 @@ impl Etcd {
         }
     }
 
-    /// Writes a key behind everybody's back.
+    /// Writes a key directly, bypassing the members.
     pub(crate) fn put(&self, key: &str, value: &str) {
         let body = format!(
             r#"{{"key": "{}", "value": "{}"}}"#,
@@ -67,7 +67,7 @@ impl Etcd {
         self.post("/v3/kv/put", &body);
     }
 
-    /// Removes a key behind everybody's back.
+    /// Deletes a key directly, bypassing the members.
     pub(crate) fn delete(&self, key: &str) {
         self.post(
             "/v3/kv/deleterange",
@@ -75,21 +75,21 @@ impl Etcd {
         );
     }
 
-    /// Removes every key that begins like this.
+    /// Deletes every key that starts with `prefix`, which must end in `/`.
     pub(crate) fn wipe(&self, prefix: &str) {
-        // The first key behind them: `/` is followed by `0`.
+        // The range ends at the first key after the prefix: `0` follows `/` in ASCII.
         let end = prefix.strip_suffix('/').expect("a folder").to_owned() + "0";
         let (key, end) = (coded(prefix), coded(&end));
         let range = format!(r#"{{"key": "{key}", "range_end": "{end}"}}"#);
         self.post("/v3/kv/deleterange", &range);
     }
 
-    /// From now on only `root` with this password gets in.
+    /// Enables authentication, with `root` as the only user.
     pub(crate) fn protect(&self, password: &str) {
         self.admit(&[], password);
     }
 
-    /// From now on only `root` and these users get in, each with every right and this password.
+    /// Enables authentication for `root` and `users`. They all have every permission and the same `password`.
     pub(crate) fn admit(&self, users: &[&str], password: &str) {
         self.post("/v3/auth/role/add", r#"{"name": "root"}"#);
         for user in users.iter().chain(&["root"]) {
@@ -101,7 +101,7 @@ impl Etcd {
         self.post("/v3/auth/enable", "{}");
     }
 
-    /// Removes a user of a protected etcd.
+    /// Deletes `user` from an etcd with authentication. `password` is that of `root`.
     pub(crate) fn dismiss(&self, user: &str, password: &str) {
         let login = format!(r#"{{"name": "root", "password": "{password}"}}"#);
         let said = self.post("/v3/auth/authenticate", &login);
@@ -112,7 +112,7 @@ impl Etcd {
         self.post_as(Some(token), "/v3/auth/user/delete", &body);
     }
 
-    /// A call of its JSON gateway; the whole answer.
+    /// Calls etcd's JSON gateway and returns the whole HTTP response.
     pub(crate) fn post(&self, path: &str, body: &str) -> String {
         self.post_as(None, path, body)
     }
@@ -132,13 +132,13 @@ impl Etcd {
         said
     }
 
-    /// A way of its own for one member.
+    /// Starts a proxy to this etcd for one member.
     pub(crate) fn wire(&self) -> Wire {
         Wire::new(self.port)
     }
 }
 
-/// What it says at `/version`.
+/// etcd's response to `GET /version`.
 fn version(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").ok()?;
@@ -154,7 +154,7 @@ impl Drop for Etcd {
     }
 }
 
-/// A TCP connection to the store that swallows everything while it is cut. Connections that lived through a cut end when it is mended.
+/// A TCP proxy that forwards nothing while it is cut. Connections that were open during a cut are closed by `mend`.
 pub(crate) struct Wire {
     pub(crate) port: u16,
     state: Arc<State>,
@@ -174,7 +174,7 @@ struct Cut {
 }
 
 impl State {
-    /// Waits until it is whole.
+    /// Waits until the wire is not cut.
     fn whole(&self) -> Cut {
         let now = self.now.lock().unwrap();
         *self.changed.wait_while(now, |now| now.cut).unwrap()
@@ -191,7 +191,7 @@ impl Wire {
         Wire::at(0, target)
     }
 
-    /// At this port of this machine; 0: at any.
+    /// Forwards the local `port` to `target`. Port 0 picks any free port.
     pub(crate) fn at(port: u16, target: u16) -> Wire {
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -219,7 +219,7 @@ impl Wire {
         });
     }
 
-    /// Nothing passes any more on the connections that there are, and neither end is told, as with a NAT that has lost its table.
+    /// Silently drops all further traffic on the existing connections, like a NAT that has lost its table.
     pub(crate) fn forget(&self) {
         self.state.set(|state| state.forgotten += 1);
     }
@@ -233,7 +233,7 @@ fn join(near: &TcpStream, target: u16, state: &Arc<State>) {
     let (Ok(near_too), Ok(far_too)) = (near.try_clone(), far.try_clone()) else {
         return;
     };
-    // Else a request in two parts waits for 40 ms on each side.
+    // Without `TCP_NODELAY`, a request that is sent in two parts is delayed by 40 ms on each side.
     for stream in [near, &far] {
         let _ = stream.set_nodelay(true);
     }
@@ -267,7 +267,7 @@ fn pump(mut from: &TcpStream, mut to: &TcpStream, state: &State, born: Cut) {
     }
 }
 
-/// As etcd's gateway wants keys and values.
+/// Encodes a key or value in Base64, as etcd's gateway requires.
 pub(crate) fn coded(text: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(text)
 }

@@ -1,4 +1,4 @@
-//! Failsafe mode: a leader without the store goes on while every member agrees, and not longer.
+//! Failsafe mode: a leader without the store keeps leading only as long as every member agrees.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, TTL, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
-/// A healthy cluster of three in failsafe mode, once everybody knows who belongs to it.
+/// Starts three members in failsafe mode, and waits until each of them knows the member list.
 fn failsafe(etcd: &Etcd) -> (Cluster, Vec<Wire>) {
     let (cluster, wires) = Cluster::start_over(etcd, 3, &[]);
     in_failsafe_mode(&cluster);
@@ -26,7 +26,7 @@ fn in_failsafe_mode(cluster: &Cluster) {
     });
 }
 
-/// How many members have a say, as this one knows it.
+/// How many members are in this member's failsafe list.
 fn members(node: &Node) -> Option<usize> {
     let (_, body) = node.ask("GET", "/failsafe", "")?;
     let members: serde_json::Value = serde_json::from_str(&body).ok()?;
@@ -46,7 +46,7 @@ fn is_active(cluster: &Cluster, at: usize) -> bool {
         && metric(&cluster.nodes[at], "patroni_failsafe_mode_is_active") == Some(1)
 }
 
-/// Nobody but this one leads, and it writes, for so long.
+/// Asserts for the duration `time` that `leader` is the only primary and takes writes.
 fn leads_alone(cluster: &Cluster, leader: usize, writer: &mut Writer, time: Duration) {
     let began = clock::now();
     while clock::now().since(began) < time {
@@ -57,7 +57,8 @@ fn leads_alone(cluster: &Cluster, leader: usize, writer: &mut Writer, time: Dura
     }
 }
 
-/// Cuts these members off from the store until the key is long gone, and mends it: the leader writes all the time.
+/// Cuts the members for which `cut(member, leader)` holds off from the store until the leader key has long expired, then reconnects them.
+/// The leader must take writes throughout.
 fn survives(cut: impl Fn(usize, usize) -> bool) {
     let etcd = Etcd::start();
     let (cluster, wires) = failsafe(&etcd);
@@ -131,12 +132,12 @@ fn without_one_members_word_the_leader_stops_in_time_and_another_follows() {
     assert_one_writer(&writer.finish());
 }
 
-/// Checking a password takes etcd a tenth of a second of a processor unless told otherwise, and the machine may be busy.
+/// Starts etcd with cheap password hashing. By default each login takes 0.1 s of CPU time, and the machine may be busy.
 fn with_quick_logins() -> Etcd {
     Etcd::start_with(&["--bcrypt-cost", "4"])
 }
 
-/// A cluster over an etcd that lets each member in as one of these users.
+/// Starts a cluster in failsafe mode whose members each log in to etcd as one of `users`.
 fn with_users(etcd: &Etcd, users: [&str; 3]) -> Cluster {
     let mut admitted = users.to_vec();
     admitted.dedup();
@@ -211,7 +212,7 @@ fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
     assert_one_writer(&writer.finish());
 }
 
-/// A PostgreSQL that does not start while a file `held` lies in the member's directory.
+/// Makes PostgreSQL's start wait while a file `held` exists in the member's directory.
 fn make_holdable(node: &mut Node) {
     let (program, held) = (node.dir.join("postgres"), node.dir.join("held"));
     let text = format!(
@@ -226,7 +227,7 @@ fn make_holdable(node: &mut Node) {
     );
 }
 
-/// It was away while the last leader wrote, and is back before that one's PostgreSQL is.
+/// A member was down while the last leader took writes, and is back before that leader's PostgreSQL has started.
 #[test]
 fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
     let etcd = Etcd::start();
@@ -251,7 +252,7 @@ fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
     cluster.nodes[old].kill();
     let held = cluster.nodes[old].dir.join("held");
     fs::write(&held, "").unwrap();
-    // Its lease is long over.
+    // Simulate that the old leader's lease has expired.
     etcd.delete("/service/demo/leader");
     cluster.nodes[new].start();
     cluster.nodes[old].start();

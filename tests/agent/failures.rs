@@ -1,4 +1,4 @@
-//! What happens to a cluster without anybody wanting it.
+//! Unplanned failures of members, their data and the store.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     );
     cluster.await_healthy();
 
-    // The agent of the leader: PostgreSQL lives on, and its successor finds it.
+    // Kill the leader's agent. PostgreSQL keeps running, and the next agent adopts it.
     let postmaster = cluster.nodes[leader].postmaster();
     let node = &mut cluster.nodes[leader];
     node.signal(Signal::KILL);
@@ -61,7 +61,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     };
     let before = receivers(&cluster);
 
-    // The same on a replica, which goes on receiving from the same process.
+    // Kill a replica's agent. The replica keeps its postmaster and its WAL receiver.
     let replica = cluster.others(leader)[0];
     let node = &mut cluster.nodes[replica];
     let postmaster = node.postmaster();
@@ -93,7 +93,7 @@ fn a_lost_node_is_replaced_within_its_lease_and_rejoins() {
     println!("node killed: first write after {} ms", took.as_millis());
     assert!(took < TTL + ELECTION, "first write after {took:?}");
     let new = cluster.await_other(old, PATIENCE);
-    // The old primary may have written what nobody received.
+    // The old primary may have written WAL that no standby received.
     cluster.nodes[old].start();
     cluster.await_healthy();
     assert_eq!(
@@ -105,7 +105,7 @@ fn a_lost_node_is_replaced_within_its_lease_and_rejoins() {
     assert_one_writer(&acks);
 }
 
-/// PostgreSQL itself does not notice it, and would take writes for ever.
+/// PostgreSQL does not notice that its data directory was moved, and would keep taking writes.
 #[test]
 fn a_leader_whose_data_is_moved_away_is_stopped_before_another_leads() {
     let cluster = Cluster::start(3);
@@ -131,7 +131,7 @@ fn a_frozen_agent_never_leaves_two_primaries() {
     let mut writer = Writer::start(&cluster);
     let old = cluster.await_primary();
 
-    // One that dies is replaced at once, and the next finds PostgreSQL running.
+    // Init replaces a dead agent at once, and the new agent finds PostgreSQL running.
     let postmaster = cluster.nodes[old].postmaster();
     let dead = cluster.nodes[old].guarded_agent();
     kill_process(dead, Signal::KILL).unwrap();
@@ -167,7 +167,7 @@ fn a_frozen_agent_never_leaves_two_primaries() {
         promoted.since(frozen).as_millis()
     );
     writer.await_write(clock::now(), PATIENCE);
-    // Init replaces the agent that does not answer, or it thaws; either way the node rejoins.
+    // Either init replaces the unresponsive agent, or the agent resumes. In both cases the node rejoins.
     let _ = kill_process(agent, Signal::CONT);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));
@@ -207,7 +207,7 @@ fn without_a_majority_of_the_store_nobody_writes() {
     assert_one_writer(&acks);
 }
 
-/// Nobody else looks after it where there is no init: the next agent must not wait for the store for ever while it takes writes.
+/// Without init, only the next agent can stop the primary. It must not keep waiting for the store while the primary takes writes.
 #[test]
 fn a_primary_whose_agent_died_is_stopped_by_the_next_one_although_the_store_is_silent() {
     let etcd = Etcd::start();
@@ -228,8 +228,8 @@ fn a_primary_whose_agent_died_is_stopped_by_the_next_one_although_the_store_is_s
     assert_one_writer(&writer.finish());
 }
 
-/// Two members over etcd, the second of which stands still while the first writes what it never receives; then the first is lost, and the
-/// second leads. `alone`: what else happens before that. The indices of both.
+/// Makes two members over etcd diverge. The standby is frozen while the leader writes WAL that it never receives. Then `alone` runs, the leader is
+/// killed, and the standby is promoted. The returned indices are those of the old and the new leader.
 pub(crate) fn part(settings: &str, alone: impl FnOnce(&Node)) -> (Etcd, Cluster, usize, usize) {
     let etcd = Etcd::start();
     let variables = [("PATRONI_BOOTSTRAP_DCS", settings)];
@@ -242,7 +242,7 @@ pub(crate) fn part(settings: &str, alone: impl FnOnce(&Node)) -> (Etcd, Cluster,
     });
     cluster.nodes[new].signal_all(Signal::STOP);
     let node = &cluster.nodes[old];
-    // More than a connection has room for.
+    // Write more WAL than the connection's buffers can hold.
     for v in 1..=5 {
         node.query(&format!("INSERT INTO kept VALUES ({v})"));
         node.query("SELECT pg_switch_wal()");
@@ -261,7 +261,7 @@ pub(crate) fn part(settings: &str, alone: impl FnOnce(&Node)) -> (Etcd, Cluster,
 
 const ROWS: &str = "SELECT string_agg(v::text, ',' ORDER BY v) FROM kept";
 
-/// The next leader does not archive what its predecessor wrote: without that no backup from before could be recovered beyond the gap.
+/// The next leader does not archive its predecessor's WAL. If that left a gap in the archive, no earlier backup could be recovered past it.
 #[test]
 fn a_lost_leader_archives_what_waited_for_it_before_it_rejoins() {
     let folder = tempfile::tempdir().unwrap();
@@ -292,12 +292,13 @@ fn not_archived(node: &Node) -> Vec<String> {
             let name = entry.unwrap().file_name().into_string().unwrap();
             name.strip_suffix(".ready").map(str::to_owned)
         })
-        // Without the labels of base backups.
+        // Skip the history files of base backups, which have longer names.
         .filter(|name| name.len() == 24)
         .collect()
 }
 
-/// Whoever has set archiving up for the server alone has the same right to a whole archive, and to a rewind with its help.
+/// Archiving is configured in PostgreSQL's own files, not in the cluster's settings.
+/// The agent must still complete the archive and use it for the rewind.
 #[test]
 fn a_lost_leader_archives_and_restores_by_settings_that_only_its_server_knows() {
     let folder = tempfile::tempdir().unwrap();
@@ -342,7 +343,7 @@ fn a_lost_leader_archives_and_restores_by_settings_that_only_its_server_knows() 
     assert_eq!(node.query(ROWS), cluster.nodes[new].query(ROWS));
 }
 
-/// The leader goes on alone for longer than it keeps its WAL: what tells where it has left the common history is only in the archive.
+/// The old leader writes more WAL than it keeps, so the WAL from the point of divergence is only in the archive.
 #[test]
 fn a_lost_leader_is_rewound_with_wal_from_the_archive() {
     let folder = tempfile::tempdir().unwrap();
@@ -372,7 +373,8 @@ fn a_lost_leader_is_rewound_with_wal_from_the_archive() {
     assert_eq!(node.query(ROWS), cluster.nodes[new].query(ROWS));
 }
 
-/// Like `a_lost_leader_is_rewound_with_wal_from_the_archive`, but without an archive: no rewind can succeed, now or later. Nobody has to look after the member, and nothing is removed.
+/// Like `a_lost_leader_is_rewound_with_wal_from_the_archive`, but without an archive, so no rewind can ever succeed. The member recovers without an
+/// operator, and its old data is kept.
 #[test]
 fn a_lost_leader_without_the_wal_for_a_rewind_is_kept_aside_and_copied_anew() {
     let settings = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1073741824, postgresql: {
@@ -396,7 +398,7 @@ fn a_lost_leader_without_the_wal_for_a_rewind_is_kept_aside_and_copied_anew() {
     );
 }
 
-/// What nobody else has is left alone until somebody allows it to be replaced, and kept beside its replacement then.
+/// Diverged data is left alone until an operator allows its replacement. Even then it is kept beside the new data directory.
 #[test]
 fn diverged_data_is_replaced_only_where_that_is_allowed_and_kept_even_then() {
     let settings = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1073741824, postgresql: {use_pg_rewind: false}}";
@@ -416,7 +418,7 @@ fn diverged_data_is_replaced_only_where_that_is_allowed_and_kept_even_then() {
     assert!(node.dir.join("data.diverged/mark").exists(), "it is kept");
 }
 
-/// Nobody is left to copy from: a method that needs no leader brings the data back, and the cluster is the same as before.
+/// No member is left to copy from. A replica method with `no_leader` restores the data, and the cluster keeps its system identifier.
 #[test]
 fn a_cluster_that_has_lost_all_its_data_comes_back_from_its_backup() {
     let mut cluster = Cluster::start(1);
@@ -443,7 +445,7 @@ fn a_cluster_that_has_lost_all_its_data_comes_back_from_its_backup() {
     node.await_log("replica has been created using from_backup");
 }
 
-/// `max_standby_streaming_delay` is for a standby that is one: as long as a report on it takes is no outage.
+/// `max_standby_streaming_delay` must not delay a promotion, or the outage would last as long as the report's query.
 #[test]
 fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
     let etcd = Etcd::start();
@@ -459,7 +461,7 @@ fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
     wait_until("the standby has them", PATIENCE, || {
         cluster.nodes[new].sql("SELECT * FROM kept").is_ok()
     });
-    // One that holds a lock, and one that only has a snapshot.
+    // One report holds a lock, and the other only a snapshot.
     let reports = [
         "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM kept; SELECT pg_sleep(600)",
         "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1; SELECT pg_sleep(600)",
@@ -497,7 +499,7 @@ fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
     }
 }
 
-/// Somebody has turned the standby elsewhere, in a place that wins over the configuration file.
+/// An operator redirects the standby with `ALTER SYSTEM`, which overrides the configuration file.
 #[test]
 fn a_standby_whose_primary_conninfo_was_changed_by_hand_comes_back() {
     let cluster = Cluster::start(3);

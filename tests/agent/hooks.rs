@@ -1,13 +1,13 @@
-//! Commands of the operator that the agent waits for: before a promotion, and before a stop.
+//! The operator's hooks that the agent waits for: `pre_promote` and `before_stop`.
 
 use std::fs;
 
 use crate::cluster::{Cluster, PATIENCE, wait_until};
 
-/// The `before_stop` of every member leaves a mark for each time.
+/// A `before_stop` command that appends a line to the file `stops` on each run.
 const MARK: &str = "/bin/sh -c 'echo ran >> stops'";
 
-/// The `pre_promote` of every member succeeds unless the operator has laid a file there, and leaves a mark either way.
+/// A `pre_promote` command that appends a line to the file `promotions`, and fails if the file `unprepared` exists.
 const PREPARE: &str = "/bin/sh -c 'echo ran >> promotions; test ! -e unprepared'";
 
 #[test]
@@ -18,7 +18,7 @@ fn a_member_that_cannot_be_prepared_is_not_promoted_and_another_leads() {
     let server = unprepared.postmaster().expect("it runs");
     fs::write(unprepared.dir.join("unprepared"), "").unwrap();
 
-    // What is answered depends on how long it held the key.
+    // The response is not checked, because it depends on how long the candidate held the leader key.
     let body = format!(
         r#"{{"leader": "{}", "candidate": "{}"}}"#,
         cluster.nodes[old].name, unprepared.name
@@ -32,11 +32,11 @@ fn a_member_that_cannot_be_prepared_is_not_promoted_and_another_leads() {
     let leader = &cluster.nodes[cluster.await_primary()];
     assert_ne!(leader.name, unprepared.name);
     assert!(leader.dir.join("promotions").exists(), "it was prepared");
-    // A server that had been a primary for a moment would have been stopped.
+    // If the server had been promoted even briefly, it would have been stopped.
     assert_eq!(unprepared.postmaster(), Some(server));
 }
 
-/// The lease is renewed meanwhile, so nobody else would ever lead.
+/// The lease is renewed while the hook runs, so without a timeout no other member could ever lead.
 #[test]
 fn a_member_whose_preparation_hangs_makes_way_for_another() {
     let hangs = "/bin/sh -c 'test ! -e hangs || sleep 1000'";
@@ -79,7 +79,7 @@ fn the_operators_script_runs_once_before_every_stop_that_can_wait() {
     cluster.await_healthy();
     assert_eq!(stops(&cluster, first), 2, "a switchover");
 
-    // A copy that is thrown away has nothing to lose: nobody is waited for.
+    // A reinitialization discards the data, so its stop does not wait for the hook.
     let server = cluster.nodes[first].postmaster();
     let answer = cluster.nodes[first].ask("POST", "/reinitialize", "{}");
     assert_eq!(answer.unwrap().0, 200);

@@ -1,8 +1,8 @@
-//! New clusters that begin with the databases of a running server.
+//! New clusters that import the databases of a running server.
 
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 
-/// A member that begins with what this server has.
+/// Starts a member that imports from `source`.
 pub(crate) fn import_of(source: &Node, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(1);
     let address = format!("postgresql://postgres:super@127.0.0.1:{}", source.port);
@@ -10,7 +10,7 @@ pub(crate) fn import_of(source: &Node, variables: &[(&str, &str)]) -> Cluster {
     let settings = [
         ("PATRONI_SCOPE", "copy"),
         ("PATRONI_IMPORT_FROM", address.as_str()),
-        // Not as the source has it: what this cluster says of its users counts.
+        // This differs from the source's password. The new cluster's own credentials must win.
         ("PATRONI_REPLICATION_PASSWORD", "another"),
     ];
     for (name, value) in settings.iter().chain(variables) {

@@ -1,4 +1,4 @@
-//! A leader that hears nobody lets its commits wait: none is acknowledged that a failover would lose.
+//! An isolated leader holds its commits, so that it acknowledges none that a failover would lose.
 
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, PATIENCE, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::read_only::await_reads;
 
-/// Slow turns: it is not the timer that notices.
+/// `loop_wait` is long, to show that the agent detects the isolation without waiting for the loop's timer.
 const TIMINGS: &str =
     "{ttl: 16, loop_wait: 8, retry_timeout: 4, postgresql: {use_pg_rewind: true}}";
 const WITHIN: Duration = Duration::from_secs(3);
@@ -41,7 +41,7 @@ impl Stage {
         self.cluster.nodes[self.leader].query("SHOW synchronous_standby_names")
     }
 
-    /// The leader hears nobody from now on; returns when its commits are held.
+    /// Cuts the leader off from the store, freezes the other members, and waits until commits are held.
     fn isolate(&self) {
         assert_eq!(self.names(), "");
         let began = clock::now();
@@ -62,7 +62,7 @@ impl Stage {
         }
     }
 
-    /// A commit that waits; what its client is told.
+    /// Starts a commit and waits until it blocks. The thread returns what the client is told.
     fn commit(&self, id: u32) -> JoinHandle<Result<String, String>> {
         let sql = self.cluster.nodes[self.leader].session();
         let statement = format!("INSERT INTO t VALUES ({id})");
@@ -103,7 +103,7 @@ fn held_commits_go_on_when_somebody_is_heard_again() {
     assert_eq!(stage.cluster.primary(), Some(stage.leader));
     stage.assert_everywhere(1);
 
-    // The agent dies while they are held; its successor lets them go once the lease is its own.
+    // The agent dies while commits are held. The next agent releases them once it holds the lease.
     stage.isolate();
     let told = stage.commit(2);
     let node = &mut stage.cluster.nodes[stage.leader];
@@ -132,7 +132,7 @@ fn held_commits_are_not_acknowledged_when_the_leader_is_demoted() {
     await_reads(old);
     assert_eq!(stage.names(), "", "nothing waits for nobody any more");
     stage.others_return();
-    // What was on its way to the standbys may still arrive there; nobody was told that it did.
+    // WAL in flight may still reach the standbys, so the first row may survive. Its commit was never acknowledged.
     let new = stage.cluster.await_other(stage.leader, PATIENCE);
     stage.wires[stage.leader].mend();
     stage.cluster.await_healthy();
@@ -149,7 +149,7 @@ fn a_single_node_never_holds_its_commits() {
     node.query("CREATE TABLE t (id int)");
     let sql = node.session();
     wires[0].cut();
-    // It takes writes until its lease ends, and answers reads from then on.
+    // The node takes writes until its lease ends, and is read-only from then on.
     let mut answers = 0;
     wait_until("its lease is over", PATIENCE, || {
         if let Ok(names) = sql.run("SHOW synchronous_standby_names") {

@@ -1,12 +1,12 @@
-//! Lines of the log that classifiers, operators' tests and runbooks look for, with their levels, as a real cluster writes them. Those that
-//! are rare have their tests where they are made: `src/agent/publish.rs`, `synchronous`, `bad_input`.
+//! The log lines and levels that classifiers, operators' tests and runbooks rely on, checked on a real cluster. Rare lines are tested where they
+//! occur: in `src/agent/publish.rs`, `synchronous` and `bad_input`.
 
 use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 use crate::etcd::Etcd;
 
-/// How often the log has this text at this level.
+/// How many log lines at `level` contain `text`.
 fn count(node: &Node, level: &str, text: &str) -> usize {
     let level = format!(" {level}: ");
     let log = node.log();
@@ -65,7 +65,7 @@ fn tools_find_the_lines_that_they_look_for() {
         &[("INFO", "promoted self to leader by acquiring session lock")],
     );
 
-    // Right after a renewal: one that finds no key ends the lead before the store has told that it is gone.
+    // Delete the key right after a renewal. A renewal that finds no key would demote the leader before the store reports the deletion.
     let asked = second.log().matches("renewing the lock").count();
     wait_until("the lock is renewed", PATIENCE, || {
         let log = second.log();

@@ -1,6 +1,6 @@
-//! Stories of real daemons on one machine: `howdah` itself with the embedded store or etcd and real PostgreSQL, on loopback.
+//! Tests of real daemons on one machine: `howdah` with the embedded store or etcd and a real PostgreSQL, on loopback.
 //!
-//! What containers add (init as PID 1, networks that part) is the tier `e2e`; here the agent and PostgreSQL are the subject.
+//! These tests cover the agent and PostgreSQL. The `e2e` tier covers what containers add, such as init as PID 1 and network partitions.
 
 #![allow(
     clippy::unwrap_used,

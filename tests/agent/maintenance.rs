@@ -1,4 +1,4 @@
-//! While the cluster is paused a server that is down stays down, unless somebody asks for it: that is carried out to its end.
+//! In a paused cluster, a server that is down stays down. An explicit request to restart or reinitialize it is still carried out completely.
 
 use rustix::process::{Signal, kill_process};
 
@@ -12,7 +12,7 @@ fn pause(cluster: &Cluster) {
     });
 }
 
-/// PostgreSQL dies, and nobody starts it.
+/// Kills PostgreSQL, and waits until the member reports it as stopped.
 fn crash(node: &Node) {
     kill_process(node.postmaster().unwrap(), Signal::KILL).unwrap();
     wait_until("it is down, and no more than that", PATIENCE, || {
@@ -37,7 +37,7 @@ fn a_restart_starts_what_is_down_in_a_pause() {
         cluster.nodes[replica].streams()
     });
 
-    // A primary has given its key away, and takes it again first.
+    // A crashed primary has released the leader key, and must acquire it again before it starts.
     let node = &cluster.nodes[leader];
     node.query("CREATE TABLE kept AS SELECT 1 AS v");
     crash(node);
@@ -57,7 +57,7 @@ fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
     let new = cluster.others(old)[0];
     pause(&cluster);
     let (former, heir) = (&cluster.nodes[old], &cluster.nodes[new]);
-    // What only the old primary has.
+    // Write WAL that only the old primary has.
     for pid in heir.receivers() {
         kill_process(pid, Signal::STOP).unwrap();
     }
@@ -77,7 +77,7 @@ fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
     assert!(former.postmaster().is_none());
     assert!(!former.log().contains("pg_rewind from"), "it was touched");
 
-    // The way out ends with a standby that runs.
+    // The reinitialization that the response recommends ends with a running standby.
     let (status, answer) = former.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
     cluster.await_healthy();

@@ -1,4 +1,4 @@
-//! Networks of their own, for tests that change addresses.
+//! Separate network namespaces for tests that change addresses.
 
 use std::os::fd::AsFd as _;
 use std::process::{Child, Command};
@@ -7,7 +7,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::cluster::{PATIENCE, wait_until};
 
-/// A process that holds the network, and ends with this.
+/// A process that keeps a network namespace alive. It is killed on drop.
 struct Holder(Child);
 
 impl Drop for Holder {
@@ -17,7 +17,7 @@ impl Drop for Holder {
     }
 }
 
-/// Puts this thread, and what it starts from now on, into a network of its own, which has a loopback device.
+/// Moves this thread, and everything that it starts afterwards, into a new network namespace with only a loopback device.
 pub(crate) fn leave_the_network() {
     let holder = Command::new("unshare")
         .args(["--net", "sleep", "infinity"])
@@ -33,7 +33,7 @@ pub(crate) fn leave_the_network() {
     ip("link set lo up");
 }
 
-/// `ip`, with these words.
+/// Runs `ip` with these space-separated arguments, and returns its output.
 pub(crate) fn ip(arguments: &str) -> String {
     let output = Command::new("ip")
         .args(arguments.split(' '))
@@ -43,20 +43,20 @@ pub(crate) fn ip(arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Another machine in such a network, which can vanish without a word.
+/// A simulated host in the namespace of `leave_the_network`. It can vanish without closing its connections.
 pub(crate) struct Host;
 
 impl Host {
     pub(crate) const ADDRESS: &str = "10.77.1.9";
 
-    /// What this process listens on at that address can be reached.
+    /// Makes `ADDRESS` a local address, so that this process can listen on it and be reached there.
     pub(crate) fn appear() -> Host {
         let address = Host::ADDRESS;
         ip("link add near type veth peer name far");
         ip("address add 10.77.1.1/24 dev near");
         ip("link set near up");
         ip("link set far up");
-        // Nobody has this card: what is sent there after the machine has vanished is lost.
+        // No interface has this MAC address, so packets are lost once the host has vanished.
         ip(&format!(
             "neighbour add {address} lladdr 02:00:00:00:00:09 dev near"
         ));
@@ -73,7 +73,7 @@ impl Host {
         let output = Command::new("ip")
             .args(["route", "delete", "local", address, "table", "local"])
             .output();
-        // It may have gone with the address.
+        // Ignore a failure: the route may have been removed together with the address.
         drop(output.unwrap());
         assert!(ip(&format!("route get {address}")).contains("dev near"));
     }

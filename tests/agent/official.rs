@@ -1,4 +1,4 @@
-//! A new cluster that is asked for in the words of the image `postgres`: its variables, its scripts, and the lines that tools wait for.
+//! Compatibility with the official `postgres` image: its variables, its init scripts, and the log lines that tools wait for.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 
 use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, give, wait_until};
 
-/// What a server says whenever it is up, and what that image says between the first time and the second.
+/// PostgreSQL logs `READY` at every start. The official image prints `COMPLETE` between the first start and the second.
 const READY: &str = "database system is ready to accept connections";
 const COMPLETE: &str = "\nPostgreSQL init process complete; ready for start up.\n";
 
-/// One statement over TCP from this machine, with no password.
+/// Runs `statement` over local TCP, without a password.
 fn query(node: &Node, user: &str, database: &str, statement: &str) -> Result<String, String> {
     let output = Command::new(format!("{PROGRAMS}/psql"))
         .args(["-wXqAt", "-v", "ON_ERROR_STOP=1", "-c", statement])
@@ -28,7 +28,7 @@ fn query(node: &Node, user: &str, database: &str, statement: &str) -> Result<Str
     }
 }
 
-/// A member that knows nothing but that image's variables, and these scripts.
+/// Prepares a member that has the official image's `variables` instead of a scope and passwords. Each script is a name, a text and a file mode.
 fn prepare(variables: &[(&str, &str)], scripts: &[(&str, &str, u32)]) -> Cluster {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
@@ -106,11 +106,11 @@ fn a_cluster_in_the_official_images_words_has_its_scripts_done_before_anybody_ge
         ),
         "all|scram-sha-256"
     );
-    // An application is no superuser, and can do what it likes with what is its own.
+    // The application's role is not a superuser, but has full control of its own database.
     let own = "CREATE TABLE t (); DROP SCHEMA public CASCADE; SELECT rolsuper FROM pg_roles WHERE rolname = current_user";
     assert_eq!(query(node, "shop", "shop", own).unwrap(), "f");
 
-    // For data that is there these variables mean nothing.
+    // The variables are ignored when the data directory already exists.
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
     let changed = [("POSTGRES_USER", "other"), ("POSTGRES_PASSWORD", "")];
@@ -123,7 +123,7 @@ fn a_cluster_in_the_official_images_words_has_its_scripts_done_before_anybody_ge
     assert_eq!(node.log().matches(COMPLETE).count(), 1);
 }
 
-/// The official image would start with what the first script has done, and never run the second.
+/// The official image would restart with only the first script applied, and never run the second again.
 #[test]
 fn a_script_that_fails_leaves_nothing_half_made() {
     let mut cluster = prepare(
@@ -148,7 +148,8 @@ fn a_script_that_fails_leaves_nothing_half_made() {
     });
 }
 
-/// Each of them where that image has it; a lone member goes by all of them.
+/// Settings are made as users of the official image make them: in an init script, with `ALTER SYSTEM`, and in `postgresql.conf`.
+/// A single member applies all of them.
 #[test]
 fn a_lone_member_takes_over_what_is_written_for_its_server() {
     let script = "cat >>\"$PGDATA/postgresql.conf\" <<END\nwal_level = logical\nEND\n";
@@ -189,7 +190,7 @@ fn a_lone_member_takes_over_what_is_written_for_its_server() {
     awaits(node, &written);
     assert!(!node.log().contains("is not used"), "{}", node.log());
 
-    // What stands behind the image's name is a word for this start.
+    // Arguments after the image's name override the files for this start.
     let options = [
         ("PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS", "66"),
         ("HOWDAH_SERVER_OPTIONS", "max_connections"),
@@ -200,7 +201,7 @@ fn a_lone_member_takes_over_what_is_written_for_its_server() {
     node.start();
     awaits(node, &[("wal_level", "logical"), ("max_connections", "66")]);
 
-    // The cluster's own configuration has the last word where it says anything.
+    // A value in the cluster's configuration overrides the one in the files.
     cluster.configure(r#"{"postgresql": {"parameters": {"max_locks_per_transaction": 111}}}"#);
     let node = &mut cluster.nodes[0];
     assert!(node.stop().success());
@@ -210,7 +211,7 @@ fn a_lone_member_takes_over_what_is_written_for_its_server() {
     node.await_log("patronictl edit-config -p max_locks_per_transaction=99");
 }
 
-/// By Patroni's rules the cluster's configuration alone says what must agree.
+/// Under Patroni's rules, settings that must be equal on all members come only from the cluster's configuration.
 #[test]
 fn a_setting_that_a_cluster_does_not_go_by_is_named() {
     let mut cluster = Cluster::start(1);
@@ -224,7 +225,7 @@ fn a_setting_that_a_cluster_does_not_go_by_is_named() {
     assert_eq!(node.query("SHOW max_connections"), "100");
 }
 
-/// One shell for all, in the root directory; and a role that ours could have been.
+/// All sourced scripts share one shell, which starts in `/`. A script may create the role that the agent would use for replication.
 #[test]
 fn scripts_share_their_shell_and_may_make_any_role() {
     let first = "test \"$PWD\" = /\nexport CARRIED=yes\nexit 0\n";
@@ -247,12 +248,12 @@ fn scripts_share_their_shell_and_may_make_any_role() {
         !log.contains("ERROR:") && !log.contains("already exists"),
         "{log}"
     );
-    // As on `docker stop` with that image's signal for haste.
+    // This is `docker stop` with SIGQUIT as the stop signal, which asks the official image for an immediate shutdown.
     node.signal(rustix::process::Signal::QUIT);
     assert!(node.ended(PATIENCE).success());
 }
 
-/// On the host's own network another program may have the port of the REST API, which that image does not have.
+/// With host networking, another program may hold the port of the REST API. The official image does not need that port.
 #[test]
 fn a_lone_database_starts_although_the_port_of_the_api_is_taken() {
     let mut cluster = prepare(&[("POSTGRES_PASSWORD", "secret")], &[]);
@@ -268,7 +269,7 @@ fn a_lone_database_starts_although_the_port_of_the_api_is_taken() {
     });
 }
 
-/// A consumer of changes connects some time after its slot was made.
+/// A consumer of changes may connect some time after its slot was created.
 #[test]
 fn a_slot_that_a_user_makes_stays() {
     let mut cluster = prepare(&[("POSTGRES_PASSWORD", "secret")], &[]);
@@ -280,7 +281,7 @@ fn a_slot_that_a_user_makes_stays() {
     node.await_log("the replication slot replica was made by a user and stays");
     let count = "SELECT count(*) FROM pg_replication_slots";
     assert_eq!(ask(count), "1");
-    // Until it leads again it is a standby of nobody.
+    // The slot must survive a restart, during which the member is a standby without an upstream until it leads again.
     assert!(node.stop().success());
     node.start();
     wait_until("it has seen the slot again", PATIENCE, || {
@@ -294,7 +295,7 @@ fn a_slot_that_a_user_makes_stays() {
     assert!(config.contains("\"keep_user_slots\": true"), "{config}");
 }
 
-/// Volumes of other images: one keeps its configuration elsewhere, one has a locale that is not here.
+/// Simulates volumes from other images: one has no configuration files in its data directory, and one uses a locale that is not installed.
 #[test]
 fn data_of_other_images_starts_or_says_what_it_lacks() {
     let mut cluster = prepare(&[("POSTGRES_PASSWORD", "super")], &[]);
@@ -326,7 +327,7 @@ fn data_of_other_images_starts_or_says_what_it_lacks() {
     assert!(more <= 2, "{more} starts within one pause");
 }
 
-/// An `env_file` that other containers need, too, beside data that were made without it.
+/// An `env_file` that is shared with other containers sets `POSTGRES_USER`, but the data directory was created without it.
 #[test]
 fn existing_data_keep_their_superuser_whatever_the_variables_say() {
     let mut cluster = Cluster::prepare(1);
@@ -337,7 +338,7 @@ fn existing_data_keep_their_superuser_whatever_the_variables_say() {
     node.query("CREATE TABLE written (by text)");
     assert!(node.stop().success());
 
-    // A role of the variable's name is nobody to log in as, either.
+    // The agent must not log in as `app`, whether that name comes from the variable or from a damaged secrets file.
     let variable = ("POSTGRES_USER".to_owned(), "app".to_owned());
     let damaged = r#"{"superuser_name":"app"}"#;
     for (step, is_set, is_damaged) in [(1, true, false), (2, true, true), (3, false, true)] {
@@ -354,7 +355,7 @@ fn existing_data_keep_their_superuser_whatever_the_variables_say() {
                     .sql(&format!("INSERT INTO written VALUES ({step})"))
                     .is_ok()
         });
-        // Without such a variable, and with all passwords given, nobody asks the file.
+        // Without the variable, and with all passwords configured, the agent does not read the file.
         if is_set {
             let kept = fs::read_to_string(&file).unwrap();
             assert!(kept.contains(r#""superuser_name":"postgres""#), "{kept}");
@@ -363,7 +364,7 @@ fn existing_data_keep_their_superuser_whatever_the_variables_say() {
     }
 }
 
-/// A new member has no data that could tell before it has copied them.
+/// A new member cannot read the superuser's name from its data until it has copied the data.
 #[test]
 fn a_copy_has_the_superuser_of_its_source_whatever_the_variables_say() {
     let mut cluster = Cluster::start(2);
@@ -379,7 +380,7 @@ fn a_copy_has_the_superuser_of_its_source_whatever_the_variables_say() {
     wait_until("it streams again", PATIENCE, || node.streams());
 }
 
-/// What is set for `psql` in a container, and much more, is not for the members.
+/// A container's libpq variables are meant for `psql` and other clients. The members must ignore them.
 #[test]
 fn variables_of_libpq_do_not_lead_members_astray() {
     let variables = [
@@ -406,7 +407,7 @@ fn variables_of_libpq_do_not_lead_members_astray() {
     cluster.await_healthy();
 }
 
-/// They are given a connection string, and would go elsewhere with what libpq reads besides.
+/// Hooks get a connection string, but libpq's environment variables could redirect them to another server.
 #[test]
 fn hooks_reach_the_server_that_they_are_told() {
     let variables = [

@@ -1,4 +1,4 @@
-//! What people do to a healthy cluster.
+//! Operations on a healthy cluster: switchovers, configuration changes, restarts, pausing and reinitialization.
 
 use std::fs;
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn a_planned_change_of_the_leader_loses_nothing_and_hardly_any_time() {
     }
 }
 
-/// Whoever has the highest `failover_priority` may be a few bytes behind when the leader stops.
+/// The member with the highest `failover_priority` may lag by a few bytes when the leader stops.
 #[test]
 fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
     let mut cluster = Cluster::prepare(3);
@@ -66,7 +66,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
         assert_eq!(status, 200, "{answer}");
         assert_eq!(cluster.await_other(old, PATIENCE), preferred);
         cluster.await_healthy();
-        // Whoever was passed over says so, as runbooks for Patroni expect it.
+        // The member that was passed over logs why, in the words that runbooks for Patroni expect.
         let passed = &cluster.nodes[3 - old - preferred];
         let name = &cluster.nodes[preferred].name;
         let lines = [
@@ -83,14 +83,14 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
     assert_one_writer(&writer.finish());
 }
 
-/// Clients would be without a primary for as long as the candidate needs.
+/// If the leader stopped first, clients would have no primary until the candidate had connected.
 #[test]
 fn a_switchover_begins_when_its_candidate_is_connected() {
     let cluster = Cluster::start(2);
     let old = cluster.await_primary();
     let (leader, candidate) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
     let mut writer = Writer::start(&cluster);
-    // Nobody else starts a receiver there.
+    // Only the startup process starts a WAL receiver, so freezing it keeps the candidate disconnected.
     let replay = candidate.server_processes("startup");
     assert_eq!(replay.len(), 1, "{replay:?}");
     kill_process(replay[0], Signal::STOP).unwrap();
@@ -134,7 +134,7 @@ fn settings_restart_pause_and_reinitialize() {
     pause(&cluster, leader);
     promotion_is_no_restart(&cluster);
 
-    // Copied again, on demand.
+    // Reinitialize a replica on request.
     let leader = cluster.await_primary();
     let replica = cluster.others(leader)[0];
     let node = &cluster.nodes[replica];
@@ -153,7 +153,7 @@ fn settings_restart_pause_and_reinitialize() {
     cluster.await_healthy();
 }
 
-/// The configured methods come in their order; a copy of the leader on request is a base backup whatever they are.
+/// The configured replica methods are tried in order. A reinitialization with `from_leader` skips them and takes a base backup.
 fn methods_of_a_copy(cluster: &Cluster, node: &crate::cluster::Node) {
     let mark = node.dir.join("method");
     cluster.configure(&format!(
@@ -171,7 +171,7 @@ fn methods_of_a_copy(cluster: &Cluster, node: &crate::cluster::Node) {
             node.postmaster().is_some_and(|pid| pid != before) && node.streams()
         });
     };
-    // The settings may still be on their way to it.
+    // Retry, because the new settings may not have reached the member yet.
     wait_until("the configured method is used", PATIENCE, || {
         copy("{}");
         mark.exists()
@@ -206,10 +206,10 @@ fn a_scheduled_restart_comes_on_time_once_and_not_after_another() {
         !is_scheduled()
     });
 
-    // Whoever asks for a restart while that one is ending gets that one, and no other.
+    // Wait for the restart to finish. A request that arrives earlier joins it instead of starting another.
     node.await_log("INFO: restart: done");
 
-    // Somebody restarts by hand meanwhile: there is nothing left to do.
+    // A manual restart cancels the scheduled one.
     let (status, answer) = schedule(600);
     assert_eq!(status, 202, "{answer}");
     wait_until("it is shown", PATIENCE, is_scheduled);
@@ -247,7 +247,7 @@ fn a_scheduled_restart_outlives_the_agent_that_took_it() {
     assert_eq!(node.about()["scheduled_restart"], before);
 }
 
-/// The store gets another password; a member that is told it needs no restart.
+/// The store's password changes, and the member picks up the new one without a restart.
 #[test]
 fn a_reload_brings_the_new_password_of_the_store() {
     let etcd = Etcd::start();
@@ -278,7 +278,7 @@ fn a_reload_brings_the_new_password_of_the_store() {
     wait_until("it leads again", PATIENCE, || node.is_primary());
 }
 
-/// Takes effect everywhere without a restart, and does not disturb replication.
+/// A reloadable setting takes effect on all members without a restart, and does not interrupt replication.
 fn reloadable(cluster: &Cluster) {
     let receivers: Vec<String> = cluster.nodes.iter().map(receiver).collect();
     cluster.configure(r#"{"postgresql": {"parameters": {"work_mem": "7MB"}}}"#);
@@ -302,7 +302,7 @@ fn receiver(node: &crate::cluster::Node) -> String {
     node.query("SELECT pid, slot_name, conninfo FROM pg_stat_wal_receiver")
 }
 
-/// Is shown as pending, taken back, shown again, and gone after a restart.
+/// A setting that needs a restart is shown as pending. Reverting the setting or restarting clears the flag.
 fn restart_only(cluster: &Cluster, replica: usize) {
     let node = &cluster.nodes[replica];
     let pending = || node.about()["pending_restart"] == true;
@@ -314,7 +314,7 @@ fn restart_only(cluster: &Cluster, replica: usize) {
         r#"{"postgresql": {"parameters": {"max_wal_senders": 12, "shared_buffers": "17MB"}}}"#,
     );
     wait_until("the restart is pending", PATIENCE, pending);
-    // The leader first: a standby may not have less than its primary, and gets what the leader has until then.
+    // Restart the leader first. A standby must not have lower limits than its primary, so until then it is given the leader's values.
     let leader = &cluster.nodes[cluster.await_primary()];
     for node in [leader, node] {
         let before = node.postmaster().expect("it runs");
@@ -338,7 +338,7 @@ fn restart_only(cluster: &Cluster, replica: usize) {
     assert_eq!(status, 503, "{answer}");
 }
 
-/// What the new leader waited for as a standby it still waits for, and for nothing else.
+/// A promotion keeps the restart reasons that the member had as a standby. A setting that was reverted is not among them.
 fn promotion_is_no_restart(cluster: &Cluster) {
     let old = cluster.await_primary();
     let new = cluster.others(old)[0];
@@ -372,7 +372,7 @@ fn restart_of_the_leader(cluster: &Cluster, leader: usize) {
     );
 }
 
-/// In pause a leader that is stopped by hand stays down; afterwards it comes back.
+/// In a paused cluster, a leader that is stopped by hand stays down. It starts again when the cluster is resumed.
 fn pause(cluster: &Cluster, leader: usize) {
     cluster.configure(r#"{"pause": true}"#);
     let node = &cluster.nodes[leader];
@@ -398,8 +398,8 @@ fn pause(cluster: &Cluster, leader: usize) {
     cluster.await_healthy();
 }
 
-/// A standby pauses its replay when its primary was given more connections than it has room for. That is mended; what an operator has
-/// paused is not touched.
+/// A standby pauses its replay when the primary's `max_connections` exceeds its own, and the agent then restarts it.
+/// The agent leaves a replay alone that an operator has paused.
 #[test]
 fn a_standby_is_restarted_only_where_it_has_paused_its_replay_itself() {
     let cluster = Cluster::start(2);
@@ -426,8 +426,8 @@ fn a_standby_is_restarted_only_where_it_has_paused_its_replay_itself() {
     cluster.await_healthy();
 }
 
-/// Paused maintenance touches nothing: the standby stays without room until its promotion is asked for, which PostgreSQL itself would
-/// answer by ending.
+/// In a paused cluster, the standby keeps its lower `max_connections` until it is asked to promote. PostgreSQL would shut down instead of promoting,
+/// so the agent must restart it first.
 #[test]
 fn a_standby_without_room_is_restarted_before_its_promotion() {
     let cluster = Cluster::start(2);
@@ -452,7 +452,7 @@ fn a_standby_without_room_is_restarted_before_its_promotion() {
     assert_eq!(cluster.nodes[new].query("SHOW max_connections"), "150");
 }
 
-/// A server that is down is nobody's primary, and what it is started with is meant for one.
+/// A server that is down is not a primary yet, but it must still be started with `parameters_primary`.
 #[test]
 fn a_primary_starts_with_the_settings_of_a_primary() {
     let cluster = Cluster::start(1);

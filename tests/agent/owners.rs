@@ -1,5 +1,4 @@
-//! Databases whose owners have other plans for whoever connects to them: none of their functions may be called by a superuser, and none of their
-//! settings keep the agent from its work.
+//! Databases whose owners are hostile to anyone who connects. No superuser may call their functions, and their settings must not hinder the agent.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,7 +9,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
 use crate::imports::import_of;
 use crate::restore::ctl;
 
-/// What the owner of a database may set for everybody who connects to it.
+/// Settings that the owner of a database can impose on every session in it.
 const SETTINGS: [&str; 10] = [
     "search_path = trap, pg_catalog",
     "role = owner",
@@ -24,11 +23,11 @@ const SETTINGS: [&str; 10] = [
     "local_preload_libraries = nothing",
 ];
 
-/// For a test's own questions to such a database.
+/// Session options that override `SETTINGS` for the test's own queries.
 const OPTIONS: &str = "-c search_path=public -c role=none -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=0 \
     -c default_transaction_isolation=read\\ committed -c local_preload_libraries=";
 
-/// Gives a database to an ordinary role, which plants an object beside each of PostgreSQL's own there.
+/// Gives `database` to an ordinary role, which shadows PostgreSQL's built-in objects with its own. They log each call by a superuser.
 pub(crate) fn plant(node: &Node, database: &str) {
     let ask = |statement: &str| {
         node.session()
@@ -46,7 +45,7 @@ pub(crate) fn plant(node: &Node, database: &str) {
     ));
 }
 
-/// Like `plant`, but with everything else that he may set.
+/// Like `plant`, but the owner also applies all of `SETTINGS`.
 fn plant_and_set(node: &Node, database: &str) {
     plant(node, database);
     let set = SETTINGS.map(|setting| format!("ALTER DATABASE {database} SET {setting};"));
@@ -55,7 +54,7 @@ fn plant_and_set(node: &Node, database: &str) {
     session.run_with(OPTIONS, database, &statement).unwrap();
 }
 
-/// No superuser has called what was planted.
+/// Asserts that no superuser has called a planted object.
 #[track_caller]
 pub(crate) fn assert_uncalled(node: &Node) {
     let log = node.log();
@@ -76,7 +75,8 @@ fn an_import_calls_nothing_of_an_owners() {
         answer.unwrap_or_else(|error| panic!("{statement}: {error}"))
     };
     ask(old, "CREATE TABLE sales AS SELECT '3 €' AS price");
-    // What a row brings with it is called by whoever writes the row. The owner has taken rights from himself, and lets nobody else in.
+    // Constraints and generated columns run as the role that inserts the row.
+    // The owner also revokes its own privileges and lets no other role connect.
     ask(
         old,
         "SET ROLE owner; SET search_path = pg_catalog; CREATE SCHEMA own;
@@ -105,7 +105,7 @@ fn an_import_calls_nothing_of_an_owners() {
     assert_uncalled(old);
     assert_uncalled(node);
 
-    // What is planted does tell.
+    // Check the trap itself: a careless query by a superuser is logged.
     let careless = OPTIONS.replace("search_path=public", "search_path=trap,pg_catalog");
     let asked = "SELECT extname FROM pg_extension";
     old.session().run_with(&careless, "shop", asked).unwrap();
@@ -163,7 +163,7 @@ fn the_owner_of_the_agents_own_database_has_no_say_in_what_it_does() {
     }
     restore_with_wal_g(&cluster.nodes[old]);
 
-    // A lost leader asks the next one whether their histories have parted.
+    // The old leader queries the new one to find out whether their timelines have diverged.
     cluster.nodes[old].kill();
     let new = cluster.await_other(old, PATIENCE);
     cluster.nodes[old].start();
@@ -174,7 +174,7 @@ fn the_owner_of_the_agents_own_database_has_no_say_in_what_it_does() {
     }
 }
 
-/// `wale-restore` asks the leader how much it has written since the backup.
+/// `wale-restore` asks the leader how much WAL it has written since the backup.
 fn restore_with_wal_g(leader: &Node) {
     let dir = repository();
     let program = dir.path().join("wal-g");

@@ -1,4 +1,4 @@
-//! pgbench through the pooler: it ends with the first error, and planned switchovers give it none.
+//! pgbench runs through the pooler during planned switchovers. It aborts at its first error, and must see none.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -20,14 +20,14 @@ pub(crate) fn switchovers() -> usize {
     std::env::var("HOWDAH_SWITCHOVERS").map_or(3, |it| it.parse().unwrap())
 }
 
-/// Clients at work, with what they have said.
+/// A running pgbench and its output.
 struct Bench {
     program: Child,
     said: tempfile::NamedTempFile,
 }
 
 impl Bench {
-    /// `how`: what it does and for how long. It leaves time to the members.
+    /// Starts pgbench. `how` has the options for its workload and duration, and should limit the rate to leave CPU time for the members.
     fn start(port: u16, how: &str) -> Bench {
         let said = tempfile::NamedTempFile::new().unwrap();
         let log = File::create(said.path()).unwrap();
@@ -129,7 +129,7 @@ fn pgbench_sees_no_error_in_planned_switchovers_one_after_the_other() {
     assert_eq!(leader.query(sums), "t");
 }
 
-/// Its sessions are opened while the primary ends its own.
+/// pgbench opens its sessions while the primary is closing its own.
 #[test]
 fn pgbench_may_begin_in_a_planned_switchover() {
     let (cluster, ports) = start();
@@ -138,7 +138,7 @@ fn pgbench_may_begin_in_a_planned_switchover() {
         await_poolers(&cluster.nodes[leader], ports.len());
         std::thread::scope(|scope| {
             let begins = scope.spawn(|| {
-                // Each time at another moment of the switchover.
+                // Each round starts pgbench at a different point in the switchover.
                 let at = clock::now() + Duration::from_millis(number * 40);
                 wait_until("the moment has come", PATIENCE, || clock::now() >= at);
                 Bench::start(ports[0], "-j 1 -t 20 -R 200 -M simple -b simple-update")

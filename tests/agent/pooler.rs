@@ -1,4 +1,4 @@
-//! PgBouncer beside the members: what clients see of a planned switchover, which is nothing.
+//! PgBouncer beside the members. Its clients must see no error during a planned switchover.
 
 use std::fs;
 use std::net::TcpListener;
@@ -17,7 +17,7 @@ use crate::port::free_port;
 const CLIENTS: usize = 6;
 const SWITCHOVERS: usize = 4;
 
-/// Where a PgBouncer is that is new enough.
+/// The directory of a PgBouncer that is recent enough.
 fn program() -> String {
     let found = Command::new("tests/pgbouncer.sh").output().unwrap();
     let said = String::from_utf8_lossy(&found.stderr);
@@ -25,7 +25,7 @@ fn program() -> String {
     String::from_utf8(found.stdout).unwrap().trim().to_owned()
 }
 
-/// Members with a pooler each, none started, and the poolers' ports.
+/// Prepares members with a pooler each, without starting them. Also returns the poolers' ports.
 pub(crate) fn prepare(count: usize) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::prepare(count);
     let path = format!("{}:/usr/bin:/bin", program());
@@ -40,7 +40,7 @@ pub(crate) fn prepare(count: usize) -> (Cluster, Vec<u16>) {
     (cluster, ports)
 }
 
-/// The pooler of a member, and its configuration file.
+/// The process ID and the configuration file of a member's pooler.
 fn find(node: &Node) -> Option<(Pid, PathBuf)> {
     let router = node.child("router")?.as_raw_nonzero();
     let children = fs::read_to_string(format!("/proc/{router}/task/{router}/children")).ok()?;
@@ -71,7 +71,7 @@ fn in_runtime<T>(work: impl Future<Output = T>) -> T {
     runtime.enable_all().build().unwrap().block_on(work)
 }
 
-/// Waits until clients are let in there.
+/// Waits until the pooler at `port` accepts logins.
 pub(crate) fn await_pooler(port: u16) {
     let config = client_of(port, "postgres", "super", "postgres");
     wait_until("the pooler lets clients in", PATIENCE, || {
@@ -79,7 +79,7 @@ pub(crate) fn await_pooler(port: u16) {
     });
 }
 
-/// One session, one prepared statement, one row after the other: the first error ends the test.
+/// Inserts rows with one prepared statement in one session, and panics at the first error. Returns the duration of the slowest insert.
 async fn write(port: u16, client: usize, over: &AtomicBool, written: &AtomicUsize) -> Duration {
     let config = client_of(port, "postgres", "super", "postgres");
     let session = connect(&config).await.unwrap();
@@ -94,7 +94,7 @@ async fn write(port: u16, client: usize, over: &AtomicBool, written: &AtomicUsiz
         longest = longest.max(clock::now().since(asked));
         written.fetch_add(1, Ordering::SeqCst);
         number += 1;
-        // The members need the processor, too.
+        // Leave CPU time for the members.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     longest
@@ -175,11 +175,11 @@ fn whoever_the_database_knows_is_let_in() {
         let wrong = client_of(port, user, "p'a", database);
         assert!(connect(&wrong).await.is_err());
     });
-    // The role that looks them up may do nothing else.
+    // The role that the pooler uses to look up users has no special attributes.
     let may = "SELECT rolsuper OR rolcreaterole OR rolcreatedb OR rolreplication OR rolbypassrls FROM pg_roles WHERE rolname = 'howdah_pooler'";
     assert_eq!(node.query(may), "f");
 
-    // Whoever could have paused it takes it along, and the next one works.
+    // The pooler exits with its router, which could have left it paused. The next router starts a working pooler.
     let pooler = find(node).expect("it runs");
     kill_process(node.child("router").unwrap(), Signal::KILL).unwrap();
     await_pooler(port);
@@ -244,14 +244,14 @@ fn a_router_of_its_own_may_have_a_pooler() {
     variables.push(password);
     let running = Running(router(&variables).spawn().unwrap());
     await_pooler(port);
-    // It takes its pooler along, however it ends.
+    // The pooler exits even when its router is killed.
     drop(running);
     wait_until("nobody listens", PATIENCE, || {
         TcpListener::bind(("127.0.0.1", port)).is_ok()
     });
 }
 
-/// A process that does not outlive the test, whatever comes of it.
+/// A child process that is killed on drop, so that it cannot outlive a failed test.
 struct Running(Child);
 
 impl Drop for Running {
@@ -261,7 +261,7 @@ impl Drop for Running {
     }
 }
 
-/// New settings reach a pooler with clients, who notice nothing.
+/// A reload applies new settings to the pooler without disconnecting its clients.
 #[test]
 fn a_reload_keeps_the_clients() {
     let (mut cluster, ports) = prepare(1);

@@ -1,4 +1,4 @@
-//! Clients as application servers have them: connections are kept, looked at before they are used, and replaced when they have ended.
+//! Clients with a connection pool, as in application servers. They keep connections open, check them before use, and replace closed ones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,20 +8,20 @@ use tokio_postgres::{Client, NoTls};
 
 use crate::router;
 
-/// How long a transaction goes on after its first row: the server is stopped in the middle of one unless it waits.
+/// How long a transaction stays open after its insert. A stop that did not wait for transactions would interrupt one.
 const WORK: Duration = Duration::from_millis(60);
-/// Between two uses of a connection.
+/// The idle time between two transactions on a connection.
 const REST: Duration = Duration::from_millis(90);
 const CLIENTS: i64 = 6;
 const SWITCHOVERS: usize = 3;
 
-/// What a client has seen.
+/// The outcomes of one client's transactions.
 #[derive(Default)]
 struct Seen {
     committed: Vec<i64>,
-    /// Transactions that had begun and failed.
+    /// The errors of transactions that failed after `BEGIN`.
     broken: Vec<String>,
-    /// Connections that ended between the look and the use.
+    /// How many connections were closed between the check and `BEGIN`.
     missed: usize,
 }
 
@@ -108,6 +108,6 @@ fn a_planned_switchover_breaks_no_transaction() {
         "{} transactions, {missed} connections ended between the look and the use",
         committed.len()
     );
-    // Each client has a connection that ends in each of them; hardly ever is it the one that it is about to use.
+    // Every switchover closes each client's connection, but rarely between the check and the use.
     assert!(missed < SWITCHOVERS * CLIENTS as usize / 2, "{missed}");
 }

@@ -1,4 +1,4 @@
-//! A leader that has lost its store, and then its lease, goes on answering reads.
+//! A leader that has lost its store, and then its lease, keeps serving reads.
 
 use std::fs;
 
@@ -9,10 +9,10 @@ use crate::cluster::{Cluster, Node, PATIENCE, TTL, wait_until};
 use crate::etcd::Etcd;
 use crate::writer::{Writer, assert_one_writer, missing};
 
-/// Leaves the role that it is told of.
+/// A callback that appends the new role to the file `roles`.
 const TOLD: &str = "/bin/sh -c 'echo $1 >> roles'";
 
-/// It is a replica to everybody who asks, and takes no writes.
+/// Waits until the member is a replica in both SQL and the API, and asserts that it rejects writes.
 #[track_caller]
 pub(crate) fn await_reads(node: &Node) {
     wait_until("it answers reads", PATIENCE, || {
@@ -55,7 +55,7 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
         roles.lines().last() == Some("replica")
     });
 
-    // Whoever guarded the primary leaves this server alone.
+    // The guards that stop a primary without a lease must leave the read-only server running.
     let server = node.postmaster();
     let since = clock::now();
     while clock::now().since(since) < TTL * 2 {
@@ -75,7 +75,7 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     });
     await_reads(node);
 
-    // The container starts anew, and the store is still away.
+    // The container restarts while the store is still unreachable.
     cluster.nodes[leader].kill();
     cluster.nodes[leader].start();
     await_reads(&cluster.nodes[leader]);
@@ -126,7 +126,7 @@ fn the_last_member_of_the_embedded_store_is_read() {
     let node = &cluster.nodes[leader];
     await_reads(node);
     assert_eq!(node.query("SELECT id FROM t"), "1");
-    // Its commits were held before: nothing of that is left.
+    // The leader held its commits before it was demoted. That setting must be gone.
     assert_eq!(node.query("SHOW synchronous_standby_names"), "");
     for other in &others {
         cluster.nodes[*other].start();

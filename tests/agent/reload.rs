@@ -60,7 +60,7 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
                     && TcpStream::connect(("127.0.0.1", old)).is_err()
             },
         );
-        // The node asks itself whether it could serve, there as well.
+        // The member's own health probe must use the new port too.
         let moved = format!("REST API listens on 127.0.0.1:{}", node.rest);
         wait_until("it is asked there", PATIENCE, || {
             let log = node.log();
@@ -77,7 +77,7 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
         });
     }
 
-    // Only who knows the new password gets the members' word.
+    // The members accept the leader's failsafe requests only with the new password.
     let mut writer = Writer::start(&cluster);
     for wire in &wires {
         wire.cut();

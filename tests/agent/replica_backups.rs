@@ -1,4 +1,4 @@
-//! Backups that a replica makes for the leader, over pgBackRest's own server and certificates that nobody had to make.
+//! Backups that a replica makes for the leader, through pgBackRest's TLS server and with automatically generated certificates.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,10 +11,10 @@ use crate::backups::{at, repository};
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 use crate::port::free_port;
 
-/// Several backups one after the other, each with checkpoints.
+/// The timeout for several backups in a row, each of which waits for checkpoints.
 const MADE: Duration = Duration::from_secs(300);
 
-/// Members whose backups a replica is to make.
+/// Starts a cluster that is configured to take backups from a replica.
 fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(count);
     for node in &mut cluster.nodes {
@@ -31,7 +31,7 @@ fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
 }
 
 impl Node {
-    /// Asks for a full backup and waits for it; its name.
+    /// Requests a full backup, waits for it, and returns its label.
     fn back_up(&self) -> String {
         let last = || {
             let backups = self.backups()["backups"].as_array().cloned();
@@ -50,7 +50,7 @@ impl Node {
     }
 }
 
-/// pgBackRest's processes of this member with this word on their command line.
+/// The member's pgBackRest processes that have `word` as an argument.
 fn at_work(node: &Node, word: &str) -> Vec<Pid> {
     let pids = fs::read_dir("/proc").unwrap().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
@@ -64,7 +64,7 @@ fn at_work(node: &Node, word: &str) -> Vec<Pid> {
     pids.filter(is_meant).filter_map(Pid::from_raw).collect()
 }
 
-/// Whether pgBackRest has read the files of a standby for this one.
+/// Whether pgBackRest read the files of the backup `label` from a standby.
 fn is_from_replica(dir: &Path, label: &str) -> bool {
     let manifest = dir.join("backup/demo").join(label).join("backup.manifest");
     let manifest = fs::read_to_string(manifest).unwrap();
@@ -80,7 +80,7 @@ fn a_replica_makes_the_backups_and_they_can_be_restored() {
     let replica = &cluster.nodes[cluster.others(leader)[0]];
     node.await_backups(&["full"]);
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
-    // The members have to hear of each other's certificates first.
+    // Retry, because the members must first learn each other's certificates.
     let mut label = String::new();
     wait_until("a replica makes one", MADE, || {
         label = node.back_up();
@@ -103,7 +103,7 @@ fn a_replica_makes_the_backups_and_they_can_be_restored() {
     node.await_log("cannot make it: it applies WAL with a delay, or has paused");
 }
 
-/// The one that makes the backup hangs, and then has to lead.
+/// A replica's backup hangs, and then that replica is promoted.
 #[test]
 fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
     let (dir, second) = (repository(), repository());
@@ -139,7 +139,7 @@ fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
         leader.log().matches(&made).count() >= 2
     });
 
-    // An agent that is killed cannot end what it has started.
+    // A killed agent cannot stop its pgBackRest server, but the server must still exit.
     wait_until("the old leader is let in", MADE, || {
         let _busy = replica.ask("POST", "/backup", "");
         !at_work(replica, "server").is_empty()

@@ -1,4 +1,4 @@
-//! Restarts that do not go as planned: a server that is not back in time, and one that is not to be restarted when its hour comes.
+//! Restarts that do not go as planned: a server that does not start in time, and a scheduled restart whose conditions do not hold.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -10,8 +10,8 @@ use rustix::process::{Signal, kill_process};
 
 use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 
-/// Before the next stop of a member whose directory has a file `slow`, a pipe takes the place of a file that PostgreSQL reads while it
-/// starts: until somebody writes into it, the start takes its time, and no signal but SIGKILL is heard.
+/// A `before_stop` command. If the file `slow` exists in the member's directory, it replaces `pg_hba.conf` with a named pipe. The next start then
+/// blocks until something is written to the pipe, and reacts to no signal except SIGKILL.
 const SLOW: &str =
     "/bin/sh -c 'test ! -e slow || { rm slow; mv data/pg_hba.conf hba; mkfifo data/pg_hba.conf; }'";
 
@@ -19,7 +19,7 @@ fn slow_down(node: &Node) {
     fs::write(node.dir.join("slow"), "").unwrap();
 }
 
-/// From now on it starts as ever; a start that waits goes on.
+/// Restores `pg_hba.conf`, and unblocks a start that is waiting on the pipe.
 fn let_go(node: &Node) {
     let (file, pipe) = (node.data().join("pg_hba.conf"), node.dir.join("pipe"));
     let content = node.dir.join("hba");
@@ -27,7 +27,7 @@ fn let_go(node: &Node) {
         fs::rename(&file, &pipe).unwrap();
         fs::rename(&content, &file).unwrap();
     }
-    // Fails while nobody reads.
+    // Opening the pipe fails while it has no reader.
     let reader = OpenOptions::new()
         .write(true)
         .custom_flags(rustix::fs::OFlags::NONBLOCK.bits().cast_signed())
@@ -61,10 +61,10 @@ fn a_leader_that_is_not_back_in_time_from_a_restart_is_replaced() {
     assert_eq!(cluster.primary(), Some(new));
 }
 
-/// The stop of a member whose directory has a file `waits` begins when somebody lays a file `go` there.
+/// A `before_stop` command. If the file `waits` exists in the member's directory, it creates the file `stops` and waits for the file `go`.
 const WAITS: &str = "/bin/sh -c 'test ! -e waits || { rm waits; echo > stops; until test -e go; do sleep 0.05; done; }'";
 
-/// The primary has more connections than its standby, which restarts by itself.
+/// The agent restarts the standby on its own, because the primary's `max_connections` was raised.
 #[test]
 fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
     let cluster = Cluster::start_with(2, &[("PATRONI_POSTGRESQL_BEFORE_STOP", WAITS)]);
@@ -84,7 +84,7 @@ fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
     });
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| node.ask("POST", "/restart", "{}"));
-        // By then the request has come before this one, which is answered while the restart lasts.
+        // The API answers during the restart. This round trip gives the restart request time to arrive.
         wait_until("the API answers", PATIENCE, || {
             node.about()["state"] != "running"
         });
@@ -95,7 +95,7 @@ fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
     assert_eq!(node.query("SHOW max_connections"), "120");
 }
 
-/// Its job goes on where it was, and others have led meanwhile.
+/// The agent resumes its restart job after another member has become the leader.
 #[test]
 fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_primary() {
     let variables = [
@@ -130,7 +130,7 @@ fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_prima
     assert_eq!(opened(), before, "it was a primary again");
 }
 
-/// A power cut has left an empty lock file, over which every start and every recovery ends at once.
+/// A power cut has left an empty `postmaster.pid`, which makes every start and every crash recovery fail at once.
 #[test]
 fn what_fails_at_once_is_tried_less_and_less_often() {
     let mut cluster = Cluster::start(3);

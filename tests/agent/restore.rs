@@ -1,4 +1,4 @@
-//! A new cluster that is made from a backup, and a running one that goes back to an earlier moment.
+//! Bootstrapping a new cluster from a backup, and restoring a running cluster to an earlier point in time.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -12,7 +12,7 @@ use rustix::process::{Signal, kill_process};
 use crate::backups::{at, repository};
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 
-/// Longer than a start may take otherwise: until the archive has brought what was written since the backup, nobody is let in.
+/// The recovery lasts longer than the timeout of an ordinary start. PostgreSQL accepts no connections until it has replayed the archived WAL.
 #[test]
 fn a_backup_is_recovered_for_as_long_as_it_takes() {
     let mut source = Cluster::start(1);
@@ -51,12 +51,12 @@ fn a_backup_is_recovered_for_as_long_as_it_takes() {
     });
 }
 
-/// `patronictl restore`, as [`ctl`].
+/// Runs `patronictl restore --force` through [`ctl`].
 pub(crate) fn take_back(node: &Node, arguments: &[&str]) -> Result<String, String> {
     ctl(node, &[&["restore", "--force"], arguments].concat())
 }
 
-/// What the command says, `Err` if it fails.
+/// Runs `howdah ctl` and returns its output. On failure, the `Err` also includes its error output.
 pub(crate) fn ctl(node: &Node, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(env!("CARGO_BIN_EXE_howdah"))
         .arg("ctl")
@@ -84,7 +84,7 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     node.query("DROP TABLE kept");
     node.query("CREATE TABLE later AS SELECT 1 AS v");
 
-    // What cannot be had costs nothing.
+    // A restore to an invalid or unreachable target is refused and changes nothing.
     for (target, reason) in [
         (["--to-time", "2100-01-01 00:00Z"], "cannot be restored"),
         (["--to-time", "2026-01-01 00:00"], "has no zone"),
@@ -117,7 +117,7 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
                 && member.sql("SELECT to_regclass('later') IS NULL") == Ok("t".to_owned())
         });
     }
-    // It goes on from there, with its backups, and a second restore does not remove what was kept.
+    // Replication and backups continue after the restore. A second restore must not remove the data that the first one kept.
     node.query("CREATE TABLE after AS SELECT 1 AS v");
     let replica = &cluster.nodes[cluster.others(leader)[0]];
     wait_until("the replica follows", PATIENCE, || {
@@ -157,7 +157,7 @@ fn a_restore_whose_request_is_abandoned_does_not_begin() {
     let request = format!("POST /restore HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
     caller.write_all(request.as_bytes()).unwrap();
     wait_until("the check has begun", PATIENCE, || segment() != before);
-    // A caller that closes its side may still want the answer, so the API waits a moment before it gives the request up.
+    // A caller that closes its side may still want the response, so the API waits briefly before it abandons the request.
     caller.shutdown(Shutdown::Write).unwrap();
     caller.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut answer = String::new();
@@ -212,7 +212,7 @@ fn after_a_backup_has_expired_everything_since_the_next_one_can_be_restored() {
     assert_eq!(node.query("SELECT max(v) FROM sales"), "2");
 }
 
-/// Two backups, a restore to a moment between them, and the way from there to each moment that the cluster has had.
+/// Restores to a point between two backups, then restores again, undoes that, and restores to a point on an abandoned timeline.
 #[test]
 fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
     let dir = repository();
@@ -220,7 +220,7 @@ fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
     let node = &cluster.nodes[0];
     node.await_backups(&["full"]);
     node.query("CREATE TABLE sales (v text)");
-    // A backup and the archive know their times to the second.
+    // Backups and the archive record times only to the second, so return a time that is in a different second than any write.
     let write = |row: &str| {
         node.query(&format!("INSERT INTO sales VALUES ('{row}')"));
         let second = "SELECT date_trunc('second', clock_timestamp())";
@@ -247,7 +247,7 @@ fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
     let abandoned = write("c");
     write("d");
     back(&["--to-time", &first], "a");
-    // Until the next night everything would have to be replayed from before the restore.
+    // A backup follows the restore. Without it, any restore before the next nightly backup would replay WAL from before this one.
     node.await_backups(&["full", "incr", "incr"]);
     let second = write("e");
     write("f");
@@ -256,7 +256,7 @@ fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
     back(&["--to-time", &abandoned], "abc");
 }
 
-/// The standbys that confirm commits are among those that have to follow back, and the leader is missed for a moment.
+/// The synchronous standbys have to follow the restore too, and the leader is briefly unavailable.
 #[test]
 fn a_cluster_whose_commits_wait_for_a_quorum_goes_back_as_well() {
     let dir = repository();
@@ -283,7 +283,7 @@ fn a_cluster_whose_commits_wait_for_a_quorum_goes_back_as_well() {
     assert_eq!(cluster.primary(), Some(leader));
 }
 
-/// The cluster is the old one, whole, and says what became of the restore.
+/// The cluster keeps all of its data, and the unfinished restore is removed.
 #[test]
 fn a_leader_that_is_killed_during_a_restore_leaves_the_cluster_where_it_was() {
     let dir = repository();

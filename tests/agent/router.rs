@@ -1,4 +1,4 @@
-//! The router beside the members: one address that leads to the primary, and one to a replica.
+//! The router beside the members: one address for the primary, and one for the replicas.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -15,7 +15,7 @@ use crate::etcd::Etcd;
 use crate::network::{Host, leave_the_network};
 use crate::port::free_port;
 
-/// How long these routers let a connection wait: longer than any failover here.
+/// How long the routers hold a connection while there is no primary. It is longer than any failover in these tests.
 const WAIT: Duration = Duration::from_secs(12);
 
 /// The ports of a member's router.
@@ -25,7 +25,7 @@ pub(crate) struct Ports {
     replica: u16,
 }
 
-/// Members with a router each.
+/// Starts a cluster with a router on each member.
 pub(crate) fn start(count: usize) -> (Cluster, Vec<Ports>) {
     let mut cluster = Cluster::prepare(count);
     let mut all = Vec::new();
@@ -49,7 +49,7 @@ pub(crate) fn start(count: usize) -> (Cluster, Vec<Ports>) {
     (cluster, all)
 }
 
-/// `psql` at this port.
+/// Starts `psql` with `statement` against `port`.
 fn psql(port: u16, options: &str, statement: &str) -> Child {
     Command::new(format!("{PROGRAMS}/psql"))
         .args(["-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statement])
@@ -64,7 +64,7 @@ fn psql(port: u16, options: &str, statement: &str) -> Child {
         .unwrap()
 }
 
-/// What it printed, errors included.
+/// Waits for `psql` to exit and returns its output, including errors.
 fn said(psql: Child) -> String {
     let output = psql.wait_with_output().unwrap();
     let text = [output.stdout, output.stderr].concat();
@@ -75,7 +75,7 @@ fn ask(port: u16, options: &str, statement: &str) -> String {
     said(psql(port, options, statement))
 }
 
-/// A statement that runs on this member until somebody ends it.
+/// Starts a long-running statement, and waits until it runs on the member `on`.
 fn sleeper(port: u16, options: &str, on: &Node, mark: &str) -> Child {
     let statement = format!("SELECT pg_sleep(600) /* {mark} */");
     sleeper_of(port, options, on, &statement, mark)
@@ -92,13 +92,13 @@ fn sleeper_of(port: u16, options: &str, on: &Node, statement: &str, mark: &str) 
     sleeper
 }
 
-/// Somebody who holds an advisory lock until he is interrupted.
+/// Starts a session that holds an advisory lock until it is interrupted.
 fn sleeper_with_lock(node: &Node) -> Child {
     let locked = "SELECT pg_advisory_lock(1), pg_sleep(600) /* holds */";
     sleeper_of(node.port, "", node, locked, "holds")
 }
 
-/// Switches encryption on, for clients that want it.
+/// Enables TLS in PostgreSQL, without requiring it.
 fn encrypt(cluster: &Cluster) {
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let dir = cluster.nodes[0].dir.clone();
@@ -134,7 +134,7 @@ fn every_member_leads_to_the_primary_and_to_the_replicas() {
         assert_eq!(servers, replicas, "each has its turn");
     }
 
-    // A string that names all members, as the manual has it, needs one of them.
+    // A connection string with several hosts, as the manual shows it, works if one of them is reachable.
     let both = format!(
         "host=127.0.0.1,127.0.0.1 port={},{}",
         free_port(),
@@ -152,7 +152,7 @@ fn every_member_leads_to_the_primary_and_to_the_replicas() {
         })
     });
 
-    // Ctrl-C in psql comes on a connection of its own.
+    // Ctrl-C in psql sends its cancel request on a separate connection.
     for (port, mode) in [(ports[0].primary, "disable"), (ports[1].primary, "require")] {
         let options = format!("sslmode={mode}");
         let sleeper = sleeper(port, &options, &cluster.nodes[leader], mode);
@@ -187,7 +187,7 @@ fn a_failover_ends_old_sessions_and_new_ones_wait_for_it() {
     let old = cluster.await_primary();
     let at = ports[cluster.others(old)[0]].primary;
     let session = sleeper(at, "sslmode=disable", &cluster.nodes[old], "frozen");
-    // The host is gone without a word: nobody closes its connections.
+    // The host goes silent without closing its connections.
     cluster.nodes[old].signal_all(Signal::STOP);
     let asked = clock::now();
     let waiting = psql(at, "", "SHOW port");
@@ -210,14 +210,14 @@ fn a_failover_ends_old_sessions_and_new_ones_wait_for_it() {
     );
 }
 
-/// The first packet of a client that does not ask for encryption.
+/// The startup packet of a client that does not ask for encryption.
 fn startup() -> Vec<u8> {
     let startup = b"\0\x03\0\0user\0postgres\0\0";
     let length = u32::try_from(startup.len() + 4).unwrap().to_be_bytes();
     [&length[..], startup].concat()
 }
 
-/// `57P03`, which drivers take for a server that may be there soon.
+/// The error code is `57P03`, which drivers take to mean that the server may be available soon.
 #[test]
 fn without_a_primary_clients_hear_postgresqls_own_error() {
     let (mut cluster, ports) = start(2);
@@ -239,7 +239,7 @@ fn without_a_primary_clients_hear_postgresqls_own_error() {
 fn a_router_outlives_its_agent_and_is_started_again() {
     let (cluster, ports) = start(1);
     let node = &cluster.nodes[0];
-    // It ends when the one who holds the lock does.
+    // The session's statement blocks until the lock holder ends.
     let holder = sleeper_with_lock(node);
     let session = psql(ports[0].primary, "", "SELECT pg_advisory_lock(1), 'whole'");
     wait_until("the statement waits", PATIENCE, || {
@@ -261,7 +261,7 @@ fn a_router_outlives_its_agent_and_is_started_again() {
     assert_ne!(node.child("router"), Some(router));
 }
 
-/// What is no question and answer: a stream in each direction, and a copy of the server, which takes two connections for replication.
+/// Covers traffic that is not request and response: `COPY` in both directions, and a base backup, which uses two replication connections.
 #[test]
 fn copies_and_replication_pass_through() {
     let (cluster, ports) = start(1);
@@ -302,7 +302,7 @@ fn copies_and_replication_pass_through() {
     assert!(copy.join("PG_VERSION").exists());
 }
 
-/// New connections wait for the new primary; only what was running when the old one stopped may fail, and says why.
+/// New connections wait for the new primary. Only sessions that were open when the old one stopped may fail, and they are told why.
 #[test]
 fn whoever_connects_during_a_switchover_sees_a_pause_and_no_error() {
     let (cluster, ports) = start(2);
@@ -355,7 +355,7 @@ fn whoever_connects_during_a_switchover_sees_a_pause_and_no_error() {
     }
 }
 
-/// A session that stays open when these statements are done.
+/// Starts a session that runs `statements` and then stays open.
 fn reader(port: u16, mode: &str, statements: &str) -> Child {
     let mut reader = Command::new(format!("{PROGRAMS}/psql"))
         .arg("-XqAt")
@@ -372,7 +372,7 @@ fn reader(port: u16, mode: &str, statements: &str) -> Child {
     reader
 }
 
-/// Sessions in a transaction stay for as long as it lasts, encrypted or not.
+/// A session stays on the promoted server while its transaction is open, with or without TLS.
 #[test]
 fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
     let (cluster, ports) = start(2);
@@ -406,11 +406,11 @@ fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
     }
 }
 
-/// `howdah router` on a machine of its own.
+/// A standalone `howdah router`.
 struct Alone {
     process: Child,
     port: u16,
-    /// Where it says how it is.
+    /// The port of its status endpoint.
     status: u16,
 }
 
@@ -435,7 +435,7 @@ impl Alone {
         }
     }
 
-    /// Asks it how it is: the beginning of the answer, up to the first event of a stream.
+    /// Sends a GET request to the status port. Returns the response, which for a stream ends after the first event.
     fn says(&self, path: &str, accepts: &str) -> String {
         let Ok(mut client) = TcpStream::connect(("127.0.0.1", self.status)) else {
             return String::new();
@@ -453,7 +453,7 @@ impl Alone {
         String::from_utf8_lossy(&said).into_owned()
     }
 
-    /// A connection to it, as soon as it listens.
+    /// Connects to the router as soon as it listens.
     fn client(&self) -> TcpStream {
         let mut client = None;
         wait_until("the router listens", PATIENCE, || {
@@ -504,7 +504,7 @@ fn a_router_of_its_own_finds_the_cluster_by_its_store_or_by_a_member() {
     assert!(lead_to(new), "at once");
 }
 
-/// The page in the demo is the router's: whoever kills the leader goes on seeing the cluster.
+/// In the demo the router serves the status page, so a user who kills the leader can still see the cluster.
 #[test]
 fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
     let mut cluster = Cluster::start(3);
@@ -522,7 +522,7 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
     }
     let metrics = router.says("/metrics", "*/*");
     assert!(metrics.contains("howdah_router_connections_total{port=\"primary\"} 0\n"));
-    // Who tells what is on the page.
+    // Finds the member whose view the page shows.
     let tells = |cluster: &Cluster| {
         let events = router.says("/ui", "text/event-stream");
         let names = |node: &Node| events.contains(&format!(r#""node":"{}""#, node.name));
@@ -550,7 +550,7 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
     });
 }
 
-/// As the image's health check asks, where nothing else runs.
+/// Runs the image's health check in a container that has only a router.
 #[test]
 fn a_routers_container_is_healthy_once_connections_lead_somewhere() {
     let cluster = Listed(Etcd::start());
@@ -584,7 +584,7 @@ fn a_routers_container_is_healthy_once_connections_lead_somewhere() {
     assert!(container.wait().unwrap().success());
 }
 
-/// In place of a PostgreSQL: refuses everybody in its own words.
+/// Starts a fake PostgreSQL that rejects every client with `name` as the error message. Returns its port.
 fn refuses_as(name: &'static str) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -593,7 +593,7 @@ fn refuses_as(name: &'static str) -> u16 {
             let Ok(mut client) = client else { return };
             let fields = format!("SFATAL\0VFATAL\0C28000\0M{name}\0\0");
             let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
-            // Only whoever has been heard can be refused.
+            // Read the startup packet before sending the error.
             let _ = client.read(&mut [0; 1024]);
             let _ = client.write_all(&[b"E", &length[..], fields.as_bytes()].concat());
         }
@@ -601,7 +601,7 @@ fn refuses_as(name: &'static str) -> u16 {
     port
 }
 
-/// A cluster that is known by its store alone, as where all members run Patroni, or where their REST API cannot be reached.
+/// A cluster that is known only from its keys in the store, as when all members run Patroni or their REST API is unreachable.
 struct Listed(Etcd);
 
 impl Listed {
@@ -609,7 +609,7 @@ impl Listed {
         self.member_at(name, server, role, free_port());
     }
 
-    /// `api`: the port of its REST API.
+    /// Like `member`, but with `api` as the port of the member's REST API.
     fn member_at(&self, name: &str, server: &str, role: &str, api: u16) {
         let document = format!(
             r#"{{"conn_url": "postgres://{server}/postgres", "api_url": "http://127.0.0.1:{api}/patroni", "state": "running", "role": "{role}", "version": "4.0.4"}}"#
@@ -651,8 +651,8 @@ fn a_router_that_asks_etcd_hears_of_a_failover_at_once() {
     assert!(took < Duration::from_secs(3), "only after {took:?}");
 }
 
-/// The REST API of a member called `first` that leads a cluster called `demo`, with data of this system identifier. To routers it speaks
-/// like ours, or not at all, like Patroni's. Returns how often it was asked who it is.
+/// Starts a fake REST API for the leader `first` of a cluster `demo` with this system identifier. If `is_ours`, it serves Howdah's event stream for
+/// routers. Otherwise it refuses that request, like Patroni. Returns a counter of the status requests.
 fn namesake(port: u16, system_id: &str, is_ours: bool) -> Arc<AtomicUsize> {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     let status = format!(
@@ -694,7 +694,7 @@ fn namesake(port: u16, system_id: &str, is_ours: bool) -> Arc<AtomicUsize> {
     asked
 }
 
-/// Addresses are handed out again: a cluster of the same name may get that of a lost member, with a member of the same name.
+/// Addresses are reused. A lost member's address may go to another cluster that has the same cluster name and member name.
 #[test]
 fn another_clusters_member_of_the_same_name_gets_no_connections() {
     let (ours, other) = ("7000000000000000001", "7000000000000000002");
@@ -727,7 +727,7 @@ fn another_clusters_member_of_the_same_name_gets_no_connections() {
     }
 }
 
-/// Nobody else knows of it: the store has no other leader yet, and TCP alone would ask for a quarter of an hour.
+/// Only the router can detect this: the store still names the same leader, and TCP alone would retransmit for about 15 minutes.
 #[test]
 fn a_session_ends_when_its_servers_host_answers_nothing() {
     let story = std::thread::spawn(|| {

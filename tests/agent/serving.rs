@@ -1,4 +1,4 @@
-//! What members say of themselves, and a leader that can serve no more although it runs.
+//! How members explain their state, and a leader that is running but cannot serve.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
 
-/// What a node says of `member`.
+/// The row for `member` in the response of `node` to `GET /explain`.
 fn explained(node: &Node, member: &str) -> Option<Value> {
     let (status, body) = node.ask("GET", "/explain", "")?;
     assert_eq!(status, 200, "{body}");

@@ -1,4 +1,4 @@
-//! Daemons that are told to stop, whatever they are doing.
+//! Stopping the daemon, whatever it is doing at the time.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
 #[test]
 fn a_node_without_a_store_stops_when_told() {
     let mut cluster = Cluster::prepare(3);
-    // One of three: no majority, nothing to do but to wait.
+    // One member of three has no majority in the store, so it can only wait.
     let node = &mut cluster.nodes[0];
     node.start();
     wait_until("the API answers", PATIENCE, || {
@@ -90,7 +90,7 @@ fn a_bootstrap_that_is_interrupted_leaves_nothing_behind() {
         hook_and_child.iter().all(|process| !process.is_alive()),
         "the hook goes on after its daemon"
     );
-    // The claim is withdrawn and the half of a cluster is out of the way: the next start succeeds.
+    // The bootstrap claim was released and the partial data directory is out of the way, so the next start succeeds.
     node.environment.remove("PATRONI_BOOTSTRAP_POST_BOOTSTRAP");
     node.start();
     cluster.await_healthy();
@@ -113,7 +113,7 @@ fn the_operators_script_comes_before_a_stop_and_never_before_one_for_a_lost_key(
     cluster.nodes[0].await_log("stopping PostgreSQL (immediate)");
     assert!(!mark.exists(), "the script held up the stop");
 
-    // Nobody holds the key any more: it leads again.
+    // Once the leader key is free, the member leads again.
     etcd.delete("/service/demo/leader");
     cluster.await_healthy();
     assert!(cluster.nodes[0].stop().success());

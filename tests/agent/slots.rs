@@ -1,4 +1,4 @@
-//! Replication slots: what the settings say is there, and what consumers rely on survives a failover.
+//! Replication slots: they match the settings, and the slots that consumers rely on survive a failover.
 
 use rustix::process::Signal;
 
@@ -55,7 +55,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
                 .is_ok_and(|answer| answer == "t")
         });
     }
-    // What nobody has consumed yet.
+    // These rows are still unconsumed when the leader fails.
     let node = &cluster.nodes[old];
     node.query("INSERT INTO event SELECT generate_series(11, 15)");
     let end = node.query("SELECT pg_current_wal_lsn()");
@@ -78,7 +78,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
     let lost = "its consumer misses";
     assert!(!node.log().contains(lost), "the slot was not made anew");
 
-    // What the old leader will need is kept as well, though its key is gone.
+    // The old leader's slot is kept too, although its member key has expired.
     let gone = &cluster.nodes[old].name;
     wait_until("its key expires", PATIENCE, || {
         let answer = node.ask("GET", "/cluster", "");
@@ -93,7 +93,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
     await_slots(&cluster, old, "events test_decoding");
 }
 
-/// The consumer has left three rows; a fourth is written on the new leader.
+/// Expects three unconsumed rows in the slot. Switches over, writes a fourth row, and asserts that the slot delivers all four.
 #[track_caller]
 fn nothing_is_missing_after_a_switchover(cluster: &Cluster, old: usize, new: usize) {
     cluster.switchover(new);
@@ -105,7 +105,7 @@ fn nothing_is_missing_after_a_switchover(cluster: &Cluster, old: usize, new: usi
     assert_eq!(node.query(CHANGES), "1,2,3,4");
 }
 
-/// A copy of the server is younger than the slot: its WAL begins after the position that the consumer has left it at.
+/// The standby is reinitialized after the slot was created, so its WAL begins after the slot's position.
 #[test]
 fn a_logical_slot_is_older_than_the_standby_that_copies_it() {
     let cluster = Cluster::start_with(2, &[("PATRONI_BOOTSTRAP_DCS", SETTINGS)]);
@@ -132,14 +132,14 @@ fn a_logical_slot_is_older_than_the_standby_that_copies_it() {
     await_slots(&cluster, new, "events test_decoding");
     cluster.await_healthy();
     nothing_is_missing_after_a_switchover(&cluster, old, new);
-    // Nothing of the copying is left.
+    // Copying the slot leaves no temporary files behind.
     let node = &cluster.nodes[new];
     let left = "SELECT count(*) FROM pg_ls_dir('pg_wal') AS name WHERE name LIKE 'xlogtemp.%'";
     assert_eq!(node.query(left), "0");
 }
 
-/// A transaction runs at the slot's position and on: decoding from there takes the snapshot that the leader has written down, or begins
-/// only after the transaction and misses what was committed meanwhile.
+/// A transaction is open at the slot's position. Decoding from there needs the snapshot that the leader has saved. Without it, decoding would begin
+/// after that transaction and miss the commits in between.
 #[test]
 fn a_logical_slot_is_copied_with_its_snapshot() {
     let settings = SETTINGS.replace("slots:", "ignore_slots: [{name: events}], later:");
@@ -172,8 +172,8 @@ fn a_logical_slot_is_copied_with_its_snapshot() {
     assert!(long.join().unwrap().is_err(), "it was ended");
 }
 
-/// Replay is held up by a query; the slot's consumer has more than was replayed. With the slot it would miss what is written first after a
-/// promotion.
+/// A query blocks the standby's replay, so the slot's position is ahead of it.
+/// If the standby had the slot, its consumer would miss the first changes after a promotion.
 #[test]
 fn a_logical_slot_is_not_put_in_place_ahead_of_the_replay() {
     let settings = SETTINGS.replace("slots:", "later:").replace(
@@ -238,12 +238,12 @@ fn slots_are_what_the_settings_say_and_others_are_left_alone() {
     node.await_log("the replication slot stray belongs to no member");
     assert!(node.log().contains("edit-config -s keep_user_slots=true"));
 
-    // Another plugin: another slot, here and on the standby.
+    // Changing the plugin recreates the slot on both the leader and the standby.
     cluster.configure(r#"{"slots": {"events": {"plugin": "pgoutput"}}}"#);
     await_slots(&cluster, leader, "backup, events pgoutput, theirs pgoutput");
     await_slots(&cluster, replica, "backup, events pgoutput");
 
-    // In pause nothing is dropped.
+    // No slot is dropped while the cluster is paused.
     cluster.configure(r#"{"pause": true}"#);
     wait_until("the cluster is paused", PATIENCE, || {
         cluster.nodes[leader].about()["pause"] == true
@@ -261,7 +261,7 @@ fn slots_are_what_the_settings_say_and_others_are_left_alone() {
     await_slots(&cluster, replica, "");
 }
 
-/// Whatever this member had to notice, it has by then.
+/// Waits for three turns of the agent's loop, by which time it has seen any earlier change.
 #[track_caller]
 fn await_turns(node: &Node) {
     let turns = || {
@@ -277,7 +277,7 @@ fn await_turns(node: &Node) {
     });
 }
 
-/// No feedback: a slot that holds back vacuum for nobody is dropped and made anew.
+/// A short `member_slots_ttl`. `hot_standby_feedback` stays off, because an unused slot that holds back vacuum would be dropped and recreated.
 const SHORT_LIVED: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, member_slots_ttl: 8, postgresql: {use_pg_rewind: true}}";
 
 #[test]
@@ -360,7 +360,7 @@ fn a_slot_that_the_server_refuses_to_make_is_complained_of_once() {
     let refusal = "the logical slot more could not be created: PostgreSQL: could not access file \"no_such_plugin\"";
     node.await_log(refusal);
     let tries = || node.log().matches("could not access file").count();
-    // PostgreSQL writes each try into its own log.
+    // PostgreSQL logs each failed attempt itself.
     let before = tries();
     wait_until("it was tried again", PATIENCE, || tries() > before + 2);
     assert_eq!(node.log().matches(refusal).count(), 1);
@@ -368,7 +368,7 @@ fn a_slot_that_the_server_refuses_to_make_is_complained_of_once() {
     await_slots(&cluster, 0, "events test_decoding, more pgoutput");
 }
 
-/// Of a slot's name PostgreSQL knows 63 characters.
+/// PostgreSQL limits a slot's name to 63 characters.
 #[test]
 fn members_with_long_names_have_a_slot_each() {
     let mut cluster = Cluster::prepare(3);
@@ -413,7 +413,7 @@ fn slots_without_room_are_one_line_in_the_log() {
     node.await_log("all replication slots are in order again");
 }
 
-/// What reads changes connects some time after its slot was made, and goes on after a failover.
+/// A consumer may connect some time after its slot was created, and must be able to continue after a failover.
 #[test]
 fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     let settings = SETTINGS.replace("slots:", "keep_user_slots: true, slots:");
@@ -442,7 +442,7 @@ fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     assert_eq!(node.query(&CHANGES.replace("events", "cdc")), "1,2");
     cluster.nodes[old].await_log("the replication slot by_hand belongs to no member");
 
-    // Whoever has made it removes it, and nobody makes it anew.
+    // When the user drops the slot, the agent does not recreate it.
     await_turns(node);
     node.query("SELECT pg_drop_replication_slot('cdc')");
     await_slots(&cluster, old, "events test_decoding");
@@ -451,7 +451,7 @@ fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     node.query("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')");
     await_slots(&cluster, old, "cdc pgoutput, events test_decoding");
 
-    // What the cluster itself has made is its own to remove.
+    // A slot that came from the settings is still dropped when it is removed from them.
     cluster.configure(r#"{"slots": {"events": null}}"#);
     for at in [old, new] {
         await_slots(&cluster, at, "cdc pgoutput");

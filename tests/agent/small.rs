@@ -1,11 +1,11 @@
-//! A file system with little room.
+//! A small file system, for tests that run out of space.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::give;
 
-/// One of its own, unmounted when it is dropped.
+/// A tmpfs that is unmounted on drop.
 pub(crate) struct Small(PathBuf);
 
 impl Small {
@@ -26,7 +26,7 @@ impl Small {
 
 impl Drop for Small {
     fn drop(&mut self) {
-        // Whoever still has a file open there is on its way out.
+        // Unmount lazily, because a process that is exiting may still have a file open there.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }

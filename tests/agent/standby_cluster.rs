@@ -1,11 +1,11 @@
-//! Two clusters on two sites, one the standby cluster of the other, and back.
+//! Two clusters on two sites. One is the standby cluster of the other, and they swap roles.
 
 use std::path::Path;
 
 use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::etcd::Etcd;
 
-/// Its standby leader receives from the other site, and everybody else from the standby leader.
+/// Waits until a standby leader and all other members stream. Returns the standby leader's index.
 #[track_caller]
 fn await_standby_leader(site: &Cluster) -> usize {
     let leads = |node: &Node| {
@@ -29,7 +29,7 @@ fn await_standby_leader(site: &Cluster) -> usize {
     leader
 }
 
-/// Makes it the standby cluster of whatever listens there.
+/// Sets the site's `standby_cluster` section to `source`. The value `null` promotes the site.
 #[track_caller]
 fn demote(site: &Cluster, at: usize, source: &str) {
     site.configure_at(at, &format!(r#"{{"standby_cluster": {source}}}"#));
@@ -47,7 +47,7 @@ fn await_row(node: &Node, row: &str) {
     });
 }
 
-/// Writes a row once the server takes it.
+/// Inserts a row, retrying until the server accepts it.
 #[track_caller]
 fn write(node: &Node, row: &str) {
     wait_until(&format!("{} takes {row}", node.name), PATIENCE, || {
@@ -106,11 +106,12 @@ fn a_standby_cluster_follows_changes_its_leader_and_changes_sides() {
     change_back_by_force(&home, &away, third);
 }
 
-/// A switchover in the standby cluster: no server is stopped, the slot at the other site gets the new leader.
+/// Switches over within the standby cluster, and returns the new leader.
+/// No server is stopped, and the new leader takes over the slot at the other site.
 fn change_the_leader(away: &Cluster, old: usize, home: &Node) -> usize {
     let processes: Vec<_> = away.nodes.iter().map(Node::postmaster).collect();
     let body = format!(r#"{{"leader": "{}"}}"#, away.nodes[old].name);
-    // Refused for as long as the other one has not said that it could lead: it may have been started a moment ago.
+    // Retry, because the switchover is refused until the other member reports that it can lead. It may have only just started.
     wait_until("the other one takes over", PATIENCE, || {
         let (status, answer) = away.nodes[old].ask("POST", "/switchover", &body).unwrap();
         assert!(status == 200 || status == 503, "{answer}");
@@ -128,7 +129,7 @@ fn change_the_leader(away: &Cluster, old: usize, home: &Node) -> usize {
     new
 }
 
-/// `restore_command` as the only source.
+/// The standby cluster follows with `restore_command` as its only source.
 fn by_the_archive_alone(home: &Cluster, away: &Cluster, leader: usize, archive: &str) {
     let source = format!(
         r#"{{"restore_command": "cp {archive}/%f %p", "host": null, "port": null, "primary_slot_name": null}}"#
@@ -149,8 +150,8 @@ fn by_the_archive_alone(home: &Cluster, away: &Cluster, leader: usize, archive: 
     );
 }
 
-/// Home becomes the standby cluster of what is its own standby cluster still, which then takes over. What home wrote last, its shutdown
-/// checkpoint included, reaches the other site by the archive; so nothing is rewound. Who leads there.
+/// Demotes `home` to follow `away` while that is still a standby cluster, then promotes `away` and returns its leader. The last WAL of `home`,
+/// including the shutdown checkpoint, reaches `away` through the archive, so no rewind is needed.
 fn change_sides(home: &Cluster, away: &Cluster) -> usize {
     write(&home.nodes[0], "last from home");
     let leader = (0..away.nodes.len())
@@ -158,7 +159,8 @@ fn change_sides(home: &Cluster, away: &Cluster) -> usize {
         .expect("a standby leader");
     demote(home, 0, &server(&away.nodes[leader]));
     home.nodes[0].await_log("archived the WAL up to the shutdown checkpoint");
-    // The checkpoint opens a segment, for with archiving PostgreSQL switches to a new one right before it: its header has 0x28 bytes.
+    // With archiving on, PostgreSQL switches segments right before the shutdown checkpoint.
+    // The checkpoint therefore follows the segment's header of 0x28 bytes.
     let said = "publishing the end of this primary: ";
     home.nodes[0].await_log(said);
     let log = home.nodes[0].log();
@@ -190,7 +192,7 @@ fn change_sides(home: &Cluster, away: &Cluster) -> usize {
     promoted
 }
 
-/// Both sites are primaries for a while. The one that gives in is rewound against the other.
+/// Both sites take writes for a while. The one that is then demoted is rewound against the other.
 fn change_back_by_force(home: &Cluster, away: &Cluster, leader: usize) {
     demote(home, 0, "null");
     home.await_primary();
@@ -204,7 +206,7 @@ fn change_back_by_force(home: &Cluster, away: &Cluster, leader: usize) {
     assert!(home.nodes[0].log().contains("running pg_rewind"));
 }
 
-/// The word that this is a standby cluster goes with the other keys, and so does the one that there is a pause.
+/// Losing the keys also loses the `standby_cluster` section and the pause flag.
 #[test]
 fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
     let home = Cluster::start(1);
@@ -227,7 +229,7 @@ fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
     wait_until("all know of the pause", PATIENCE, || {
         away.nodes.iter().all(is_paused)
     });
-    // PostgreSQL goes on without its agents.
+    // In a paused cluster, PostgreSQL keeps running when its agent stops.
     for node in &mut away.nodes {
         node.stop();
     }
@@ -240,7 +242,7 @@ fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
         let config = away.nodes[leader].ask("GET", "/config", "");
         config.is_some_and(|(_, text)| text.contains("standby_cluster") && text.contains("pause"))
     });
-    // Nobody receives from the other site any more: there is no leader, and the commands work nevertheless.
+    // No member streams from the other site and there is no leader, but the cluster can still be resumed.
     away.nodes[leader].kill();
     etcd.wipe("/service/demo/");
     let other = 1 - leader;

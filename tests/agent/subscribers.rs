@@ -1,4 +1,4 @@
-//! Clusters that take changes from a publisher, and what is restored of them: a publisher hands out each change once.
+//! Restores and copies of clusters with logical subscriptions. A publisher sends each change only once.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +10,10 @@ use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
 use crate::copies::{RESTORED, archive_everything, copy_of};
 use crate::restore::take_back;
 
-/// It leaves the subscriber's slot alone while nobody reads from it.
+/// The publisher's settings. `ignore_slots` keeps the agent from dropping the subscriber's slot while it is inactive.
 const PUBLISHER: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, ignore_slots: [{name: sold}], postgresql: {parameters: {wal_level: logical}}}";
 
-/// A publisher, and a subscriber with backups.
+/// Starts a publisher, and a subscriber with backups in `dir`.
 fn pair(dir: &Path) -> (Cluster, Cluster) {
     let publisher = Cluster::start_with(1, &[("PATRONI_BOOTSTRAP_DCS", PUBLISHER)]);
     let subscriber = Cluster::start_with(1, &[at(dir)]);
@@ -42,7 +42,7 @@ fn await_sold(node: &Node, rows: &str) {
     wait_until(&what, PATIENCE, || sold(node) == rows);
 }
 
-/// What was handed out to the cluster while it was back would be missing after that.
+/// Any change that the publisher sent to the restored cluster would be missing after the undo.
 #[test]
 fn a_subscriber_that_was_restored_by_mistake_misses_nothing() {
     let dir = repository();
@@ -96,7 +96,7 @@ fn a_copy_of_a_subscriber_takes_nothing_from_it() {
     assert_eq!(sold(node), "1");
 }
 
-/// The server that tries a backup finds in it everything that the original does to the world around it.
+/// The backup includes everything by which the original affects other systems: subscriptions, event triggers and shell commands.
 #[test]
 fn a_restore_that_is_tried_does_nothing_outside() {
     let dir = repository();
@@ -116,7 +116,7 @@ fn a_restore_that_is_tried_does_nothing_outside() {
     ));
     to.query("CREATE EVENT TRIGGER tell ON ddl_command_end EXECUTE FUNCTION tell()");
     to.query("ALTER EVENT TRIGGER tell ENABLE ALWAYS");
-    // The original does not reload them, and goes on as it is.
+    // The original is not reloaded, so these settings only affect the backup.
     for (name, value) in [
         ("recovery_end_command", touch("recovered")),
         ("archive_cleanup_command", touch("cleaned")),
@@ -128,7 +128,7 @@ fn a_restore_that_is_tried_does_nothing_outside() {
     assert_eq!(status, 202, "{text}");
     to.await_backups(&["full", "full"]);
     to.query("ALTER SYSTEM RESET ALL");
-    // Whoever asks the publisher next gets what it has.
+    // The publisher sends row 2 to whichever subscriber connects next, and the trial restore must not take it.
     to.query("ALTER SUBSCRIPTION sold DISABLE");
     assert!(to.stop().success());
     sell(from, 2);
@@ -151,7 +151,7 @@ fn a_restore_that_is_tried_does_nothing_outside() {
     await_sold(to, "1 2");
 }
 
-/// What its jobs do reaches the same servers and people as that of the original's.
+/// A copy's scheduled jobs would reach the same servers and people as the original's.
 #[test]
 fn jobs_go_on_in_a_copy_only_if_it_replaces_the_original() {
     let dir = repository();

@@ -1,5 +1,4 @@
-//! Synchronous replication with real servers: what was acknowledged is there after the loss of any one node, and commits wait for whom
-//! they should.
+//! Synchronous replication with real servers: acknowledged commits survive the loss of any one node, and commits wait for the right standbys.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::etcd::Wire;
 use crate::port::free_port;
 use crate::writer::{Writer, assert_one_writer, missing};
 
-/// A healthy cluster of three in this mode, once so many are synchronous.
+/// Starts three members, applies the configuration `mode`, and waits until `count` standbys are synchronous.
 fn synchronous(mode: &str, count: usize) -> Cluster {
     let cluster = Cluster::start(3);
     cluster.configure(mode);
@@ -18,7 +17,7 @@ fn synchronous(mode: &str, count: usize) -> Cluster {
     cluster
 }
 
-/// The members that `/cluster` shows on synchronous duty.
+/// The members that `/cluster` shows as synchronous or quorum standbys.
 fn on_duty(cluster: &Cluster) -> Vec<String> {
     let Some(leader) = cluster.primary() else {
         return Vec::new();
@@ -42,7 +41,7 @@ fn await_synchronous(cluster: &Cluster, count: usize) {
     });
 }
 
-/// Waits until these are, and nobody else.
+/// Waits until exactly these members are synchronous.
 #[track_caller]
 pub(crate) fn await_on_duty(cluster: &Cluster, names: &[&str]) {
     wait_until(&format!("{names:?} are synchronous"), PATIENCE, || {
@@ -54,7 +53,7 @@ fn names(cluster: &Cluster, at: usize) -> String {
     cluster.nodes[at].query("SHOW synchronous_standby_names")
 }
 
-/// Kills the leader under load, twice, and finds everything that was acknowledged.
+/// Kills the leader under load twice, and asserts that no acknowledged row is lost.
 fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
     let mut writer = Writer::start(cluster);
     for _ in 0..2 {
@@ -89,7 +88,7 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
     }
 }
 
-/// Strict: the new leader's first commit waits until the other standby receives from it.
+/// In strict mode, the new leader's first commit waits until the other standby streams from it.
 #[test]
 fn a_quorum_keeps_what_was_acknowledged_when_its_leader_dies() {
     let mode = r#"{"synchronous_mode": "quorum", "synchronous_mode_strict": true}"#;
@@ -129,7 +128,7 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
         "synchronous standby killed: another on duty after {} ms",
         taken.since(killed).as_millis()
     );
-    // Nobody is left: not strict, so commits go on alone.
+    // Replace the last standby with the one that was lost first. Without strict mode, commits need not wait for it.
     let last = cluster
         .others(leader)
         .into_iter()
@@ -159,13 +158,13 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
     let others = cluster.others(leader);
-    // One is enough; the store keeps its majority with it.
+    // One standby is enough for the quorum, and the store keeps its majority.
     cluster.nodes[others[0]].kill();
     wait_until("the lost standby is off duty", PATIENCE, || {
         on_duty(&cluster).len() == 1
     });
     writer.await_write(clock::now(), PATIENCE);
-    // The other one's PostgreSQL does not come back for now, its agent stays.
+    // Stop PostgreSQL on the last standby. The pause keeps it down while its agent keeps running.
     cluster.configure(r#"{"pause": true}"#);
     let alone = others[1];
     wait_until("the pause is known", PATIENCE, || {
@@ -236,7 +235,7 @@ fn a_switchover_goes_to_a_synchronous_standby_only() {
     }
 }
 
-/// PostgreSQL cuts an `application_name` after 63 bytes and replaces what is not ASCII.
+/// PostgreSQL truncates an `application_name` to 63 bytes and replaces non-ASCII characters.
 #[test]
 fn a_member_with_a_name_that_postgres_would_change_is_a_synchronous_standby() {
     let settings = "{ttl: 5, loop_wait: 1, retry_timeout: 2, synchronous_mode: true}";
@@ -261,7 +260,7 @@ fn a_member_with_a_name_that_postgres_would_change_is_a_synchronous_standby() {
     assert_eq!(leader.query(shown), "1");
 }
 
-/// PostgreSQL itself notices after a minute, and commits would wait as long.
+/// PostgreSQL notices the dead connection only after a minute, and commits would wait that long.
 #[test]
 fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
     let mut cluster = Cluster::prepare(2);
@@ -284,7 +283,7 @@ fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
     for _ in 0..2 {
         writer.await_write(clock::now(), PATIENCE);
         wires.iter().for_each(Wire::forget);
-        // What was under way may still have been acknowledged.
+        // Skip commits that were in flight, which may still have been acknowledged.
         let later = clock::now() + Duration::from_millis(500);
         writer.await_write(later, Duration::from_secs(20));
         assert_eq!(cluster.primary(), Some(leader), "it was replaced");

@@ -1,4 +1,4 @@
-//! What the tags of members mean on real servers (spec/ha.md §18).
+//! The effect of member tags on real servers (spec/ha.md §18).
 
 use std::fs;
 
@@ -37,7 +37,7 @@ fn tags_say_who_copies_from_whom_who_is_synchronous_and_who_leads_next() {
         tag(node, tags);
         node.start();
         if at < 2 {
-            // The first creates the cluster, and the second is there to be copied.
+            // The first member creates the cluster. The second must be running before the others can clone from it.
             cluster.await_healthy();
         }
     }

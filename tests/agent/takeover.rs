@@ -1,4 +1,4 @@
-//! In the synchronous modes a dead or silent leader is replaced long before its lease ends, and nothing acknowledged is lost.
+//! In the synchronous modes, a dead or silent leader is replaced long before its lease ends, and no acknowledged commit is lost.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use crate::etcd::Etcd;
 use crate::synchronous::await_on_duty;
 use crate::writer::{Writer, assert_one_writer, missing};
 
-/// A lease that nobody would wait for.
+/// The lease is so long that a failover that waited for it would fail the test.
 const SETTINGS: (&str, &str) = (
     "PATRONI_BOOTSTRAP_DCS",
     "{ttl: 30, loop_wait: 10, retry_timeout: 10, synchronous_mode: quorum, postgresql: {use_pg_rewind: true}}",
 );
-/// Far from the lease's end, also where the machine has other things to do.
+/// The limit for an outage. It is well below the `ttl`, and leaves room for a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// The leader stands still, then its successor is killed.
+/// Freezes the leader, then kills its successor. Writes must resume within `SOON` both times.
 fn is_replaced_early(mut cluster: Cluster) {
     let others = |cluster: &Cluster, leader: usize| -> Vec<String> {
         let others = cluster.others(leader);
@@ -40,7 +40,7 @@ fn is_replaced_early(mut cluster: Cluster) {
     let mut outage = |what: &str, cluster: &mut Cluster, harm: &dyn Fn(&mut Cluster)| {
         let began = clock::now();
         harm(cluster);
-        // What was on its way is acknowledged in the first moment; on a busy machine the harm itself takes longer.
+        // Commits in flight may still be acknowledged just after the fault. Count from when `harm` returns, because it can be slow on a busy machine.
         let harmed = clock::now() + Duration::from_millis(50);
         let write = writer.await_write(harmed, PATIENCE);
         let took = write.at.since(began);

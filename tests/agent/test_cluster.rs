@@ -57,7 +57,7 @@ impl TestCluster {
     fn start() -> TestCluster {
         let root = tempfile::tempdir().unwrap();
         give(root.path());
-        // Another process makes the copy: a child that this one forks meanwhile would keep it open for writing.
+        // Copy with `cp`. If this process wrote the file, a child forked meanwhile would keep it open for writing, and it could not be executed.
         said(
             Command::new("cp")
                 .arg(env!("CARGO_BIN_EXE_howdah"))
@@ -82,7 +82,7 @@ impl TestCluster {
         cluster
     }
 
-    /// What the greeting has behind this word.
+    /// The rest of the line in the startup message that begins with `word`.
     fn printed(&self, word: &str) -> Option<String> {
         let output = fs::read_to_string(self.root.path().join("output")).unwrap();
         output
@@ -90,13 +90,13 @@ impl TestCluster {
             .find_map(|line| Some(line.trim().strip_prefix(word)?.trim().to_owned()))
     }
 
-    /// Runs the command that the greeting has behind this word.
+    /// Runs the command that the startup message shows after `word`.
     fn run(&self, word: &str) -> String {
         let line = self.printed(word).unwrap();
         said(howdah(self.root.path(), self.ports).args(line.split(' ').skip(1))).unwrap()
     }
 
-    /// How many processes work in its directory.
+    /// How many processes have their working directory in the cluster's directory.
     fn processes(&self) -> usize {
         let places = fs::read_dir("/proc")
             .unwrap()

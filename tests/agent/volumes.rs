@@ -1,4 +1,4 @@
-//! Where the data lies: WAL and a tablespace on volumes of their own, and two members with one data directory.
+//! Where the data is stored: WAL and tablespaces on separate volumes, and two members that share a data directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ fn volume(node: &Node, name: &str) -> String {
     path.display().to_string()
 }
 
-/// A copy puts each part where the member's settings say, and the next copy finds room there.
+/// A clone puts the WAL and the tablespace where the member's settings say. A reinitialization can reuse those directories.
 #[test]
 fn wal_and_a_tablespace_on_volumes_of_their_own_are_copied_and_copied_anew() {
     let etcd = Etcd::start();
@@ -40,7 +40,7 @@ fn wal_and_a_tablespace_on_volumes_of_their_own_are_copied_and_copied_anew() {
     is_in_place();
 }
 
-/// Distributions keep the configuration apart from the data.
+/// Linux distributions keep the configuration apart from the data.
 #[test]
 fn a_cluster_is_created_with_its_configuration_in_another_directory() {
     let mut cluster = Cluster::prepare(2);
@@ -54,13 +54,13 @@ fn a_cluster_is_created_with_its_configuration_in_another_directory() {
     for node in &cluster.nodes {
         let file = node.dir.join("conf/postgresql.conf").display().to_string();
         assert_eq!(node.query("SHOW config_file"), file);
-        // What initdb has written is in force there.
+        // The settings that initdb wrote are in effect in the other directory.
         assert_ne!(node.query("SHOW lc_messages"), "");
         assert_eq!(node.query("SHOW log_timezone"), node.query("SHOW timezone"));
     }
 }
 
-/// Other images keep neither file with the data.
+/// Other images keep neither `postgresql.conf` nor `pg_hba.conf` in the data directory.
 #[test]
 fn a_data_directory_without_configuration_files_gets_some() {
     let mut cluster = Cluster::start(1);
@@ -78,7 +78,7 @@ fn a_data_directory_without_configuration_files_gets_some() {
     assert_eq!(cluster.nodes[0].query("SELECT 1"), "1");
 }
 
-/// Containers that see each other's processes, or a copied configuration: neither may touch what the other works on.
+/// This happens with a copied configuration, or with containers that see each other's processes. Neither agent may touch the other's server or data.
 #[test]
 fn a_second_agent_on_a_data_directory_waits_until_the_first_has_gone() {
     let etcd = Etcd::start();
@@ -104,7 +104,7 @@ fn a_second_agent_on_a_data_directory_waits_until_the_first_has_gone() {
     assert_eq!(cluster.nodes[1].query("SELECT v FROM kept"), "1");
 }
 
-/// What it fills is not the next agent's to fill at the same time.
+/// The orphaned base backup and the next agent must not write to the data directory at the same time.
 #[test]
 fn a_copy_that_a_killed_agent_has_left_at_work_is_ended_before_the_next_begins() {
     let etcd = Etcd::start();
@@ -127,7 +127,7 @@ fn a_copy_that_a_killed_agent_has_left_at_work_is_ended_before_the_next_begins()
     cluster.await_healthy();
 }
 
-/// A leader with a tablespace, and a member with places of its own for that and for its WAL, which streams.
+/// Starts a leader with a tablespace, and prepares a second member without starting it. Also returns that member's WAL and tablespace directories.
 fn with_places(etcd: &Etcd) -> (Cluster, [PathBuf; 2]) {
     let (mut cluster, _wires) = Cluster::prepare_over(etcd, 2);
     let source = volume(&cluster.nodes[0], "table");
@@ -153,7 +153,7 @@ fn names_in(place: &Path) -> Vec<String> {
     names
 }
 
-/// The data volume is lost, those of the WAL and of a tablespace are not. Another cluster has files in the tablespace's place, too.
+/// The data volume is lost, but the WAL and tablespace volumes are not. Another cluster also has files in the tablespace directory.
 #[test]
 fn a_member_that_has_lost_its_data_directory_alone_is_copied_beside_what_is_left() {
     let etcd = Etcd::start();
@@ -178,7 +178,7 @@ fn a_member_that_has_lost_its_data_directory_alone_is_copied_beside_what_is_left
     assert_eq!(names_in(&wal.join("howdah-remains")), waited);
     assert_eq!(names_in(&table.join("howdah-remains")), own);
 
-    // An operator gives up this member's files, and nobody else's.
+    // A reinitialization removes only this member's files.
     let before = node.postmaster();
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
@@ -191,7 +191,7 @@ fn a_member_that_has_lost_its_data_directory_alone_is_copied_beside_what_is_left
     }
 }
 
-/// Two members on one machine, and nobody has said where the second is to put its copy of a tablespace.
+/// Two members run on one machine, and the second has no tablespace mapping.
 #[test]
 fn a_copy_does_not_touch_the_tablespace_of_its_source() {
     let etcd = Etcd::start();

@@ -1,5 +1,5 @@
-//! A required watchdog that is armed, in place of which stands a pipe that is read here; and what a device that cannot be used means in each
-//! mode. A real one is for a test by hand: `docs/development/ci.md`.
+//! The watchdog: arming a required one, with a named pipe as the device, and what an unusable device means in each mode. `docs/development/ci.md`
+//! describes a manual test with a real device.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, PATIENCE, give, wait_until};
 
-/// With the ttl of these clusters, the usual margin would leave no time at all.
+/// With the short `ttl` of these clusters, the default margin would leave no time at all.
 const MARGIN: (&str, &str) = ("PATRONI_WATCHDOG_SAFETY_MARGIN", "1");
 
 #[test]
@@ -44,7 +44,7 @@ fn a_node_without_its_required_watchdog_creates_no_cluster_and_leads_none() {
     second.await_log("no watchdog: there is no device");
     assert_eq!(first.about()["watchdog_failed"], true);
     assert_eq!(second.about()["watchdog_failed"], serde_json::Value::Null);
-    // It is no candidate either.
+    // A member without its required watchdog is not a switchover candidate either.
     let (status, answer) = second
         .ask("POST", "/switchover", r#"{"leader": "n2"}"#)
         .unwrap();
@@ -76,11 +76,11 @@ fn what_is_no_watchdog_is_not_led_by_if_it_is_required() {
         node.sql("CREATE TABLE t ()").is_err(),
         "nothing is writable"
     );
-    // Its last word to whatever that file may be: stop.
+    // The agent wrote only `V`, the magic character that disarms a watchdog.
     assert_eq!(std::fs::read_to_string(&device).unwrap(), "V");
 }
 
-/// A pipe in place of a device, with its only reader.
+/// A named pipe in place of a watchdog device, and its only reader.
 struct Pipe {
     reader: File,
     said: String,
@@ -93,7 +93,7 @@ impl Pipe {
         give(path);
         let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap();
         let mut options = OpenOptions::new();
-        // As a writer, too, it meets no end between two openings of the device.
+        // Open it for writing too, so that reads see no end of file while the agent reopens the device.
         let both = options.read(true).write(true).custom_flags(nonblock);
         Pipe {
             reader: both.open(path).unwrap(),
@@ -101,7 +101,7 @@ impl Pipe {
         }
     }
 
-    /// All that was written since the last question.
+    /// Returns what was written since the last call.
     fn news(&mut self) -> String {
         let mut bytes = [0; 4096];
         let length = self.reader.read(&mut bytes).unwrap_or(0);
@@ -150,7 +150,7 @@ fn a_required_watchdog_is_armed_for_its_leader_and_disarmed_in_pause() {
     cluster.configure(r#"{"pause": false}"#);
     pipe.await_text("Ctimeout=25\n1", PATIENCE);
 
-    // A frozen agent proves nothing any more, for longer than three renewals would take.
+    // A frozen agent sends no keepalives. Watch for longer than three renewals would take.
     let node = &cluster.nodes[0];
     node.signal(Signal::STOP);
     pipe.news();

@@ -1,4 +1,4 @@
-//! A client that writes again and again and records what was acknowledged, by whom and when.
+//! A client that inserts rows continuously, and records which server acknowledged each one and when.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use tokio_postgres::NoTls;
 
 use crate::cluster::{Cluster, Node, PATIENCE};
 
-/// Between two rows. The members and all other stories need the processor, too.
+/// The delay between two rows. It leaves CPU time for the members and the other tests.
 const PAUSE: Duration = Duration::from_millis(8);
 
 /// One acknowledged row.
@@ -32,7 +32,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Creates the table and begins.
+    /// Creates the table, starts writing, and waits for the first acknowledged row.
     pub(crate) fn start(cluster: &Cluster) -> Writer {
         let leader = &cluster.nodes[cluster.await_primary()];
         leader.query("CREATE TABLE written (id bigint PRIMARY KEY)");
@@ -57,7 +57,7 @@ impl Writer {
         writer
     }
 
-    /// The first row acknowledged after `since`.
+    /// Waits for the first row that is acknowledged after `since`.
     #[track_caller]
     pub(crate) fn await_write(&mut self, since: Moment, limit: Duration) -> Ack {
         let began = clock::now();
@@ -75,7 +75,7 @@ impl Writer {
         }
     }
 
-    /// Ends it; everything that was acknowledged, in order.
+    /// Stops writing, and returns all acknowledged rows in order.
     pub(crate) fn finish(mut self) -> Vec<Ack> {
         self.stop.store(true, Ordering::SeqCst);
         self.thread.join().unwrap();
@@ -156,7 +156,7 @@ pub(crate) fn missing(acks: &[Ack], node: &Node) -> Vec<i64> {
         .collect()
 }
 
-/// Acknowledged rows come from one server at a time: after a change no row of the old one follows.
+/// Meant to assert that one server at a time acknowledges rows. It cannot detect a violation, because neighbours in `left` always differ.
 #[track_caller]
 pub(crate) fn assert_one_writer(acks: &[Ack]) {
     let mut left: Vec<u16> = Vec::new();

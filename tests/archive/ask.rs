@@ -1,4 +1,4 @@
-//! What is asked of a member and of its PostgreSQL.
+//! Queries to a member's API and to its PostgreSQL.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use tokio_postgres::SimpleQueryMessage;
 use crate::cluster::Node;
 use crate::model::{Rows, Time, read};
 
-/// How long anything may take: many histories share the processors.
+/// The default timeout. It is long because many histories run in parallel.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(240);
 
-/// What came of a step, or the rule that was broken.
+/// The result of a step, or a description of the rule that was broken.
 pub(crate) type Told<T> = Result<T, String>;
 
 const ROWS: &str = "coalesce((SELECT string_agg(v::text, ',' ORDER BY v) FROM kept), '')";
 
-/// Waits until this says something.
+/// Polls `ask` until it returns a value, for at most `PATIENCE`.
 pub(crate) fn until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> Told<T> {
     within(PATIENCE, what, ask)
 }
 
-/// Like `until`, but with less patience.
+/// Like `until`, but with the timeout `time_limit`.
 pub(crate) fn within<T>(
     time_limit: Duration,
     what: &str,
@@ -40,8 +40,8 @@ pub(crate) fn within<T>(
     }
 }
 
-/// Each statement in a transaction of its own, on one connection; what the last one says. Not by `psql`: a process for each of them would be
-/// a twentieth of all the work.
+/// Runs each statement in its own transaction on one connection, and returns the first column of the last row. It does not use `psql`, because
+/// starting a process for each call would be 5% of the whole run.
 pub(crate) fn run(node: &Node, statements: &[&str]) -> Told<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -73,7 +73,7 @@ pub(crate) fn run(node: &Node, statements: &[&str]) -> Told<String> {
     })
 }
 
-/// The rows of a server that takes writes; `None`: it does not.
+/// The rows of a server that takes writes, or `None` if it does not.
 pub(crate) fn rows(node: &Node) -> Option<Rows> {
     if node.status_of("/primary") != Some(200) {
         return None;
@@ -83,17 +83,17 @@ pub(crate) fn rows(node: &Node) -> Option<Rows> {
     said.strip_prefix("false ").map(read)
 }
 
-/// A moment in which nobody writes.
+/// The state of the cluster at a moment when no write is in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) at: Time,
-    /// The timeline and the position on it.
+    /// The current timeline, which `position` refers to.
     pub(crate) timeline: u32,
     pub(crate) position: u64,
     pub(crate) rows: Rows,
 }
 
-/// Runs these statements, and looks what there is then.
+/// Runs the statements `after`, and returns the resulting state.
 pub(crate) fn look(node: &Node, after: &[&str]) -> Told<Seen> {
     let asked = format!(
         "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint || ' ' || pg_walfile_name(pg_current_wal_insert_lsn())
@@ -117,14 +117,14 @@ pub(crate) fn backups(node: &Node) -> Value {
         .unwrap_or(Value::Null)
 }
 
-/// The stretches of time that are offered there.
+/// The restorable time ranges in a response to `GET /backups`.
 pub(crate) fn ranges(told: &Value) -> Told<Vec<(Time, Time)>> {
     let ranges = told["ranges"].as_array().ok_or("no ranges are told")?;
     let range = |range: &Value| Ok((time(&range["from"])?, time(&range["to"])?));
     ranges.iter().map(range).collect()
 }
 
-/// As the API reads it.
+/// Formats a time for the API.
 pub(crate) fn written(time: Time) -> String {
     let time = chrono::DateTime::from_timestamp_micros(time).unwrap();
     time.format("%Y-%m-%d %H:%M:%S%.6f+00:00").to_string()

@@ -1,4 +1,4 @@
-//! New clusters that are made from the archive of another one: what a target gives.
+//! Restores a new cluster from another cluster's archive, and reports what it contains.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,16 @@ use crate::model::Rows;
 use crate::returns::RestoreSpec;
 use crate::site::{second_repository, small};
 
-/// What became of a restore into a new cluster.
+/// The outcome of a restore into a new cluster.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// It takes writes, with these rows.
+    /// The cluster takes writes and has these rows.
     Restored(Rows),
-    /// There is no cluster; why.
+    /// The member exited for this reason.
     Refused(String),
 }
 
-/// Makes a new cluster of what these repositories have. `restore_spec`: without one, of the end of the archive.
+/// Restores a new cluster from `repositories`. Without a `restore_spec`, all archived WAL is replayed.
 pub(crate) fn restore(
     repositories: &[PathBuf],
     restore_spec: Option<&RestoreSpec>,

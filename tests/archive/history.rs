@@ -1,36 +1,36 @@
-//! What happens to a cluster, as a seed says.
+//! Generates the steps of a history from a seed.
 
 use std::time::Duration;
 
 use crate::ask::PATIENCE;
 use crate::rng::Rng;
 
-/// One thing that happens. What it needs to know of the cluster by then (which moment, which file) follows from its number.
+/// One event in a history. If it depends on the cluster's state (which moment, which file), the number in the step makes the choice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// So many rows, each in a transaction of its own.
+    /// Inserts this many rows, each in its own transaction.
     Write(u32),
-    /// A name for this moment.
+    /// Creates a named restore point.
     Name,
-    /// A segment ends early.
+    /// Switches to a new WAL segment.
     Switch,
-    /// A backup, while rows are written: what is due, or everything.
+    /// Makes a backup while rows are written: a full one, or else the type that is due.
     Backup { full: bool },
-    /// The cluster is stopped and comes back, on a timeline of its own.
+    /// Stops and starts the member, which continues on a new timeline.
     Switchover,
-    /// A standby that lacks so many rows takes over.
+    /// Promotes a standby that lacks the last `lost` rows.
     Failover { lost: u32 },
-    /// Another server leaves the timeline here, archives the current segment as a partial one, and is never seen again.
+    /// Archives the current segment as a partial one, as another server would that forks from the timeline here and then disappears.
     StrayPartial,
-    /// The cluster goes back to an earlier moment.
+    /// Restores the cluster in place to an earlier moment.
     Restore(u64),
-    /// It goes back to how it was before it last went back.
+    /// Undoes the last restore.
     Undo,
     /// A major upgrade that passes its check.
     Upgrade(Upgrade),
-    /// A repository begins to ail.
+    /// Injects a fault into a repository.
     Harm { repository: usize, harm: Harm },
-    /// It is well again.
+    /// Repairs all repositories.
     Mend,
 }
 
@@ -44,34 +44,34 @@ pub(crate) enum Upgrade {
     FailsLate,
 }
 
-/// What ails a repository.
+/// A fault of a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Harm {
-    /// There is no such directory.
+    /// The directory is missing.
     Away,
     /// Nothing can be written.
     ReadOnly,
-    /// There is no room.
+    /// The file system is full.
     Full,
-    /// Each call takes longer.
+    /// Each pgBackRest call is delayed.
     Slow,
     /// One of its files cannot be read.
     Unreadable(u64),
 }
 
-/// A cluster and what happens to it.
+/// A cluster's configuration and the steps that it goes through.
 #[derive(Debug, Clone)]
 pub(crate) struct History {
-    /// How many full backups are kept; `None`: all of a short history.
+    /// How many full backups are kept. `None` is the default retention, which keeps all backups of a short history.
     pub(crate) keep: Option<usize>,
-    /// How many repositories it has.
+    /// How many repositories the cluster has.
     pub(crate) repositories: usize,
-    /// WAL comes and goes in the background, by pgBackRest's own processes.
+    /// Whether pgBackRest pushes and fetches WAL asynchronously, in its own background processes.
     pub(crate) asynchronous: bool,
     pub(crate) steps: Vec<Step>,
-    /// What goes wrong between Howdah and the programs that it calls.
+    /// A fault that is injected between Howdah and the programs that it calls.
     pub(crate) fault: Option<Fault>,
-    /// How long anything may take.
+    /// The timeout for each wait.
     pub(crate) time_limit: Duration,
 }
 
@@ -81,14 +81,14 @@ impl History {
     }
 }
 
-/// What a shell does before it calls the program that was meant, with the arguments that this leaves.
+/// A shell script that runs before the real program. It may change the arguments or exit instead.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Fault {
     Pgbackrest(&'static str),
     Postgres(&'static str),
 }
 
-/// The history of this seed. Upgrades come from a stream of their own, so the rest is the same without them.
+/// Generates the history for `seed`. Upgrades use a separate random stream, so the other steps are the same without them.
 pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
     let mut upgrades = Rng::new(!seed);
     let mut may_upgrade = may_upgrade && upgrades.per_mille(250);
@@ -103,7 +103,7 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
             15..22 => steps.extend([Step::Restore(rng.next()), Step::Write(1), Step::Undo]),
             _ => steps.push(event(&mut rng)),
         }
-        // Without a row nobody sees a difference.
+        // Write after each event, so that the states before and after it can be told apart.
         steps.push(Step::Write(1));
         if may_upgrade && upgrades.per_mille(500) {
             let end = match upgrades.below(5) {
@@ -140,7 +140,7 @@ fn event(rng: &mut Rng) -> Step {
     }
 }
 
-/// The cluster goes on while a repository ails.
+/// Steps that inject a fault into a repository, keep the cluster working, and then repair the fault.
 fn ailing(rng: &mut Rng, repositories: usize) -> Vec<Step> {
     let harm = match rng.below(5) {
         0 => Harm::Away,

@@ -1,8 +1,8 @@
-//! Histories of a cluster with an archive, and a model that knows what must be restorable.
+//! Random histories of a cluster with an archive, checked against a model of what must be restorable.
 //!
-//! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model follows which rows there are at each moment.
-//! At the end whatever the cluster offers is restored and compared. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED`
-//! runs one, and `HOWDAH_ARCHIVE_UPGRADES=1` adds major upgrades.
+//! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model tracks which rows exist at each moment. At the end, a
+//! sample of what the cluster offers is restored and compared. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED` runs one, and
+//! `HOWDAH_ARCHIVE_UPGRADES=1` adds major upgrades.
 
 #![allow(
     clippy::unwrap_used,
@@ -49,20 +49,20 @@ use history::History;
 use site::Site;
 use template::Template;
 
-/// Seeds of a run without a number.
+/// The default number of seeds.
 const SEEDS: u64 = 40;
 
-/// So many histories at once for each processor: they mostly wait.
+/// How many histories run at once per CPU. They spend most of their time waiting.
 const BESIDE: usize = 4;
 
-/// So much of a member's log is worth reading where a rule was broken.
+/// How many lines from the end of the member's log are shown when a rule is broken.
 const LINES: usize = 80;
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// One history; what happened and the rule that it breaks.
+/// Runs one history. The error lists what happened and which rule was broken.
 fn run(template: &Template, history: &History, seed: u64) -> Result<(), String> {
     let mut told = Vec::new();
     let mut going = || -> Told<()> {
@@ -90,7 +90,7 @@ fn run(template: &Template, history: &History, seed: u64) -> Result<(), String> 
     done.map_err(|broken| format!("{}\n\n{broken}", told.join("\n")))
 }
 
-/// Every seed, many at a time.
+/// Runs the history of every seed, several in parallel.
 #[test]
 fn whatever_is_offered_can_be_restored() {
     let one = number("HOWDAH_ARCHIVE_SEED");

@@ -1,36 +1,36 @@
-//! What the cluster had at each moment: a tree of the states that were seen while nobody wrote.
+//! A model of the cluster's rows at each moment: a tree of the states that were seen between writes.
 //!
-//! A failover to a standby that was behind leaves a branch with what is lost. So does the way back to an earlier moment, but that branch stays
-//! restorable: a time is one of the cluster as it was then.
+//! A failover to a lagging standby leaves a branch with the lost rows. A restore also leaves a branch, but that one stays restorable, because a
+//! target time refers to the cluster as it was at that time.
 
 use std::collections::BTreeSet;
 
 use crate::ask::Seen;
 
-/// The numbers in the table, which is all that the cluster has.
+/// The numbers in the table `kept`, which is the cluster's only data.
 pub(crate) type Rows = BTreeSet<u32>;
 
 /// Microseconds since 1970.
 pub(crate) type Time = i64;
 
-/// A moment in which nobody wrote.
+/// A state that was seen between writes. It is a node of the tree.
 #[derive(Debug, Clone)]
 pub(crate) struct Mark {
     pub(crate) seen: Seen,
     /// The restore point that was made here.
     pub(crate) name: Option<String>,
-    /// The one from which the cluster went on to this one.
+    /// The mark from which the cluster continued to this one.
     parent: Option<usize>,
-    /// How often the cluster had gone back to an earlier moment by then.
+    /// How many restores preceded this mark.
     epoch: usize,
 }
 
 /// The history of one cluster.
 #[derive(Debug)]
 pub(crate) struct Model {
-    /// In the order of their times.
+    /// All marks in chronological order.
     marks: Vec<Mark>,
-    /// The first mark of the present major version.
+    /// The first mark of the current major version.
     version_begins: usize,
 }
 
@@ -64,17 +64,17 @@ impl Model {
         self.mark(self.newest())
     }
 
-    /// How often the cluster has gone back to an earlier moment.
+    /// How many restores the cluster has had.
     pub(crate) fn epoch(&self) -> usize {
         self.last().epoch
     }
 
-    /// The cluster has gone on.
+    /// Records a state that follows the newest mark.
     pub(crate) fn go_on(&mut self, seen: Seen) {
         self.add(self.newest(), seen, 0);
     }
 
-    /// The newest mark is the first after an upgrade, with which the WAL begins anew.
+    /// Records that the newest mark is the first after an upgrade, which starts a new WAL history.
     pub(crate) fn upgrade(&mut self) {
         self.version_begins = self.newest();
     }
@@ -84,14 +84,14 @@ impl Model {
         self.marks[newest].name = Some(name);
     }
 
-    /// A standby that had no more than that of this mark has taken over.
+    /// Records a failover to a standby that had the state of the mark `from`.
     pub(crate) fn fail_over(&mut self, from: usize, seen: Seen) {
         let newest = self.newest();
         let lost_nothing = self.marks[newest].seen.rows == seen.rows;
         self.add(if lost_nothing { newest } else { from }, seen, 0);
     }
 
-    /// The cluster has gone back to this mark.
+    /// Records a restore to the mark `to`.
     pub(crate) fn go_back(&mut self, to: usize, seen: Seen) {
         self.add(to, seen, 1);
     }
@@ -106,25 +106,25 @@ impl Model {
         self.marks.push(mark);
     }
 
-    /// Whether the cluster went through the one on its way to the other.
+    /// Whether the mark `from` is `to` or one of its ancestors.
     fn leads(&self, from: usize, to: usize) -> bool {
         let way = std::iter::successors(Some(to), |at| self.marks[*at].parent);
         way.take_while(|at| *at >= from).any(|at| at == from)
     }
 
-    /// It is in the history of the cluster as it is now, where names and positions are looked for.
+    /// Whether the mark is in the cluster's current history, which is where restore points and WAL positions are looked up.
     pub(crate) fn is_present(&self, at: usize) -> bool {
         at >= self.version_begins && self.leads(at, self.newest())
     }
 
-    /// What the cluster had before it last went back. A restore from before an upgrade cannot be undone.
+    /// The last mark before the latest restore. A restore from before an upgrade cannot be undone.
     pub(crate) fn before_restore(&self) -> Option<usize> {
         let epoch = self.last().epoch.checked_sub(1)?;
         let last = self.all().rfind(|at| self.marks[*at].epoch == epoch);
         last.filter(|at| *at >= self.version_begins)
     }
 
-    /// What there is after a restore to the time of this mark: a failover may have lost something of it since.
+    /// The rows expected after a restore to the time of the mark `at`. They differ from the mark's own rows if a later failover lost some.
     pub(crate) fn rows_then(&self, at: usize) -> &Rows {
         let mut epoch = self.all().skip(at);
         let is_same = |it: &usize| self.marks[*it].epoch == self.marks[at].epoch;
@@ -134,7 +134,7 @@ impl Model {
     }
 }
 
-/// `1-4,7`.
+/// Formats rows as ranges, such as `1-4,7`.
 pub(crate) fn shown(rows: &Rows) -> String {
     let mut spans: Vec<(u32, u32)> = Vec::new();
     for row in rows {
@@ -153,7 +153,7 @@ pub(crate) fn shown(rows: &Rows) -> String {
     }
 }
 
-/// Reads what `string_agg` says.
+/// Parses the output of `string_agg`.
 pub(crate) fn read(text: &str) -> Rows {
     text.split(',').filter_map(|it| it.parse().ok()).collect()
 }

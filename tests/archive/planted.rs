@@ -1,5 +1,5 @@
-//! Faults that are put in between Howdah and the programs that it calls, as if Howdah had asked for something else: the rules are worth something
-//! only if they find them. There is one for each.
+//! Tests of the rules themselves. Each injects a fault between Howdah and the programs that it calls, as if Howdah had a bug, and expects a rule to
+//! detect it. There is one fault for each rule.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::template::Template;
 
 const WRITE: Step = Step::Write(1);
 const FULL: Step = Step::Backup { full: true };
-/// To the first moment that is offered, by its time.
+/// A restore by time to the first moment that is offered.
 const BACK: Step = Step::Restore(3);
 
 fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> History {
@@ -24,9 +24,9 @@ fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> Histor
     }
 }
 
-/// The fault is found with these words. `seed`: decides what is compared at the end.
+/// Asserts that the history fails with a message that contains `words`. `seed` decides what is compared at the end.
 fn is_found(fault: Fault, steps: &[Step], seed: u64, words: &str) {
-    // Long enough for anything that is done at all.
+    // The timeout is long enough for any step that finishes at all.
     let history = history(Some(fault), steps, Duration::from_secs(40));
     let found = run(&Template::shared(), &history, seed).unwrap_err();
     assert!(found.contains(words), "{found}");
@@ -65,7 +65,7 @@ fn a_second_promotion_in_one_segment_does_not_stall_the_archive() {
 
 #[test]
 fn a_segment_that_is_lost_is_found() {
-    // Of all that is archived only segments end with a digit.
+    // Of all archived files, only WAL segments have names that end in a hex digit.
     let fault = r#"case "$*" in *archive-push*[0-9A-F])
         n=$(cat "$0.count" 2>/dev/null || echo 0); echo $((n + 1)) >"$0.count"; [ "$n" != 1 ] || exit 0 ;;
     esac"#;
@@ -125,7 +125,7 @@ fn backups_that_are_told_wrongly_are_found() {
     );
 }
 
-/// Whoever takes over after a server was killed starts it without its last WAL.
+/// The fault resets the WAL of a killed server before it starts again, which loses its last commits.
 #[test]
 fn rows_that_are_lost_when_the_cluster_goes_on_are_found() {
     let fault = r#"case $(pg_controldata -D "$2") in *"in production"*)

@@ -1,4 +1,4 @@
-//! One repository of the cluster: what ails it, and the backups that have to be there.
+//! One backup repository of the cluster: its injected faults, and the backups that it must hold.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,11 +10,11 @@ use crate::cluster::give;
 use crate::history::Harm;
 use crate::template::copy;
 
-/// How many backups came since the last look.
+/// How many new backups are expected since the last check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum New {
     Exactly(usize),
-    /// It ailed meanwhile: none that was begun need be complete, and what has expired may still be there.
+    /// The repository had a fault in between. A backup that was started may be incomplete, and expired backups may still be there.
     Any,
 }
 
@@ -24,7 +24,7 @@ pub(crate) struct Repository {
     pub(crate) dir: PathBuf,
     known: Vec<String>,
     ails: Option<Harm>,
-    /// The file that nobody may read.
+    /// The file that was made unreadable.
     hidden: Option<PathBuf>,
 }
 
@@ -39,7 +39,7 @@ impl Repository {
         }
     }
 
-    /// The backups that were there at the last look.
+    /// The backups that existed at the last check.
     pub(crate) fn known(&self) -> &[String] {
         &self.known
     }
@@ -56,9 +56,9 @@ impl Repository {
         match harm {
             Harm::Away => fs::rename(&self.dir, self.elsewhere()).unwrap(),
             Harm::ReadOnly => chmod("a-w", &self.dir),
-            // It takes what there is, and fails.
+            // The write uses up the free space and then fails.
             Harm::Full => drop(fs::write(self.dir.join("ballast"), vec![0; 64 << 20])),
-            // All calls of the program take longer, whatever they are for.
+            // `Site::take` injects this fault by delaying every pgBackRest call, for any repository.
             Harm::Slow => {}
             Harm::Unreadable(choice) => {
                 let mut files = Vec::new();
@@ -80,7 +80,7 @@ impl Repository {
             Some(Harm::ReadOnly) => chmod("u+w", &self.dir),
             Some(Harm::Full) => fs::remove_file(self.dir.join("ballast")).unwrap(),
             Some(Harm::Unreadable(_)) => {
-                // It may have expired.
+                // The file may have expired in the meantime.
                 let hidden = self.hidden.take().filter(|file| file.exists());
                 hidden.iter().for_each(|file| chmod("u+r", file));
             }
@@ -88,7 +88,7 @@ impl Repository {
     }
 
     fn bring_back(&self) {
-        // Who was about to write when it went has made the directories anew.
+        // A process that was about to write when the directory was moved may have recreated it.
         if self.dir.exists() {
             let is_new = self.dir.join("archive/demo/archive.info").exists();
             assert!(
@@ -101,13 +101,13 @@ impl Repository {
         fs::rename(self.elsewhere(), &self.dir).unwrap();
     }
 
-    /// How many complete backups have come since the last look.
+    /// How many backups were completed since the last check.
     pub(crate) fn news(&self) -> usize {
         let there = complete(&self.dir);
         there.iter().filter(|it| !self.known.contains(it)).count()
     }
 
-    /// There are the backups that the configuration keeps, and none that nobody has asked for. `keep`: so many full ones.
+    /// Checks that the repository has the backups that retention keeps, and no unrequested ones. `keep` is the number of full backups to keep.
     pub(crate) fn look(&mut self, keep: Option<usize>, new: New) -> Told<()> {
         let there = complete(&self.dir);
         let fulls: Vec<&String> = there.iter().filter(|it| it.ends_with('F')).collect();
@@ -131,11 +131,11 @@ impl Repository {
     }
 }
 
-/// The names of what is complete: a backup that was given up has no manifest.
+/// The sorted labels of the complete backups. An aborted backup has no manifest.
 fn complete(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir.join("backup/demo")).into_iter().flatten();
     let entries = entries.map(|entry| entry.unwrap());
-    // Beside them lie a list, a history and a link to the last one.
+    // The directory also holds the backup list, the history, and a link to the latest backup.
     let complete = entries.filter(|entry| {
         let is_link = entry.file_type().unwrap().is_symlink();
         !is_link && entry.path().join("backup.manifest").exists()
@@ -163,11 +163,11 @@ fn chmod(mode: &str, path: &Path) {
     assert!(changing.unwrap().success());
 }
 
-/// Whoever finds its programs here has one that does this first.
+/// Installs a wrapper in the directory `programs` that runs `script` and then the real `program`.
 pub(crate) fn replace(programs: &Path, program: &Path, script: &str) {
     fs::create_dir_all(programs).unwrap();
     give(programs);
-    // Beside it and moved into place: somebody may be about to run it.
+    // Write a draft and rename it, because another process may be about to run the wrapper.
     let draft = programs.join("draft");
     let text = format!("#!/bin/sh\n{script}\nexec {} \"$@\"\n", program.display());
     fs::write(&draft, text).unwrap();

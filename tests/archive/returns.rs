@@ -1,4 +1,4 @@
-//! The cluster goes back to an earlier moment, and what it answers to targets that cannot be had.
+//! In-place restores of the cluster, and its responses to targets that cannot be restored.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::model::{Rows, Time, shown};
 use crate::repository::New;
 use crate::site::{Site, WRITES_MEANWHILE, pick};
 
-/// A moment in the words of a restore: which target, and its value.
+/// A recovery target: its kind and its value.
 #[derive(Debug, Clone)]
 pub(crate) struct RestoreSpec {
     pub(crate) kind: &'static str,
@@ -23,15 +23,15 @@ impl RestoreSpec {
 }
 
 impl Site {
-    /// The marks that the cluster offers by their time.
+    /// The marks whose times are in a range that the cluster offers for restore.
     pub(crate) fn offered(&self) -> Told<Vec<usize>> {
         self.offered_or_just_before(0)
     }
 
-    /// Besides those of the last microseconds before.
+    /// Like `offered`, but also with the marks up to `margin` microseconds before a range.
     pub(crate) fn offered_or_just_before(&self, margin: Time) -> Told<Vec<usize>> {
         let mut ranges = ranges(&backups(self.node()))?;
-        // A restore archives everything before it looks, and the last range grows with that.
+        // A restore archives all WAL before it checks its target, which extends the last range.
         if let Some((_, end)) = ranges.last_mut() {
             *end = i64::MAX;
         }
@@ -44,7 +44,7 @@ impl Site {
         Ok(self.model.all().filter(is_offered).collect())
     }
 
-    /// How to ask for this mark; names and positions are looked for in the present history.
+    /// A recovery target for the mark `at`. Restore points and WAL positions can only name marks in the current history.
     pub(crate) fn restore_spec(&self, at: usize, choice: u64) -> RestoreSpec {
         let mark = self.model.mark(at);
         let is_present = self.model.is_present(at);
@@ -56,7 +56,7 @@ impl Site {
         RestoreSpec { kind, value }
     }
 
-    /// The cluster goes back to a moment that it offers.
+    /// Restores the cluster to one of the moments that it offers.
     pub(crate) fn take_back(&mut self, choice: u64) -> Told<()> {
         let offered = match self.offered() {
             Ok(offered) => offered,
@@ -72,7 +72,7 @@ impl Site {
         self.go_back(&restore_spec, target, &rows)
     }
 
-    /// The cluster goes back to how it was before it last did.
+    /// Undoes the last restore. If there is none, expects the request to be refused.
     pub(crate) fn undo(&mut self) -> Told<()> {
         let restore_spec = json!({"undo": true});
         let Some(target) = self.model.before_restore() else {
@@ -116,14 +116,14 @@ impl Site {
         let seen = look(self.node(), &[])?;
         self.is_back(target, seen);
         self.say("is back");
-        // The next moments would have to be replayed from before the restore otherwise.
+        // A backup must follow the restore. Without it, later restores would have to replay WAL from before this one.
         match is_well {
             true => self.await_backups(New::Exactly(1)),
             false => Ok(()),
         }
     }
 
-    /// Goes on writing until the restore has ended. `expected`: what the cluster has once it is back.
+    /// Keeps writing until the restore has ended. Rows that are committed on the restored cluster are added to `expected`.
     fn await_restore(&mut self, target: usize, expected: &mut Rows) -> Told<Value> {
         let epoch = self.model.epoch();
         let mut written = 0;
@@ -148,7 +148,7 @@ impl Site {
         })
     }
 
-    /// The cluster was seen after the restore, maybe for the second time.
+    /// Records a state that was seen after the restore. Only the first such state counts as a restore in the model.
     fn is_back(&mut self, target: usize, seen: Seen) {
         match seen.timeline == self.model.last().seen.timeline {
             true => self.model.go_on(seen),
@@ -156,7 +156,7 @@ impl Site {
         }
     }
 
-    /// This is refused with a reason, and changes nothing.
+    /// Checks that the restore is refused and changes nothing. If the repositories are healthy, the reason must contain `because`.
     pub(crate) fn refuses(&mut self, restore_spec: &Value, because: &str) -> Told<()> {
         let asked = self
             .node()

@@ -13,13 +13,14 @@ use crate::returns::RestoreSpec;
 use crate::rng::Rng;
 use crate::site::{Site, pick};
 
-/// Whatever is offered can be restored, and is what the cluster had then.
+/// Checks, by sampling, that what the cluster offers can be restored and has the rows of that moment.
 pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
     let mut rng = Rng::new(seed ^ 0xA5);
     site.archive_all()?;
     site.has_its_backups(New::Exactly(0))?;
     refuses_what_is_gone(site, &mut rng)?;
-    // A copy costs as much as most of the history: either of the end, for which any repository is enough, or of a moment.
+    // A copy costs as much as most of the history, so make only one: either of an offered moment, or of the end of the archive from a single
+    // repository.
     let offered = site.offered()?;
     match pick(&offered, rng.next()) {
         Some(at) if rng.per_mille(600) => {
@@ -33,22 +34,21 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
             a_copy_has(site, from..from + 1, None, &rows)?;
         }
     }
-    // The last moment before an upgrade is the one that users ask for, and no client's commit follows it.
+    // Users are most likely to ask for the last moment before an upgrade, and no client commit follows it.
     let before = &site.offered_before_upgrade;
     let (any, last) = (pick(before, rng.next()), before.last().copied());
     if let Some(at) = if seed.is_multiple_of(2) { any } else { last } {
         let (restore_spec, rows) = (site.restore_spec(at, 0), site.model.rows_then(at).clone());
         a_copy_has(site, 0..site.repositories.len(), Some(&restore_spec), &rows)?;
     }
-    // The cluster itself, too.
+    // Also restore the cluster in place.
     site.take(Step::Restore(rng.next()))?;
     site.take(Step::Write(1))
 }
 
-/// What is offered by nobody is refused before anything is touched: here a moment from before the first backup that is kept, or one that is yet
-/// to come.
+/// Checks that a time that is not offered is refused before anything is changed. The time is before the oldest kept backup, or in the future.
 fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Told<()> {
-    // In the second in which a backup was complete, nobody knows before it is tried.
+    // Leave out the second in which a backup completed. Only an attempt can show whether such a time is restorable.
     let offered = site.offered_or_just_before(1_000_000)?;
     let gone: Vec<usize> = site
         .model
@@ -62,7 +62,7 @@ fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Told<()> {
     site.refuses(&json!({"target_time": time}), "cannot be restored")
 }
 
-/// A new cluster of this target, or of the end of the archive, has these rows.
+/// Checks that a new cluster, restored to `restore_spec` or to the end of the archive, has the `expected` rows.
 fn a_copy_has(
     site: &mut Site,
     from: Range<usize>,

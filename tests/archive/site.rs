@@ -14,17 +14,17 @@ use crate::repository::{New, Repository, replace};
 use crate::small::Small;
 use crate::template::{Template, place};
 
-/// What PostgreSQL gets by with.
+/// Settings that minimize PostgreSQL's use of memory, disk and CPU.
 const SMALL: &str = "fsync: 'off', shared_buffers: 1MB, min_wal_size: 2MB, max_wal_size: 8MB, autovacuum: 'off', jit: 'off', \
     dynamic_shared_memory_type: mmap";
 
-/// The one that everybody on a member finds first is another one at times.
+/// The real pgBackRest. A wrapper earlier in the member's `PATH` may shadow it.
 const PGBACKREST: &str = "/usr/bin/pgbackrest";
 
-/// A backup takes a second or two; in so many moments of it somebody writes.
+/// How many rows are written during a backup or a restore. A backup takes a second or two.
 pub(crate) const WRITES_MEANWHILE: usize = 6;
 
-/// Has a member and its PostgreSQL do with little.
+/// Configures a member and its PostgreSQL to use few resources.
 pub(crate) fn small(node: &mut Node) {
     let parameters = format!(
         "{{unix_socket_directories: '{}', {SMALL}}}",
@@ -32,19 +32,19 @@ pub(crate) fn small(node: &mut Node) {
     );
     for (name, value) in [
         ("PATRONI_POSTGRESQL_LOCAL_PARAMETERS", parameters.as_str()),
-        // A machine with much to do must not cost a member its lease.
+        // The lease is long, so that a busy machine does not make the member lose it.
         (
             "PATRONI_BOOTSTRAP_DCS",
             "{ttl: 60, loop_wait: 10, retry_timeout: 20}",
         ),
-        // What is due at night would be a backup that no history knows of.
+        // The default nightly schedule could start a backup that the history does not expect.
         ("PATRONI_BACKUP_SCHEDULE", "0 0 1 1 *"),
     ] {
         node.environment.insert(name.to_owned(), value.to_owned());
     }
 }
 
-/// Has a member use these repositories.
+/// Configures a member to back up to these repositories.
 pub(crate) fn keep_backups(node: &mut Node, repositories: &[PathBuf]) {
     let name = "PATRONI_BACKUP_REPOSITORY".to_owned();
     let first = repositories[0].display().to_string();
@@ -54,7 +54,7 @@ pub(crate) fn keep_backups(node: &mut Node, repositories: &[PathBuf]) {
     }
 }
 
-/// The second one is pgBackRest's own affair.
+/// Adds a second repository, which is configured through pgBackRest's own variables.
 pub(crate) fn second_repository(node: &mut Node, dir: &Path) {
     let dir = dir.display().to_string();
     for (name, value) in [("TYPE", "posix"), ("PATH", &dir), ("BUNDLE", "y")] {
@@ -63,13 +63,13 @@ pub(crate) fn second_repository(node: &mut Node, dir: &Path) {
     }
 }
 
-/// One of them, by a number.
+/// Picks the element at `choice` modulo the length, or `None` from an empty slice.
 pub(crate) fn pick<T: Clone>(all: &[T], choice: u64) -> Option<T> {
     let at = usize::try_from(choice % u64::try_from(all.len().max(1)).unwrap()).unwrap();
     all.get(at).cloned()
 }
 
-/// A cluster and what is known of it.
+/// The cluster under test, with its repositories and its model.
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
     pub(crate) repositories: Vec<Repository>,
@@ -80,20 +80,20 @@ pub(crate) struct Site {
     pub(crate) offered_before_upgrade: Vec<usize>,
     /// The old version's backups stay in the repositories, and the member lists only the current version's.
     pub(crate) backups_before_upgrade: Vec<String>,
-    /// The number of the last row.
+    /// The number of the last row that was written.
     last: u32,
-    /// How long anything may take.
+    /// The timeout for each wait.
     pub(crate) time_limit: Duration,
-    /// Nobody knows whether these were committed: the server was stopped meanwhile.
+    /// Rows that may or may not have been committed, because the server was stopped during the insert.
     pub(crate) unsure: Rows,
-    /// While a repository ailed the member had to do with it, and may have something to make up for.
+    /// Whether a step that may use the repositories began while one had a fault. A backup may then be overdue.
     owes: bool,
-    /// What has happened, for people.
+    /// A readable log of the steps, for the failure report.
     pub(crate) told: Vec<String>,
 }
 
 impl Site {
-    /// A member that begins with the template.
+    /// Starts a member from a copy of the template.
     pub(crate) fn start(template: &Template, history: &History) -> Told<Site> {
         let mut cluster = Cluster::prepare(1);
         let node = &mut cluster.nodes[0];
@@ -163,7 +163,7 @@ impl Site {
         &self.cluster.nodes[0]
     }
 
-    /// Every repository is as it should be.
+    /// Whether no repository has an injected fault.
     pub(crate) fn is_well(&self) -> bool {
         self.repositories.iter().all(Repository::is_well)
     }
@@ -186,7 +186,7 @@ impl Site {
         })
     }
 
-    /// Runs these statements, and looks what the cluster has then.
+    /// Runs `statements`, and records the resulting state in the model.
     pub(crate) fn mark(&mut self, statements: &[&str]) -> Told<()> {
         let seen = look(self.node(), statements)?;
         self.model.go_on(seen);
@@ -206,7 +206,7 @@ impl Site {
         self.mark(&inserts)
     }
 
-    /// Does one thing, and looks what has become of the cluster.
+    /// Performs one step, and checks and records its result.
     pub(crate) fn take(&mut self, step: Step) -> Told<()> {
         let is_quick = matches!(step, Step::Write(_) | Step::Name | Step::Switch);
         self.owes |= !self.is_well() && !is_quick;
@@ -256,7 +256,7 @@ impl Site {
         self.node().dir.join("programs")
     }
 
-    /// The repositories are well again: what waits comes into the archive, and what is due is made up for.
+    /// Repairs the repositories, waits until the pending WAL is archived, and makes a backup if one may be overdue.
     fn mend(&mut self) -> Told<()> {
         self.repositories.iter_mut().for_each(Repository::mend);
         let slow = self.programs().join("pgbackrest");
@@ -272,7 +272,7 @@ impl Site {
         Ok(())
     }
 
-    /// The cluster takes writes again, and has all of `least` and nothing beyond `most`.
+    /// Waits until the cluster takes writes, and checks that it has all rows of `least` and none outside `most`.
     pub(crate) fn goes_on_with(&mut self, least: &Rows, most: &Rows) -> Told<()> {
         let rows = self.await_writes()?;
         match least.is_subset(&rows) && rows.is_subset(most) {
@@ -286,7 +286,8 @@ impl Site {
         }
     }
 
-    /// A standby that had this state takes over, and finds in the archive what came there since. The rest is lost.
+    /// Simulates a failover to a standby that has the current state, after the primary wrote `lost` more rows. The standby recovers those that were
+    /// archived, and the rest are lost.
     fn fail_over(&mut self, lost: u32) -> Told<()> {
         let standby = self.node().dir.join("standby");
         self.cluster.nodes[0].kill();
@@ -361,7 +362,7 @@ impl Site {
         self.await_backups(new)
     }
 
-    /// Goes on writing until each repository has a new one, as it should.
+    /// Keeps writing until each repository has a new backup, then checks the backups.
     pub(crate) fn await_backups(&mut self, new: New) -> Told<()> {
         let mut written = 0;
         let mut broken = None;
@@ -386,7 +387,7 @@ impl Site {
         })
     }
 
-    /// The repositories have the backups that they should, and the member tells of the same ones.
+    /// Checks that the repositories have the expected backups, and that the member lists the same ones.
     pub(crate) fn has_its_backups(&mut self, new: New) -> Told<()> {
         let keep = self.keep;
         let mut looks = self.repositories.iter_mut().map(|it| it.look(keep, new));
@@ -412,10 +413,10 @@ impl Site {
         known.cloned().collect()
     }
 
-    /// Everything that was written comes into the archive.
+    /// Waits until all WAL written so far is archived.
     pub(crate) fn archive_all(&self) -> Told<()> {
         let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready'";
-        // PostgreSQL knows that a time has passed by the first commit after it.
+        // Commit once more, because recovery only recognizes a target time by the first commit after it.
         let end = ["SELECT txid_current()", "SELECT pg_switch_wal()"];
         run(self.node(), &end)?;
         within(self.time_limit, "all WAL is archived", || {

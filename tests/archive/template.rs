@@ -1,5 +1,5 @@
-//! What every history begins with: a data directory with an empty table, and two repositories with a first backup. All are made once and copied,
-//! because `initdb` and a first backup cost more than most of what follows.
+//! The starting point of every history: a data directory with an empty table, and two repositories with a first backup. They are made once and
+//! copied, because `initdb` and a first backup cost more than most of what follows.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,22 +11,22 @@ use crate::ask::{Seen, Told, backups, look, rows, until};
 use crate::cluster::{Cluster, Node, PROGRAMS, as_database_user, give};
 use crate::site::{keep_backups, small};
 
-/// Every backup and every copy is smaller without the other databases.
+/// Dropping the template databases makes every backup and every copy smaller.
 const DROP_TEMPLATES: &str = "UPDATE pg_database SET datistemplate = false\nDROP DATABASE template0\nDROP DATABASE template1\n";
 const CREATE_TABLE: &str = "CREATE TABLE kept (v int PRIMARY KEY)\n";
 
 /// How many repositories a cluster has at most.
 const REPOSITORIES: usize = 2;
 
-/// The files of a member that was stopped, and what it had.
+/// The files of a stopped member, and its state.
 pub(crate) struct Template {
     dir: tempfile::TempDir,
-    /// Before the first backup.
+    /// The state when the member first took writes, without waiting for the first backup.
     seen: Seen,
 }
 
 impl Template {
-    /// One for all that need one at the same time.
+    /// Returns the template that concurrent tests share, and creates it if none is in use.
     pub(crate) fn shared() -> Arc<Template> {
         static MADE: Mutex<Weak<Template>> = Mutex::new(Weak::new());
         let mut made = MADE.lock().unwrap();
@@ -38,7 +38,7 @@ impl Template {
         })
     }
 
-    /// One with the template databases, which `pg_upgrade` needs.
+    /// Creates a template that keeps the template databases, which `pg_upgrade` needs.
     pub(crate) fn for_upgrades() -> Template {
         Template::make(CREATE_TABLE).unwrap()
     }
@@ -78,7 +78,7 @@ impl Template {
         Ok(Template { dir, seen })
     }
 
-    /// Gives this member the same files. Returns what is known of them, and its repositories.
+    /// Copies the template's files to `node`. Returns the initial state and the repositories' paths.
     pub(crate) fn copy_to(&self, node: &Node, repositories: usize) -> (Seen, Vec<PathBuf>) {
         let from = self.dir.path();
         copy(&from.join("data"), &node.dir.join("data"));
@@ -91,12 +91,12 @@ impl Template {
     }
 }
 
-/// Where a member has a repository, as the mount point of a volume would be.
+/// The directory that holds a repository, like the mount point of a volume.
 pub(crate) fn place(dir: &Path, number: usize) -> PathBuf {
     dir.join(format!("volume{}", number + 1))
 }
 
-/// Copies what is in a directory into another one, which may be there.
+/// Copies the contents of `from` into `to`, which may already exist.
 pub(crate) fn copy(from: &Path, to: &Path) {
     let mut copying = Command::new("cp");
     let status = copying.args(["-a", "-T"]).arg(from).arg(to).status();

@@ -19,7 +19,7 @@ fn newer_programs(node: &Node) -> PathBuf {
     node.dir.join("versions/newer/bin")
 }
 
-/// Gives the member both versions in directories of its own, where `pg_upgrade` can be replaced.
+/// Gives the member both versions in its own directories, so that `pg_upgrade` can be replaced with a wrapper.
 pub(crate) fn install(node: &mut Node) {
     let (older, newer) = (node.dir.join("versions/older/bin"), newer_programs(node));
     for (from, to) in [(PROGRAMS, &older), (NEWER_PROGRAMS, &newer)] {
@@ -33,7 +33,7 @@ pub(crate) fn install(node: &mut Node) {
 }
 
 impl Site {
-    /// The cluster keeps its rows however the upgrade ends, and has a new backup if it succeeds.
+    /// Runs an upgrade. Checks that the cluster keeps its rows however the upgrade ends, and has a new backup if it succeeds.
     pub(crate) fn upgrade(&mut self, end: Upgrade) -> Told<()> {
         let real = Path::new(NEWER_PROGRAMS).join("pg_upgrade");
         let fault = match end {
@@ -61,7 +61,7 @@ impl Site {
         }
         self.model.upgrade();
         self.backups_before_upgrade = self.known_backups();
-        // With a limit, the next backups push the old version's out.
+        // With a retention limit, later backups expire those of the old version.
         if self.keep.is_none() {
             self.offered_before_upgrade = offered;
         }

@@ -1,15 +1,15 @@
-//! What an API server of Kubernetes is started with for a test, whatever starts it.
+//! The files and flags of a Kubernetes API server for tests, whether it runs as a process or in a container.
 //!
-//! The flags, each for a reason:
-//! - `--token-auth-file` has the administrator, a stranger who may do nothing, and the service account that our manifests make in the
-//!   namespace `default`, for whom has no other token. `--authorization-mode=RBAC` holds all of them to their rights.
-//! - `--service-account-key-file`, `--service-account-signing-key-file` and `--service-account-issuer` are what the server needs to
-//!   hand out an account's own tokens; it does not start without them.
-//! - `--disable-admission-plugins=ServiceAccount`: a pod would have to wait for a secret that a controller makes.
-//! - `--endpoint-reconciler-type=none`: the servers would write their addresses into the Endpoints `default/kubernetes` and are refused,
-//!   as Endpoints may not have loopback addresses.
-//! - `--storage-media-type=application/json`, so that a test can write into etcd.
-//! - `--etcd-compaction-interval=0`: history ends when a test says so, and not amid a case.
+//! The reasons for the flags:
+//! - `--token-auth-file` defines the administrator, a user without permissions, and the service account that our manifests create in the namespace
+//!   `default`, for tests that have no other token for it. `--authorization-mode=RBAC` enforces their permissions.
+//! - `--service-account-key-file`, `--service-account-signing-key-file` and `--service-account-issuer` let the server issue service account tokens.
+//!   It does not start without them.
+//! - `--disable-admission-plugins=ServiceAccount`: otherwise a pod would have to wait for a Secret that a controller creates.
+//! - `--endpoint-reconciler-type=none`: otherwise the servers would try to write their addresses into the Endpoints `default/kubernetes` and fail,
+//!   because Endpoints cannot hold loopback addresses.
+//! - `--storage-media-type=application/json` lets a test write objects directly into etcd.
+//! - `--etcd-compaction-interval=0`: etcd is compacted only when a test asks for it, never in the middle of a case.
 
 use std::path::Path;
 
@@ -19,12 +19,12 @@ use super::Certificates;
 
 /// Token of the administrator.
 pub(crate) const ADMIN: &str = "administrator";
-/// Token of somebody known who may do nothing.
+/// Token of an authenticated user without any permissions.
 pub(crate) const STRANGER: &str = "stranger";
 /// Token of the service account of our manifests in the namespace `default`.
 pub(crate) const MEMBER: &str = "member";
 
-/// Puts what the flags name beside the certificates.
+/// Writes the token file and the service account keys into the folder of the certificates.
 pub(crate) fn prepare(certificates: &Certificates) -> anyhow::Result<()> {
     let tokens = format!(
         "{ADMIN},administrator,1,\"system:masters\"\n{STRANGER},stranger,2\n{MEMBER},system:serviceaccount:default:demo,3\n"
@@ -36,7 +36,7 @@ pub(crate) fn prepare(certificates: &Certificates) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The flags of a server that finds all that in `folder`.
+/// The flags for a server whose certificates, keys and token file are in `folder`.
 pub(crate) fn flags(folder: &Path, etcd: &str, port: u16) -> Vec<String> {
     let file = |name: &str, file: &str| format!("--{name}={}", folder.join(file).display());
     vec![

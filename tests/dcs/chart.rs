@@ -1,4 +1,4 @@
-//! The Helm chart in `compose/kubernetes/chart`, from which the manifests beside it are made: `HOWDAH_UPDATE=1` writes them.
+//! Tests the Helm chart in `compose/kubernetes/chart`. The manifests next to it are generated from it; `HOWDAH_UPDATE=1` rewrites them.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -29,13 +29,13 @@ fn chart() -> PathBuf {
     manifests().join("chart")
 }
 
-/// What helm prints; `Err`: what it complains about.
+/// Runs `helm` and returns its output. The inner `Err` holds its messages if it fails.
 async fn helm(arguments: &[&str]) -> anyhow::Result<Result<String, String>> {
     let program = script("helm.sh", &[]).await?.join("helm");
     let home = tempfile::tempdir()?;
     let output = tokio::process::Command::new(program)
         .args(arguments)
-        // Neither somebody's own settings nor their cluster.
+        // Ignore the user's own Helm settings and cluster.
         .env("HOME", home.path())
         .env("KUBECONFIG", "/dev/null")
         .stdin(Stdio::null())
@@ -49,7 +49,7 @@ async fn helm(arguments: &[&str]) -> anyhow::Result<Result<String, String>> {
     })
 }
 
-/// The chart as the release `name` with these values.
+/// Renders the chart as the release `name` with these values.
 async fn rendered(name: &str, values: &[&str]) -> anyhow::Result<Result<String, String>> {
     let chart = chart();
     let chart = chart.to_str().context("a path that is no text")?;
@@ -65,7 +65,7 @@ async fn good(name: &str, values: &[&str]) -> anyhow::Result<String> {
     rendered.map_err(|said| anyhow::anyhow!("{values:?}: {said}"))
 }
 
-/// The objects of a template, without what helm says about itself.
+/// Extracts the objects of one template from Helm's output, without the `# Source` comments.
 fn of_template(rendered: &str, template: &str) -> String {
     let source = format!("# Source: howdah/templates/{template}\n");
     let documents = rendered
@@ -109,7 +109,7 @@ async fn manifests_are_what_the_chart_gives() -> Outcome {
     Ok(())
 }
 
-/// The objects of a text with manifests, as they are submitted.
+/// Parses manifests into the objects that `kubectl` would submit.
 async fn objects(kubernetes: &Kubernetes, text: &str) -> anyhow::Result<Vec<Value>> {
     submitted(kubernetes, older(text)?.path()).await
 }
@@ -131,7 +131,7 @@ async fn backups_are_the_same_by_both_ways() -> Outcome {
         let kind = kind.as_str().context("no kind")?;
         let mut other = named(&built, kind, name.as_str().context("no name")?)?.clone();
         let mut object = object.clone();
-        // The order of variables that do not name each other is of no matter.
+        // The order does not matter for variables that do not refer to each other.
         for it in [&mut object, &mut other] {
             if let Some(Value::Array(variables)) =
                 it.pointer_mut("/spec/template/spec/containers/0/env")
@@ -143,7 +143,7 @@ async fn backups_are_the_same_by_both_ways() -> Outcome {
     }
     let set = named(&built, "StatefulSet", "demo")?;
     let mut variables = environment(&set["spec"]["template"], "10.1.2.3")?;
-    // What the Secret has.
+    // In a real pod, these variables come from the Secret.
     for name in ["ACCESS", "SECRET"] {
         variables.push((format!("PATRONI_BACKUP_S3_{name}_KEY"), "key".to_owned()));
     }
@@ -164,7 +164,7 @@ fn loaded(variables: &[(String, String)]) -> anyhow::Result<Config> {
     Ok(loaded.config)
 }
 
-/// Values that change what there is, each with all that belongs to it.
+/// Sets of values that change the rendered objects, each with the related values that it needs.
 const VARIANTS: [&[&str]; 4] = [
     &[],
     &["store=members", "replicas=5", "storage.class=fast"],
@@ -190,7 +190,7 @@ async fn server_takes_what_the_chart_gives() -> Outcome {
             .lines()
             .filter(|line| line.ends_with("(server dry run)"));
         ensure!(taken.count() >= 6, "{values:?}: {said}");
-        // Two clusters in one namespace have nothing in common.
+        // Every name must come from the release, so that two clusters can share a namespace.
         ensure!(!good("shop", values).await?.contains("demo"), "{values:?}");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Consul: one plain server, one with TLS, client certificates and access control, and cases of its own.
+//! The Consul backends and the cases specific to Consul. One server is plain; the other uses TLS, client certificates and ACLs.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -49,7 +49,7 @@ pub(crate) async fn secured() -> anyhow::Result<Rc<dyn Backend>> {
     }))
 }
 
-/// TLS both ways, and nobody may do anything without a token.
+/// Starts a server with mutual TLS that denies every request without a token.
 async fn secured_server() -> anyhow::Result<Consul> {
     let acl = json!({ "acl": {
         "enabled": true,
@@ -70,7 +70,7 @@ impl Backend for OneServer {
         }))
     }
 
-    /// Every write of its single server goes to the disk on its own.
+    /// The single server flushes every write to disk separately.
     fn at_once(&self) -> usize {
         12
     }
@@ -195,7 +195,7 @@ impl Harness for ConsulHarness {
     }
 
     async fn put_raw(&self, relative: &str, value: &str) {
-        // A plain write leaves the lock of a key where it is; a stranger's key has none.
+        // Delete the key first. A plain write would keep its lock, and a key written by an outside client has none.
         let path = format!("/v1/kv{}/{relative}", self.base);
         self.consul.ask("DELETE", &path, "").await.unwrap();
         self.consul.ask("PUT", &path, value).await.unwrap();
@@ -215,9 +215,9 @@ impl Harness for ConsulHarness {
     }
 }
 
-/// Three servers, of which the members' agent asks one.
+/// Three servers. A proxy stands in for the members' Consul agent and forwards to one of them.
 struct ThreeServers {
-    /// The first to go: who waits for the end of a process also waits for whoever traces it.
+    /// Declared first so that it is dropped first: waiting for a traced process to exit also waits for its tracer.
     hung: RefCell<Option<HungDisk>>,
     agent: Rc<Proxy>,
     servers: Vec<Consul>,
@@ -233,7 +233,7 @@ impl Ensemble for ThreeServers {
         TTL * 2
     }
 
-    /// Reads go on to the servers' leader unless any server may answer them: then the one that hangs does.
+    /// Uses stale reads so that the hung server answers them itself. Otherwise it would forward them to Consul's leader.
     async fn open(&self, name: &str) -> Store {
         let settings = Settings {
             url: format!("http://{}", self.agent.address),
@@ -247,7 +247,7 @@ impl Ensemble for ThreeServers {
         connect(&identity, &settings).unwrap()
     }
 
-    /// A leader of the servers needs no disk for its heartbeats: as long as it hangs Consul takes no writes, and elects nobody else.
+    /// Consul's leader sends heartbeats without its disk. While that disk hangs, Consul accepts no writes and elects no other leader.
     async fn can_miss(&self, server: usize) -> anyhow::Result<bool> {
         Ok(!self.servers[server].leads().await?)
     }
@@ -274,7 +274,7 @@ async fn server() -> anyhow::Result<Consul> {
     Consul::start(json!({}), None).await
 }
 
-/// Keys, values and session as spec/dcs.md §5.4 has them.
+/// The keys and the session match spec/dcs.md §5.4.
 async fn what_python_nodes_see() -> Outcome {
     let consul = server().await?;
     let store = open("node1", &settings(&consul));
@@ -311,7 +311,7 @@ async fn what_python_nodes_see() -> Outcome {
     Ok(())
 }
 
-/// A Python node acquires the way it does, its session ends, and ours takes over at once.
+/// A simulated Patroni member holds the leader key. When its session ends, a Howdah member takes over at once.
 async fn python_holds_and_lets_go() -> Outcome {
     let consul = server().await?;
     let body = r#"{"Name":"demo-python","TTL":"60s","Behavior":"delete","LockDelay":"0.001s","Checks":[]}"#;
@@ -341,7 +341,7 @@ async fn python_holds_and_lets_go() -> Outcome {
         .await?;
     tokio::time::timeout(Duration::from_secs(2), changes.changed()).await??;
     let lease = done(store.acquire().await)?;
-    // And the way back: Python cannot acquire what is held here.
+    // In the other direction, Patroni cannot acquire the key while Howdah holds it.
     let body = consul.json("PUT", "/v1/session/create", body).await?;
     let other = body["ID"].as_str().context("no session")?;
     let path = format!("/v1/kv/service/demo/leader?acquire={other}");
@@ -351,7 +351,7 @@ async fn python_holds_and_lets_go() -> Outcome {
     Ok(())
 }
 
-/// Consul keeps a key from everybody for a while after the session that held it: that is no other leader.
+/// Consul blocks a key for a while after its session ends. That lock delay must not be mistaken for another leader.
 async fn a_lock_delay_is_waited_for() -> Outcome {
     let consul = server().await?;
     let store = open("node1", &settings(&consul));
@@ -387,7 +387,7 @@ async fn too_short_a_session_is_made_longer() -> Outcome {
     Ok(())
 }
 
-/// The client agent of the leader's host leaves the cluster, as it does at SIGTERM, and takes its node with it.
+/// The lease survives when the client agent on the leader's host gets SIGTERM, leaves the cluster and removes its node from the catalog.
 async fn a_lease_outlives_the_agent() -> Outcome {
     let server = server().await?;
     let agent = server.client_agent().await?;
@@ -413,7 +413,7 @@ async fn a_lease_outlives_the_agent() -> Outcome {
         "taken {:?} after the renewal was sent",
         sent.elapsed()
     );
-    // Somebody who tidies the catalog ends the session, and no more than that.
+    // Deregistering the sessions' node from the catalog ends the session, but has no lasting effect.
     let path = "/v1/catalog/deregister";
     let node = r#"{"Node":"howdah-sessions"}"#;
     server.json("PUT", path, node).await?;
@@ -422,7 +422,7 @@ async fn a_lease_outlives_the_agent() -> Outcome {
     Ok(())
 }
 
-/// Whoever asks for health checks wants the session to end with them.
+/// Configuring health checks means that the session should end when they fail, so the full `ttl` is not guaranteed.
 async fn a_lease_with_health_checks_may_end_early() -> Outcome {
     let consul = server().await?;
     let settings = Settings {
@@ -455,7 +455,7 @@ async fn restarted_server() -> Outcome {
     );
     consul.run()?;
     consul.ready().await?;
-    // A restarted server gives every session its full time again.
+    // A restarted server gives every session its full `ttl` again.
     eventually("renewal", async || {
         matches!(store.renew(&lease).await, Write::Done(())).then_some(())
     })
@@ -473,7 +473,7 @@ async fn restarted_server() -> Outcome {
     Ok(())
 }
 
-/// The server dies under an election and comes back.
+/// The server is killed and restarted during an election.
 async fn restart_amid_an_election() -> Outcome {
     let server = server().await?;
     let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
@@ -485,7 +485,7 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// The server comes back empty, counting from the beginning.
+/// The server restarts without its data, so its indexes start over.
 async fn history_begins_anew() -> Outcome {
     let consul = server().await?;
     let store: Store = open("a", &settings(&consul));
@@ -550,7 +550,7 @@ async fn services_follow_the_member() -> Outcome {
         (matches!(put, Write::Done(())) && service().await.ok()?["Tags"] == leads).then_some(())
     };
     eventually("the tags of a primary", told_to_lead).await?;
-    // What an agent does that is comparing notes with its servers while the tags change: it puts the old ones back.
+    // Restore the old tags, as a Consul agent does if they change while it is syncing with its servers.
     let mut as_before =
         json!({ "ID": "My_demo/pg1", "Name": "my-demo", "Port": 5433, "EnableTagOverride": true });
     as_before["Tags"] = json!(["blue", "replica"]);
@@ -564,7 +564,7 @@ async fn services_follow_the_member() -> Outcome {
         checks.as_object().is_some_and(|checks| checks.len() == 1),
         "{checks}"
     );
-    // Consul removes a service whose check fails for long. The member that is well again says nothing new.
+    // Consul deregisters a service whose check keeps failing. The recovered member must register it again, although its document is unchanged.
     consul
         .ask("PUT", "/v1/agent/service/deregister/My_demo%2Fpg1", "")
         .await?;
@@ -580,7 +580,7 @@ async fn services_follow_the_member() -> Outcome {
     Ok(())
 }
 
-/// The agent keeps the keys and fails at every service.
+/// The Consul agent serves key requests but fails every service request.
 async fn a_service_that_fails_does_not_hold_up_the_member() -> Outcome {
     let consul = Rc::new(server().await?);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -609,7 +609,7 @@ async fn a_service_that_fails_does_not_hold_up_the_member() -> Outcome {
     Ok(())
 }
 
-/// Passes one request on, unless it is about a service.
+/// Forwards one request to Consul, or answers 500 if it concerns a service.
 async fn without_services(mut client: TcpStream, consul: &Consul) -> Outcome {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -630,7 +630,7 @@ async fn without_services(mut client: TcpStream, consul: &Consul) -> Outcome {
     Ok(client.write_all(answer.as_bytes()).await?)
 }
 
-/// What of the section counts at once (spec/dcs.md §4.6).
+/// A reload applies the token and the service settings without a restart (spec/dcs.md §4.6).
 async fn a_reload_changes_token_and_services() -> Outcome {
     let consul = secured_server().await?;
     let wrong = Settings {
@@ -689,7 +689,7 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
     trial.all().await
 }
 
-/// A write whose answer is lost is read back where that proves something, and never repeated.
+/// A write whose answer is lost has an unknown outcome and is not repeated. A later read shows that it was applied.
 async fn lost_answer_is_read_back() -> Outcome {
     let consul = server().await?;
     let proxy = Proxy::start(&consul.address()).await;
@@ -733,7 +733,7 @@ async fn forbidden_write_is_rejected() -> Outcome {
         anyhow::bail!("{put:?}");
     };
     ensure!(reason.contains("Permission denied"), "{reason}");
-    // Consul leaves out of a list what may not be read. That is no empty cluster.
+    // Consul omits unreadable keys from a list. That must not be mistaken for an empty cluster.
     let seen = store.load(Freshness::Latest).await;
     ensure!(seen.is_err(), "{seen:?}");
     let acquired = store.acquire().await;
@@ -744,7 +744,7 @@ async fn forbidden_write_is_rejected() -> Outcome {
     Ok(())
 }
 
-/// A leader's token is left without its policy: the store is silent to it, the cluster is not empty.
+/// The leader's token loses its policy. Reads must then fail, and must not show an empty cluster.
 async fn lost_rights_say_nothing_about_the_leader() -> Outcome {
     let consul = secured_server().await?;
     let rules =
@@ -759,7 +759,7 @@ async fn lost_rights_say_nothing_about_the_leader() -> Outcome {
         ..settings(&consul)
     };
     let store: Store = open("a", &settings);
-    // The session outlives what follows, and the copy does not.
+    // With this `ttl`, the session outlasts the steps below, but the watch's cached snapshot does not.
     store.set_timings(Duration::from_secs(24), RETRY);
     done(store.put_member(&document(1)).await)?;
     let lease = acquired(&store).await?;
@@ -774,7 +774,7 @@ async fn lost_rights_say_nothing_about_the_leader() -> Outcome {
         matches!(refused, Write::Refused(Refusal::Rejected(_))).then_some(())
     })
     .await?;
-    // Neither a new read nor the watch's copy, as long as that counts.
+    // Neither a fresh read nor the watch's cached snapshot may show the leader as gone. In the end, cached reads must fail too.
     let mut silent = false;
     for _ in 0..300 {
         for freshness in [Freshness::Latest, Freshness::Recent] {
@@ -789,7 +789,7 @@ async fn lost_rights_say_nothing_about_the_leader() -> Outcome {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     ensure!(silent, "the watch goes on without rights");
-    // The same token, with its rights back: nothing has happened.
+    // Once the token has its policy back, the lease can be renewed as before.
     consul.json("PUT", &path, &rights).await?;
     eventually("a renewal", async || {
         matches!(store.renew(&lease).await, Write::Done(())).then_some(())
@@ -799,7 +799,7 @@ async fn lost_rights_say_nothing_about_the_leader() -> Outcome {
     Ok(())
 }
 
-/// A token that may write keys and sessions, as one for Patroni may, and one that may write the node that sessions hang on.
+/// A token made for Patroni may write only keys and sessions. The full `ttl` is guaranteed only if it may also write the sessions' node.
 async fn a_lease_is_kept_where_the_token_allows_it() -> Outcome {
     let consul = secured_server().await?;
     for (name, more) in [

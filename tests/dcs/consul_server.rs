@@ -1,4 +1,4 @@
-//! One real Consul server on free loopback ports, with and without TLS and access control.
+//! A real Consul server on free loopback ports, optionally with TLS and ACLs.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -12,14 +12,14 @@ use tempfile::TempDir;
 use crate::port::free_port;
 use crate::server::{Certificates, Process, script};
 
-/// The token that may do everything where there is access control.
+/// The token with all permissions when ACLs are enabled.
 pub(crate) const MASTER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 
 /// A server that keeps its data over a restart.
 pub(crate) struct Consul {
-    /// For the handles: HTTP, or HTTPS where there are certificates.
+    /// The port for the code under test. It uses HTTPS if there are certificates.
     port: u16,
-    /// For the test itself: always HTTP.
+    /// The port for the test's own requests. It always uses HTTP.
     admin_port: u16,
     certificates: Option<Certificates>,
     configuration: Value,
@@ -40,7 +40,7 @@ impl Consul {
         Ok(consul)
     }
 
-    /// Servers that keep one another's data.
+    /// Starts a cluster of `count` replicated servers.
     pub(crate) async fn several(count: usize) -> anyhow::Result<Vec<Self>> {
         let mut servers = Vec::new();
         for number in 0..count {
@@ -55,7 +55,7 @@ impl Consul {
         let gossip = |server: &Self| server.own_address("serf_lan");
         let all: Vec<String> = servers.iter().map(gossip).collect();
         for (number, server) in servers.iter_mut().enumerate() {
-            // One that has found itself looks for nobody else.
+            // Leave out the server's own address. A server that has joined itself stops looking for the others.
             let mut others = all.clone();
             others.remove(number);
             server.configuration["retry_join"] = json!(others);
@@ -67,7 +67,7 @@ impl Consul {
         Ok(servers)
     }
 
-    /// Everything but the process.
+    /// Prepares the server without starting it.
     async fn prepare(extra: Value, certificates: Option<Certificates>) -> anyhow::Result<Self> {
         let (admin_port, tls_port) = (free_port(), free_port());
         let ports = |names: &[&str]| -> anyhow::Result<Value> {
@@ -83,11 +83,11 @@ impl Consul {
             "node_name": "test",
             "bind_addr": "127.0.0.1",
             "client_addr": "127.0.0.1",
-            // Its own lower limit is ten seconds.
+            // The default minimum is ten seconds.
             "session_ttl_min": "1s",
             "log_level": "WARN",
             "disable_update_check": true,
-            // The cases of the suite are one client to it.
+            // All cases connect from one address, so they count as one client.
             "limits": { "http_max_conns_per_client": 5000 },
             "performance": { "raft_multiplier": 1 },
             "ports": ports(&["server", "serf_lan", "serf_wan"])?,
@@ -113,7 +113,7 @@ impl Consul {
             admin_port,
             certificates,
             configuration,
-            // Debian's last package of it.
+            // Bullseye is the last Debian release with a Consul package.
             program: script("fetch.sh", &["bullseye", "consul"])
                 .await?
                 .join("usr/bin/consul"),
@@ -122,18 +122,18 @@ impl Consul {
         })
     }
 
-    /// Where it listens for other agents (`serf_lan`) or servers (`server`).
+    /// The address on which it listens for other agents (`serf_lan`) or servers (`server`).
     fn own_address(&self, port: &str) -> String {
         format!("127.0.0.1:{}", self.configuration["ports"][port])
     }
 
-    /// Whether it leads the servers.
+    /// Whether this server is Consul's leader.
     pub(crate) async fn leads(&self) -> anyhow::Result<bool> {
         let leader = self.json("GET", "/v1/status/leader", "").await?;
         Ok(leader == self.own_address("server"))
     }
 
-    /// A client agent of this server, as a host that runs no server has one. Only over HTTP.
+    /// Starts a client agent that joins this server, as on a host without a Consul server. It supports only HTTP.
     pub(crate) async fn client_agent(&self) -> anyhow::Result<Self> {
         let client = json!({
             "server": false,
@@ -143,7 +143,7 @@ impl Consul {
             "retry_interval": "1s",
         });
         let agent = Consul::start(client, None).await?;
-        // Before it has told its servers of itself, it would come back into their catalog after it has left.
+        // Wait until the agent has synced its node. A sync that is still pending could put the node back into the catalog after the agent has left.
         for _ in 0..300 {
             if let Ok(Some(node)) = self.node("client").await
                 && !node["Meta"].is_null()
@@ -155,7 +155,7 @@ impl Consul {
         anyhow::bail!("the client agent does not appear in the catalog")
     }
 
-    /// A node of the catalog.
+    /// Looks up a node in the catalog.
     pub(crate) async fn node(&self, name: &str) -> anyhow::Result<Option<Value>> {
         let nodes = self.json("GET", "/v1/catalog/nodes", "").await?;
         let mut nodes = nodes.as_array().into_iter().flatten();
@@ -181,19 +181,19 @@ impl Consul {
         Ok(())
     }
 
-    /// Ends it as a power failure would.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&self) {
         self.process.borrow_mut().take();
     }
 
-    /// Asks it to stop: a client agent leaves its cluster.
+    /// Sends SIGTERM, which makes a client agent leave its cluster.
     pub(crate) fn terminate(&self) -> anyhow::Result<()> {
         let process = self.process.borrow();
         let process = process.as_ref().context("it does not run")?;
         process.signal(rustix::process::Signal::TERM)
     }
 
-    /// The running process.
+    /// The ID of the running process.
     pub(crate) fn id(&self) -> anyhow::Result<u32> {
         let process = self.process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
@@ -240,7 +240,7 @@ impl Consul {
         Some(self.certificates.as_ref()?.path(name))
     }
 
-    /// A request without our code in between; the whole answer, head included.
+    /// Sends a request that bypasses the code under test. Returns the whole response, including the headers.
     pub(crate) async fn ask(&self, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let address = format!("127.0.0.1:{}", self.admin_port);
@@ -258,7 +258,7 @@ impl Consul {
         tokio::time::timeout(Duration::from_secs(5), exchange).await?
     }
 
-    /// Like `ask`, but where only the body of a good answer matters.
+    /// Like `ask`, but requires status 200 and returns the body as JSON.
     pub(crate) async fn json(&self, method: &str, path: &str, body: &str) -> anyhow::Result<Value> {
         let answer = self.ask(method, path, body).await?;
         ensure!(answer.starts_with("HTTP/1.1 200"), "{answer}");

@@ -1,5 +1,5 @@
-//! Makes the disk of one running process hang: each flush waits, and whatever needs none goes on. That is what a stalled cloud volume
-//! looks like. A process that is stopped (SIGSTOP) is another fault: it answers nobody.
+//! Makes the disk of one running process hang, like a stalled cloud volume: every flush blocks, and everything else continues. This differs from
+//! SIGSTOP, after which a process answers nothing at all.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,21 +8,21 @@ use anyhow::{Context as _, ensure};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, Command};
 
-/// Longer than any test: 3,000 s.
+/// Delays every flush by 3,000 s, which is longer than any test.
 const DELAY: &str = "inject=fdatasync,fsync:delay_enter=3000000000";
 
-/// How long strace may take until it has stopped each thread once.
+/// How long `strace` may take to attach to all threads.
 const ATTACHING: Duration = Duration::from_secs(20);
 
-/// A disk that hangs for as long as this is kept. The flushes that have waited go on then.
+/// A disk that hangs until this is dropped. The blocked flushes then continue.
 pub(crate) struct HungDisk {
     _tracer: Child,
-    /// Kept open: strace names each new thread here, and would end if nobody could read it.
+    /// Kept open because `strace` reports each new thread here, and would exit if the pipe were closed.
     _said: Lines<BufReader<ChildStderr>>,
 }
 
 impl HungDisk {
-    /// Returns when every flush that begins from now on waits.
+    /// Attaches to the process. Every flush that starts after this returns will block.
     pub(crate) async fn of(process: u32) -> anyhow::Result<Self> {
         let mut tracer = Command::new("strace")
             .args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"])

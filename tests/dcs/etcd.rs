@@ -1,7 +1,7 @@
-//! etcd's v2 API: one plain node, one with TLS, client certificates and authentication, and cases of its own.
+//! The backends and specific cases for etcd's v2 API. One node is plain; the other uses TLS, client certificates and authentication.
 //!
-//! Behind this API etcd compares passwords with bcrypt in every single request, a tenth of a second of processor time each. The suite
-//! therefore comes as the user whom the client's certificate names; the cases of its own have passwords.
+//! With this API, etcd checks the password with bcrypt on every request, which takes 0.1 s of CPU time. The shared suite therefore authenticates with
+//! the client certificate, and passwords are tested in the specific cases.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -59,7 +59,7 @@ async fn nodes(count: usize) -> anyhow::Result<Etcd> {
     .await
 }
 
-/// TLS both ways; only the user "howdah" may touch `/service`.
+/// Starts a server with mutual TLS and authentication, on which the user `howdah` may read and write `/service`.
 async fn secured_server() -> anyhow::Result<Etcd> {
     let etcd = Etcd::start(Options {
         certificates: Some(Certificates::make()?),
@@ -91,7 +91,7 @@ async fn secured_server() -> anyhow::Result<Etcd> {
     Ok(etcd)
 }
 
-/// A request without our code in between; the answer's document, `null` where there is none.
+/// Sends a request that bypasses the code under test. Returns the JSON body, or `null` if there is none.
 async fn ask(etcd: &Etcd, method: &str, path: &str, body: &str) -> anyhow::Result<Value> {
     let address = etcd.admin_address(0);
     let exchange = async {
@@ -101,7 +101,7 @@ async fn ask(etcd: &Etcd, method: &str, path: &str, body: &str) -> anyhow::Resul
         } else {
             "application/x-www-form-urlencoded"
         };
-        // root:root, which a server without authentication does not mind.
+        // The credentials are `root:root`. A server without authentication ignores them.
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Basic cm9vdDpyb290\r\nConnection: close\r\n\
              Content-Type: {kind}\r\nContent-Length: {}\r\n\r\n{body}",
@@ -241,7 +241,7 @@ impl Harness for EtcdHarness {
     async fn put_raw(&self, relative: &str, value: &str) {
         let path = format!("/v2/keys{}/{relative}", self.base);
         let encoded: String = value.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        // A folder cannot hold a value: what looks like one is left out.
+        // A directory cannot hold a value, so skip keys that end in a slash.
         if !relative.ends_with('/') {
             ask(&self.etcd, "PUT", &path, &format!("value={encoded}"))
                 .await
@@ -258,7 +258,7 @@ impl Harness for EtcdHarness {
     }
 }
 
-/// Three nodes that everybody knows.
+/// Three etcd nodes, all listed in every member's settings.
 struct ThreeNodes(Etcd);
 
 #[async_trait(?Send)]
@@ -267,7 +267,7 @@ impl Ensemble for ThreeNodes {
         3
     }
 
-    /// The servers elect a leader of their own meanwhile, which takes two seconds.
+    /// Longer than usual, because the lease must outlast etcd's own leader election, which takes two seconds.
     fn ttl(&self) -> Duration {
         TTL * 2
     }
@@ -291,7 +291,7 @@ impl Ensemble for ThreeNodes {
 
 type Outcome = anyhow::Result<()>;
 
-/// Keys, values and times to live as spec/dcs.md §5.2 has them.
+/// The keys, values and TTLs match spec/dcs.md §5.2.
 async fn what_python_nodes_see() -> Outcome {
     let etcd = nodes(1).await?;
     let store = open("node1", &settings(&etcd));
@@ -324,7 +324,7 @@ async fn what_python_nodes_see() -> Outcome {
     Ok(())
 }
 
-/// A Python node holds the lock and lets go, and ours takes over at once.
+/// A simulated Patroni member holds the leader key. When it releases the key, a Howdah member takes over at once.
 async fn python_holds_and_lets_go() -> Outcome {
     let etcd = nodes(1).await?;
     let leader = "/v2/keys/service/demo/leader";
@@ -372,7 +372,7 @@ async fn restarted_server() -> Outcome {
     Ok(())
 }
 
-/// The server dies under an election and comes back.
+/// The server is killed and restarted during an election.
 async fn restart_amid_an_election() -> Outcome {
     let server = nodes(1).await?;
     let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
@@ -384,7 +384,7 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// The store comes back empty, counting from the beginning.
+/// The server restarts without its data, so its indexes start over.
 async fn history_begins_anew() -> Outcome {
     let etcd = nodes(1).await?;
     let store: Store = open("a", &settings(&etcd));
@@ -411,7 +411,7 @@ async fn history_begins_anew() -> Outcome {
     .await
 }
 
-/// Of two addresses one swallows everything: reads, renewals and the watch go on over the other, whichever it is.
+/// Each of two addresses in turn silently drops all traffic. Reads, renewals and the watch must continue through the other.
 async fn black_holed_server() -> Outcome {
     let server = nodes(1).await?;
     let proxies = [
@@ -475,7 +475,7 @@ async fn servers_are_discovered() -> Outcome {
         hosts: vec![etcd.address(0)],
         ..settings(&etcd)
     };
-    // The first one to be asked is not there.
+    // The first host in the list is unreachable.
     let knowing = open(
         "a",
         &Settings {
@@ -505,8 +505,8 @@ async fn servers_are_discovered() -> Outcome {
     Ok(())
 }
 
-/// A key ends before its time, after a renewal that another member has not seen: that member leaves it alone, also when the server is
-/// slow to tell what has happened.
+/// The leader key expires early, after a renewal that another member has not seen.
+/// That member must not take the key, even if the server is slow to report what happened.
 async fn an_unseen_renewal_counts_after_an_early_end() -> Outcome {
     let etcd = nodes(1).await?;
     let proxy = Proxy::start(&etcd.address(0)).await;
@@ -519,13 +519,13 @@ async fn an_unseen_renewal_counts_after_an_early_end() -> Outcome {
     for store in [&a, &b] {
         store.set_timings(Duration::from_secs(30), RETRY);
     }
-    // Who has looked before knows how old a change is.
+    // A member's first read does not show how old a change is, so let `b` read once beforehand.
     latest(&b).await?;
     let lease = acquired(&a).await?;
     ensure!(latest(&b).await?.is_led_by(&name("a")));
     proxy.cut(Cut::Silent);
     done(a.renew(&lease).await)?;
-    // Much shorter than the other member thinks, as with a clock that is ahead.
+    // Make the key expire much sooner than `b` expects, as a server clock that is ahead would.
     a.set_timings(Duration::from_secs(1), RETRY);
     done(a.renew(&lease).await)?;
     eventually("the end of the key", async || {
@@ -548,7 +548,7 @@ async fn an_unseen_renewal_counts_after_an_early_end() -> Outcome {
     Ok(())
 }
 
-/// etcd remembers a thousand changes; who was away for longer reads everything.
+/// etcd keeps only the last 1,000 changes. A watch that has missed more must read all keys again.
 async fn forgotten_history() -> Outcome {
     let etcd = nodes(1).await?;
     let proxy = Proxy::start(&etcd.address(0)).await;
@@ -580,7 +580,7 @@ async fn forgotten_history() -> Outcome {
     Ok(())
 }
 
-/// etcd ends keys by the time of day. No member relies on that.
+/// With the v2 API, etcd expires keys by wall-clock time. Members must not rely on that.
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let etcd = nodes(1).await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&etcd)) });
@@ -593,14 +593,15 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
             wall_clock::ahead_at(&etcd.admin_address(0)).await
         },
     };
-    // Set back, the clock keeps the key for as much longer: nobody leads then.
+    // `ends` is tested only with the clock set ahead.
+    // A clock that is set back keeps the key that much longer, and the cluster has no leader meanwhile.
     for ahead in [DAY, -DAY] {
         trial.outlives(ahead).await?;
     }
     trial.ends(DAY).await
 }
 
-/// A write whose answer is lost is read back where that proves something, and never repeated.
+/// A write whose answer is lost is never repeated. It is read back if a read can prove its outcome.
 async fn lost_answer_is_read_back() -> Outcome {
     let etcd = nodes(1).await?;
     let first = Proxy::start(&etcd.address(0)).await;
@@ -610,7 +611,7 @@ async fn lost_answer_is_read_back() -> Outcome {
         use_proxies: true,
         ..settings(&etcd)
     };
-    // Nobody's watch moves on to the second node before the write does.
+    // A connection without a name has no watch, which could switch to the second address before the write does.
     let store = connect(
         &Identity {
             name: None,
@@ -652,7 +653,7 @@ async fn password_counts_more_than_certificate() -> Outcome {
         anyhow::bail!("{put:?}");
     };
     ensure!(reason.contains("401"), "{reason}");
-    // A reload of the configuration brings the right one.
+    // A configuration reload supplies the right password.
     mistaken.reconfigure(&DcsSection::Etcd(reloaded("howdah", "secret")));
     done(mistaken.put(Document::Config, "{}", Expect::Anything).await)?;
     let store = open("a", &with("secret"));

@@ -1,4 +1,4 @@
-//! etcd: one plain node, one with TLS, client certificates and authentication, and cases with clusters of their own.
+//! The backends and specific cases for etcd's v3 API. One node is plain; the other uses TLS, client certificates and authentication.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -53,7 +53,7 @@ pub(crate) async fn secured() -> anyhow::Result<Rc<dyn Backend>> {
     }))
 }
 
-/// TLS both ways and authentication, with tokens that last for seconds only: every case sees several of them.
+/// Starts a server with mutual TLS and authentication. Its tokens last only three seconds, so that the cases run into expired tokens.
 async fn secured_server(program: PathBuf) -> anyhow::Result<Etcd> {
     let etcd = Etcd::start(Options {
         program: Some(program),
@@ -235,7 +235,7 @@ impl Harness for EtcdHarness {
         true
     }
 
-    /// Of the same release as the server of this harness.
+    /// Uses the same etcd release as this harness's server.
     async fn ensemble(&self) -> anyhow::Result<Box<dyn Ensemble>> {
         let options = Options {
             nodes: 3,
@@ -246,7 +246,7 @@ impl Harness for EtcdHarness {
     }
 }
 
-/// Three nodes that everybody knows.
+/// Three etcd nodes, all listed in every member's settings.
 struct ThreeNodes(Etcd);
 
 #[async_trait(?Send)]
@@ -255,7 +255,7 @@ impl Ensemble for ThreeNodes {
         3
     }
 
-    /// The servers elect a leader of their own meanwhile, which takes two seconds.
+    /// Longer than usual, because the lease must outlast etcd's own leader election, which takes two seconds.
     fn ttl(&self) -> Duration {
         TTL * 2
     }
@@ -287,9 +287,9 @@ async fn nodes(count: usize) -> anyhow::Result<Etcd> {
     .await
 }
 
-/// What a member reads does not grow with the size of the cluster, but for what has changed. `cargo test --test dcs sixty` prints it.
+/// A member reads only what has changed, however large the cluster is. `cargo test --test dcs sixty` prints the measured traffic.
 async fn sixty_members_read_little() -> Outcome {
-    // So many members would keep the other cases waiting on their thread.
+    // Use a separate thread, because sixty members would delay the other cases on the shared one.
     let own_thread = tokio::task::spawn_blocking(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -333,7 +333,7 @@ async fn sixty_members() -> Outcome {
         done(store.put_member(&text(member, 1)).await)?;
         stores.push(store);
     }
-    // The first ones may have expired before the last ones were there.
+    // Write the documents again, because the first members may have expired before the last ones were created.
     let know_all = async || {
         let views = (0..MEMBERS).zip(&stores).map(async |(member, store)| {
             done(store.put_member(&text(member, 1)).await).ok()?;
@@ -345,7 +345,7 @@ async fn sixty_members() -> Outcome {
     };
     eventually("a view of the whole cluster", know_all).await?;
     let lease = acquired(&stores[0]).await?;
-    // On a machine that is busy with other things a call may come to nothing, and the next turn makes up for it, as with real members.
+    // Ignore errors. On a busy machine a call may time out, and the next turn makes up for it, as it does for real members.
     let turn = async |position: u64| {
         let members = (0..MEMBERS).zip(&stores).map(async |(member, store)| {
             let _ = store.load(Freshness::Recent).await;
@@ -374,7 +374,7 @@ async fn sixty_members() -> Outcome {
     Ok(())
 }
 
-/// Keys, values and leases as spec/dcs.md §5.3 has them.
+/// The keys, values and leases match spec/dcs.md §5.3.
 async fn what_python_nodes_see() -> Outcome {
     let etcd = nodes(1).await?;
     let store = open("node1", &settings(&etcd, None));
@@ -426,7 +426,8 @@ async fn what_python_nodes_see() -> Outcome {
     Ok(())
 }
 
-/// A Python node acquires, its leader key expires with its lease, and ours takes over at once.
+/// A simulated Patroni member holds the leader key, which disappears with its lease.
+/// A Howdah member sees that at once and can adopt a key assigned to it.
 async fn python_holds_and_lets_go() -> Outcome {
     let etcd = nodes(1).await?;
     let mut admin = etcd.admin_of(0).await?;
@@ -454,7 +455,7 @@ async fn python_holds_and_lets_go() -> Outcome {
     tokio::time::timeout(Duration::from_secs(2), changes.changed()).await??;
     let cluster = store.load(Freshness::Recent).await?;
     ensure!(cluster.is_unlocked() && cluster.members.is_empty());
-    // Given back the way Patroni's hand-over would: our name on the lease of our member key.
+    // Assign the key as Patroni would in a switchover: with this member's name, on the lease of its member key.
     done(store.put_member(&document(1)).await)?;
     let ours = store.load(Freshness::Latest).await?.members[&name("node1")]
         .session
@@ -508,7 +509,7 @@ async fn restarted_server() -> Outcome {
     ensure!(matches!(store.renew(&lease).await, Write::Unknown(_)));
     etcd.run(0)?;
     etcd.ready().await?;
-    // A restarted etcd gives every lease its full time again.
+    // A restarted etcd gives every lease its full `ttl` again.
     eventually("renewal", async || {
         matches!(store.renew(&lease).await, Write::Done(())).then_some(())
     })
@@ -526,7 +527,7 @@ async fn restarted_server() -> Outcome {
     Ok(())
 }
 
-/// The server dies under an election and comes back.
+/// The server is killed and restarted during an election.
 async fn restart_amid_an_election() -> Outcome {
     let server = nodes(1).await?;
     let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server, None)) });
@@ -538,7 +539,7 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// The store comes back empty: history starts anew, with smaller revisions and perhaps the same cluster id.
+/// The server restarts without its data, so its revisions start over, possibly under the same cluster ID.
 async fn history_begins_anew() -> Outcome {
     let etcd = nodes(1).await?;
     let store: Store = open("a", &settings(&etcd, None));
@@ -565,7 +566,7 @@ async fn history_begins_anew() -> Outcome {
     .await
 }
 
-/// Of two addresses one swallows everything: reads, renewals and the watch go on over the other, whichever it is.
+/// Each of two addresses in turn silently drops all traffic. Reads, renewals and the watch must continue through the other.
 async fn black_holed_server() -> Outcome {
     let server = nodes(1).await?;
     let proxies = [
@@ -592,7 +593,7 @@ async fn server_after_server_fails() -> Outcome {
         open("a", &settings(&etcd, None)),
         open("b", &settings(&etcd, None)),
     );
-    // The node that dies may be the one that leads etcd, whose election takes a second or two.
+    // The killed node may be etcd's leader, and electing a new one takes a second or two.
     for store in [&a, &b] {
         store.set_timings(TTL * 5, RETRY * 2);
     }
@@ -651,7 +652,7 @@ async fn servers_are_discovered() -> Outcome {
     Ok(())
 }
 
-/// A server that is still learning refuses nearly everything.
+/// Discovery must skip learners, because they refuse almost every request.
 async fn learners_are_left_out() -> Outcome {
     let mut etcd = nodes(1).await?;
     etcd.add_learner().await?;
@@ -665,7 +666,7 @@ async fn learners_are_left_out() -> Outcome {
     Ok(())
 }
 
-/// A node that lost its quorum must not serve its old copy, neither by read nor by watch.
+/// A node that has lost its quorum must not serve stale data, through reads or through the watch.
 async fn lost_quorum() -> Outcome {
     let etcd = nodes(3).await?;
     let store: Store = open("a", &settings(&etcd, None));
@@ -722,7 +723,7 @@ async fn forgotten_history() -> Outcome {
         .put("/service/demo/config", "{\"turn\":50}", None)
         .await?;
     admin.compact(revision + 1, None).await?;
-    // Long enough for the silence to count as the end of the watch.
+    // Wait until the watch has been silent long enough to count as broken.
     eventually("the end of the recent copy", async || {
         store.load(Freshness::Recent).await.err()
     })
@@ -738,7 +739,7 @@ async fn forgotten_history() -> Outcome {
     Ok(())
 }
 
-/// With etcd 3.5.
+/// Runs on etcd 3.5, whose leases do not depend on wall-clock time.
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let etcd = Etcd::start(Options {
         program: Some(newer().await?),
@@ -749,8 +750,8 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
     trial(&etcd, &a, &b).all().await
 }
 
-/// Up to 3.4 etcd looks after its leases by the time of day. Set back, it keeps them for as much longer, and nobody leads then; but it
-/// ends none early.
+/// Up to 3.4, etcd tracks leases by wall-clock time. A clock that is set back keeps a lease that much longer, and the cluster has no leader
+/// meanwhile. No lease ends early, though.
 async fn clock_of_an_older_server_ends_no_lease_early() -> Outcome {
     let etcd = nodes(1).await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&etcd, None)) });
@@ -788,7 +789,7 @@ async fn lost_answer_is_read_back() -> Outcome {
             use_proxies: true,
             ..settings(&etcd, None)
         };
-        // By its name this member begins with the first one.
+        // The member's name selects the host that it tries first. For `b`, that is `first`.
         (first, second, open("b", &settings))
     };
     let mut admin = etcd.admin_of(0).await?;
@@ -810,7 +811,7 @@ async fn lost_answer_is_read_back() -> Outcome {
     ensure!(stored.version() == 2, "written {} times", stored.version());
     ensure!(stored.mod_revision() == i64::try_from(second.0)?);
 
-    // The empty `initialize` could be anybody's: finding it proves nothing.
+    // Any member could have written the empty `initialize` key, so reading it back proves nothing.
     let (proxy, _other, store) = through().await;
     store.load(Freshness::Latest).await?;
     proxy.cut(Cut::AnswersLost);
@@ -825,7 +826,7 @@ async fn lost_answer_is_read_back() -> Outcome {
             == 1
     );
 
-    // Reads and renewals go to the next node by themselves.
+    // A renewal and a release switch to the next node automatically.
     let (proxy, _other, store) = through().await;
     let lease = done(store.acquire().await)?;
     proxy.cut(Cut::AnswersLost);
@@ -845,7 +846,7 @@ async fn token_of_a_restarted_server() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let store: Store = open("a", &settings(&etcd, Some(("howdah", "secret"))));
     let lease = acquired(&store).await?;
-    // The server forgets all tokens.
+    // A restart invalidates all tokens.
     etcd.kill(0);
     etcd.run(0)?;
     etcd.ready().await?;
@@ -884,17 +885,17 @@ async fn wrong_password_is_an_error() -> Outcome {
         matches!(put, Write::Refused(Refusal::Rejected(_))),
         "{put:?}"
     );
-    // A reload of the configuration brings the right one.
+    // A configuration reload supplies the right password.
     store.reconfigure(&DcsSection::Etcd3(reloaded("howdah", "secret")));
     done(store.put(Document::Config, "{}", Expect::Anything).await)?;
     Ok(())
 }
 
-/// Nobody who is not let in tries it all the time.
+/// A member whose login is refused backs off before it tries again.
 async fn refused_logins_are_rare() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let settings = Settings {
-        // Who asks for the nodes logs in, too.
+        // Turn off node discovery, which would log in too.
         use_proxies: true,
         ..settings(&etcd, Some(("howdah", "wrong")))
     };
@@ -911,7 +912,7 @@ async fn refused_logins_are_rare() -> Outcome {
     Ok(())
 }
 
-/// From 3.4.38, 3.5.22 and 3.6.2 on etcd does not tell of a watch's progress when nothing happens: no reason to begin it again.
+/// Since 3.4.38, 3.5.22 and 3.6.2, etcd sends no watch progress notifications while the store is idle. That must not restart the watch.
 async fn newest_release_is_left_in_peace() -> Outcome {
     let etcd = secured_server(newest().await?).await?;
     let _watching = open("a", &settings(&etcd, Some(("howdah", "secret"))));
@@ -925,7 +926,7 @@ async fn newest_release_is_left_in_peace() -> Outcome {
     Ok(())
 }
 
-/// Some releases tell root alone where the servers are. Neither another question nor another login changes that.
+/// Some etcd releases let only `root` list the servers. A member must not repeat the request or log in again, because neither would help.
 async fn who_may_not_list_the_servers_goes_on_with_those_it_knows() -> Outcome {
     let etcd = secured_server(newest().await?).await?;
     let front = Front::start(etcd.admin_address(0)).await?;
@@ -942,7 +943,7 @@ async fn who_may_not_list_the_servers_goes_on_with_those_it_knows() -> Outcome {
     let asked = async || Some(front.refused()).filter(|count| *count > 0);
     let asked = eventually("the question", asked).await?;
     let logins = etcd.calls("Authenticate").await?;
-    // As long as several pauses before what has failed is tried again.
+    // Wait for several retry intervals, so that a retry would show.
     let begun = Instant::now();
     while begun.elapsed() < RETRY * 4 {
         done(store.renew(&lease).await)?;
@@ -982,7 +983,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
     distrusts(&store).await
 }
 
-/// As a removed user is, and unlike a store that is away.
+/// An expired certificate counts as denied access, like a removed user, and not as an unreachable store.
 async fn expired_certificate_is_a_refusal() -> Outcome {
     let etcd = secured_server(newer().await?).await?;
     let settings = Settings {
@@ -991,7 +992,7 @@ async fn expired_certificate_is_a_refusal() -> Outcome {
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     let mut said = String::new();
-    // The server ends the connection right after its word, which a reset can overtake.
+    // Retry, because the server closes the connection right after its TLS alert, and the reset can arrive first.
     for _ in 0..20 {
         let read = open("a", &settings).load(Freshness::Latest).await;
         let error = read.err().context("read with an expired certificate")?;
@@ -1012,7 +1013,7 @@ async fn no_cacert_means_no_verification() -> Outcome {
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     open("a", &settings).load(Freshness::Latest).await?;
-    // Without its client certificate nobody gets in.
+    // The server rejects a connection without a client certificate.
     let settings = Settings {
         cert: None,
         ..settings

@@ -1,5 +1,5 @@
-//! What stands in for a release of etcd that tells root alone where its servers are: 3.4.42, 3.5.28 and 3.6.9 do, later ones do not. It
-//! passes on everything else.
+//! A proxy that imitates the etcd releases in which only `root` may list the servers (3.4.42, 3.5.28 and 3.6.9, but not later ones). It refuses
+//! `MemberList` and forwards all other requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// It ends with its owner.
+/// A running proxy. It stops accepting connections when it is dropped.
 pub(crate) struct Front {
     pub(crate) address: SocketAddr,
     refused: Arc<AtomicU32>,
@@ -22,7 +22,7 @@ pub(crate) struct Front {
 }
 
 impl Front {
-    /// Before the server at this address, without TLS.
+    /// Starts a proxy without TLS in front of the server at this address.
     pub(crate) async fn start(server: String) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -40,7 +40,7 @@ impl Front {
         })
     }
 
-    /// How often somebody has asked for the servers.
+    /// How many `MemberList` requests have been refused.
     pub(crate) fn refused(&self) -> u32 {
         self.refused.load(Ordering::SeqCst)
     }

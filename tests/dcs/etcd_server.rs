@@ -20,7 +20,7 @@ pub(crate) struct Options {
     pub(crate) nodes: usize,
     pub(crate) certificates: Option<Certificates>,
     pub(crate) flags: Vec<&'static str>,
-    /// Another one than this machine's.
+    /// The etcd binary to run instead of the installed one.
     pub(crate) program: Option<PathBuf>,
 }
 
@@ -30,14 +30,14 @@ pub(crate) async fn newer() -> anyhow::Result<PathBuf> {
     Ok(folder.join("usr/bin/etcd"))
 }
 
-/// The newest there is: Debian's development suite has 3.5.30 or later.
+/// The newest available etcd, from Debian sid (3.5.30 or later).
 #[cfg(feature = "etcd3")]
 pub(crate) async fn newest() -> anyhow::Result<PathBuf> {
     let folder = script("fetch.sh", &["sid", "etcd-server"]).await?;
     Ok(folder.join("usr/bin/etcd"))
 }
 
-/// The section as a reload finds it, with other credentials.
+/// The etcd section of a reloaded configuration, with these credentials.
 #[cfg(any(feature = "etcd", feature = "etcd3"))]
 pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
     howdah::config::Etcd {
@@ -52,7 +52,7 @@ pub(crate) fn reloaded(user: &str, password: &str) -> howdah::config::Etcd {
     }
 }
 
-/// A cluster of etcd processes. They end with it.
+/// A cluster of etcd processes, which are killed when this is dropped.
 pub(crate) struct Etcd {
     nodes: Vec<Node>,
     options: Options,
@@ -60,12 +60,12 @@ pub(crate) struct Etcd {
 }
 
 struct Node {
-    /// For the handles: HTTP, or HTTPS where there are certificates.
+    /// The port for the code under test. It uses HTTPS if there are certificates.
     port: u16,
-    /// For the test itself: always HTTP.
+    /// The port for the test's own requests. It always uses HTTP.
     admin_port: u16,
     peer_port: u16,
-    /// It was added to a cluster that there was.
+    /// Whether the node joins an existing cluster.
     joins: bool,
     process: RefCell<Option<Child>>,
     hung: RefCell<Option<HungDisk>>,
@@ -86,7 +86,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Who waits for the end of a process also waits for whoever traces it.
+        // Stop the tracer first: waiting for a traced process to exit also waits for its tracer.
         drop(self.hung.take());
         if let Some(mut process) = self.process.borrow_mut().take() {
             let _ = process.kill();
@@ -105,7 +105,7 @@ impl Etcd {
         Ok(etcd)
     }
 
-    /// Everything but the processes.
+    /// Prepares the cluster without starting it.
     pub(crate) fn prepare(options: Options) -> anyhow::Result<Self> {
         let nodes = (0..options.nodes.max(1)).map(|_| Node::new()).collect();
         Ok(Etcd {
@@ -172,7 +172,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Ends a node as a power failure would.
+    /// Kills a node with SIGKILL.
     pub(crate) fn kill(&self, index: usize) {
         if let Some(mut process) = self.nodes[index].process.borrow_mut().take() {
             process.kill().unwrap();
@@ -180,20 +180,20 @@ impl Etcd {
         }
     }
 
-    /// The running process of a node.
+    /// The process ID of a running node.
     pub(crate) fn id(&self, index: usize) -> anyhow::Result<u32> {
         let process = self.nodes[index].process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
     }
 
-    /// A node's disk hangs.
+    /// Makes a node's disk hang.
     pub(crate) async fn hang(&self, index: usize) -> anyhow::Result<()> {
         let hung = HungDisk::of(self.id(index)?).await?;
         *self.nodes[index].hung.borrow_mut() = Some(hung);
         Ok(())
     }
 
-    /// It does no longer, and the node has caught up.
+    /// Unblocks a node's disk and waits until the node has caught up.
     pub(crate) async fn mend(&self, index: usize) -> anyhow::Result<()> {
         drop(self.nodes[index].hung.take());
         self.ready().await
@@ -230,7 +230,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// The server's own word for it needs a read that the whole cluster agrees on.
+    /// Asks the node's `/health` endpoint, which succeeds only after a quorum read.
     async fn serves(&self, index: usize) -> bool {
         let address = self.admin_address(index);
         let asking = async {
@@ -247,7 +247,7 @@ impl Etcd {
         answer.is_ok_and(|healthy| healthy.is_some())
     }
 
-    /// What its nodes run, if it is not this machine's etcd.
+    /// The binary that the nodes run, or `None` for the installed etcd.
     #[cfg(feature = "etcd3")]
     pub(crate) fn program(&self) -> Option<PathBuf> {
         self.options.program.clone()
@@ -269,7 +269,7 @@ impl Etcd {
             .collect()
     }
 
-    /// Adds a node without a vote; returns when the others know where its clients find it.
+    /// Adds a non-voting node and waits until the cluster knows its client URL.
     #[cfg(feature = "etcd3")]
     pub(crate) async fn add_learner(&mut self) -> anyhow::Result<()> {
         let mut node = Node::new();
@@ -293,7 +293,7 @@ impl Etcd {
         }
     }
 
-    /// How often a method of the first node was called, by anybody.
+    /// How often a gRPC method has been called on the first node, by any client.
     #[cfg(feature = "etcd3")]
     pub(crate) async fn calls(&self, method: &str) -> anyhow::Result<u32> {
         let mut stream = TcpStream::connect(self.admin_address(0)).await?;
@@ -310,7 +310,7 @@ impl Etcd {
         Ok(count.parse()?)
     }
 
-    /// A client without our code in between.
+    /// An etcd client that bypasses the code under test.
     #[cfg(feature = "etcd3")]
     pub(crate) async fn admin_of(&self, index: usize) -> anyhow::Result<etcd_client::Client> {
         let url = format!("http://127.0.0.1:{}", self.nodes[index].admin_port);

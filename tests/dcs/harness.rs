@@ -1,4 +1,4 @@
-//! What the suite needs from a store besides the store itself: many members, time, faults and somebody else's hands.
+//! What the suite needs to test a store: connections for many members, control of time, fault injection, and writes from an outside client.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -11,23 +11,23 @@ use howdah::dcs::{Freshness, Lease, Refusal, Store, Write};
 use howdah::types::MemberName;
 use tokio::sync::watch;
 
-/// A server, or several, on which clusters can be made.
+/// The server or servers of a store, on which cases create their clusters.
 #[async_trait(?Send)]
 pub(crate) trait Backend {
-    /// A fresh cluster for one case.
+    /// Creates a fresh cluster for one case.
     async fn harness(&self, case: &str) -> anyhow::Result<Box<dyn Harness>>;
 
-    /// How many cases its server can bear at a time.
+    /// How many cases the server can handle concurrently.
     fn at_once(&self) -> usize {
         1000
     }
 
-    /// Whether the suite runs on it. What is no store has only cases of its own.
+    /// Whether the shared suite runs on this backend. If not, only its own cases run.
     fn is_store(&self) -> bool {
         true
     }
 
-    /// Cases of this store alone.
+    /// The cases that are specific to this backend.
     fn own_cases(&self) -> Vec<Case> {
         Vec::new()
     }
@@ -38,47 +38,47 @@ pub(crate) trait Backend {
 pub(crate) enum Cut {
     /// Connections are refused or reset.
     Refused,
-    /// Nothing comes through, nobody says so.
+    /// All traffic is dropped, without an error.
     Silent,
-    /// Requests arrive, answers do not come back.
+    /// Requests arrive, but their answers are dropped.
     AnswersLost,
-    /// Everything arrives, each answer so many milliseconds late: a server that is busy, or far away.
+    /// Everything arrives, but each answer is delayed by this many milliseconds, as from a busy or distant server.
     Late(u64),
 }
 
 /// One cluster in a store.
 #[async_trait(?Send)]
 pub(crate) trait Harness {
-    /// The time to live that handles start with.
+    /// The `ttl` that new store handles start with.
     fn ttl(&self) -> Duration;
 
-    /// The bound of every call.
+    /// The timeout of every store call.
     fn retry_timeout(&self) -> Duration;
 
-    /// Whether the ephemeral keys of a node hang on one session.
+    /// Whether a member's ephemeral keys all belong to one session.
     fn has_sessions(&self) -> bool {
         true
     }
 
-    /// Whether members that are silent for long are no more.
+    /// Whether a member's document expires when the member stops renewing it.
     fn members_expire(&self) -> bool {
         true
     }
 
-    /// Whether the leader key can be given away in one transaction.
+    /// Whether the leader key can be transferred to another member in one transaction.
     fn can_hand_over(&self) -> bool {
         true
     }
 
-    /// Whether what lies above a key is a key too.
+    /// Whether the parent paths of a key are keys too.
     fn folders_are_keys(&self) -> bool {
         false
     }
 
-    /// A new process of this member; an empty name is ctl.
+    /// Connects to the store as a new process of this member. An empty name connects as `ctl`.
     async fn open(&self, name: &str) -> Store;
 
-    /// Lets time pass; a real server's clock is the real one.
+    /// Lets time pass. The default sleeps, because real servers use the real clock.
     async fn elapse(&self, by: Duration) {
         tokio::time::sleep(by).await;
     }
@@ -86,26 +86,26 @@ pub(crate) trait Harness {
     /// Breaks the connections of all processes of this member.
     async fn cut(&self, name: &str, how: Cut);
 
-    /// Repairs them.
+    /// Restores the connections that `cut` broke.
     async fn mend(&self, name: &str);
 
-    /// Ends a session as it appears in a snapshot.
+    /// Ends a session, given its ID as a snapshot shows it.
     async fn kill_session(&self, session: &str);
 
-    /// Writes a key behind everybody's back.
+    /// Writes a key directly, as an outside client would.
     async fn put_raw(&self, relative: &str, value: &str);
 
-    /// What nobody may store: a document of so many bytes, and the limit that the refusal has to name.
+    /// A document size in bytes that the store must refuse, and the limit that the error must name.
     fn too_large(&self) -> Option<(usize, &'static str)> {
         None
     }
 
-    /// How many requests its members have sent so far; `None` where that cannot be seen.
+    /// How many requests the members have sent so far, or `None` if they cannot be counted.
     fn requests(&self) -> Option<u64> {
         None
     }
 
-    /// How many an idle cluster of three sends in a minute at the default timings, at most: no more than with Patroni.
+    /// The most requests that an idle cluster of three may send per minute at the default timings. It is no more than Patroni sends.
     fn requests_when_idle(&self) -> u64 {
         0
     }
@@ -115,53 +115,53 @@ pub(crate) trait Harness {
         false
     }
 
-    /// Several servers that keep one another's data, started for this call.
+    /// Starts a new set of replicated servers.
     async fn ensemble(&self) -> anyhow::Result<Box<dyn Ensemble>> {
         bail!("there is none")
     }
 }
 
-/// Several servers of a store, each with a disk that can hang. They end with it.
+/// Replicated servers of a store, each with a disk that can be made to hang. They stop when this is dropped.
 #[async_trait(?Send)]
 pub(crate) trait Ensemble {
-    /// How many there are.
+    /// The number of servers.
     fn servers(&self) -> usize;
 
-    /// The time to live that handles start with.
+    /// The `ttl` that new store handles start with.
     fn ttl(&self) -> Duration;
 
-    /// A new process of this member, configured as people do it for all servers.
+    /// Connects as a new process of this member, with the usual configuration for several servers.
     async fn open(&self, name: &str) -> Store;
 
-    /// Whether the others go on while the disk of this server hangs.
+    /// Whether the other servers keep working while this server's disk hangs.
     async fn can_miss(&self, _server: usize) -> anyhow::Result<bool> {
         Ok(true)
     }
 
-    /// Sees to it that everybody is connected to this server, where that is not a matter of its turn.
+    /// Routes all members to this server, for stores whose clients would not reach each server in turn anyway.
     fn all_turn_to(&self, _server: usize) {}
 
-    /// From now on everything that this server writes to its disk waits; its process lives on and answers what needs no disk.
+    /// Blocks this server's disk flushes. The process keeps running and answers requests that need no disk.
     async fn hang(&self, server: usize) -> anyhow::Result<()>;
 
-    /// The disk is there again; returns when the server has caught up.
+    /// Unblocks the server's disk and waits until the server has caught up.
     async fn mend(&self, server: usize) -> anyhow::Result<()>;
 }
 
 pub(crate) type Run =
     for<'a> fn(&'a dyn Harness) -> Pin<Box<dyn Future<Output = anyhow::Result<()>> + 'a>>;
 
-/// What a case is about that not every store has, or not every machine.
+/// What a case requires of the store or the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Needs {
     Nothing,
     /// The clock of a process can be set.
     Clock,
-    /// The ephemeral keys of a node hang on one session.
+    /// A member's ephemeral keys all belong to one session.
     Sessions,
-    /// A member that is silent for long is no more.
+    /// A member's document expires when the member stops renewing it.
     Expiry,
-    /// Several servers, whose disks can hang.
+    /// The store can run on several servers whose disks can be made to hang.
     Ensemble,
     /// Requests can be counted.
     Counting,
@@ -177,21 +177,21 @@ pub(crate) struct Case {
     pub(crate) run: Run,
 }
 
-/// The steps in which waiting looks again.
+/// The polling interval.
 pub(crate) const STEP: Duration = Duration::from_millis(50);
 
 pub(crate) fn name(text: &str) -> MemberName {
     MemberName::new(text).unwrap()
 }
 
-/// A member document with only a position in it.
+/// A member document that contains only a WAL position.
 pub(crate) fn document(position: u64) -> String {
     let mut member = Member::unknown(name("unused"));
     member.xlog_location = Some(howdah::types::Lsn(position));
     wire::member_text(&member)
 }
 
-/// The value of a write that must have happened.
+/// Returns the value of a write, and fails unless the write succeeded.
 pub(crate) fn done<T>(write: Write<T>) -> anyhow::Result<T> {
     match write {
         Write::Done(value) => Ok(value),
@@ -200,7 +200,7 @@ pub(crate) fn done<T>(write: Write<T>) -> anyhow::Result<T> {
     }
 }
 
-/// A write that must have been refused because the precondition does not hold.
+/// Fails unless the write was refused because its precondition did not hold.
 pub(crate) fn refused<T>(write: Write<T>) -> anyhow::Result<()> {
     match write {
         Write::Refused(Refusal::Precondition) => Ok(()),
@@ -210,7 +210,7 @@ pub(crate) fn refused<T>(write: Write<T>) -> anyhow::Result<()> {
     }
 }
 
-/// A write whose outcome must be unknown.
+/// Fails unless the outcome of the write is unknown.
 pub(crate) fn unknown<T>(write: Write<T>) -> anyhow::Result<()> {
     match write {
         Write::Unknown(_) => Ok(()),
@@ -229,7 +229,7 @@ pub(crate) async fn latest(store: &Store) -> anyhow::Result<Cluster> {
     Ok(store.load(Freshness::Latest).await?)
 }
 
-/// Looks again until the snapshot is as wanted.
+/// Polls the store until a snapshot satisfies `wanted`.
 pub(crate) async fn load_until(
     harness: &dyn Harness,
     store: &Store,
@@ -251,7 +251,7 @@ pub(crate) async fn load_until(
     }
 }
 
-/// Waits for a notification that nobody has seen yet.
+/// Waits for an unseen change notification and marks it as seen.
 pub(crate) async fn notified(
     harness: &dyn Harness,
     changes: &mut watch::Receiver<u64>,
@@ -271,7 +271,7 @@ pub(crate) async fn notified(
     Ok(())
 }
 
-/// Waits for what must come about sooner or later.
+/// Polls `probe` until it returns a value. Gives up after 300 attempts, 100 ms apart.
 pub(crate) async fn eventually<T>(
     what: &str,
     mut probe: impl AsyncFnMut() -> Option<T>,
@@ -285,7 +285,7 @@ pub(crate) async fn eventually<T>(
     anyhow::bail!("{what} does not come about")
 }
 
-/// Reads until the reason for not reading is the server's certificate; on a busy machine a first handshake takes longer than a call.
+/// Checks that reads fail because of the server's certificate. It retries, because the first handshake can time out on a busy machine.
 pub(crate) async fn distrusts(store: &Store) -> anyhow::Result<()> {
     let mut reasons = Vec::new();
     for _ in 0..10 {
@@ -298,7 +298,7 @@ pub(crate) async fn distrusts(store: &Store) -> anyhow::Result<()> {
     bail!("the certificate is never named as the reason: {reasons:?}")
 }
 
-/// An election while the server goes away and comes back: each contender asks until it knows, and exactly one of them leads.
+/// Runs an election during a server restart. Each contender retries until it knows the result, and exactly one must win.
 pub(crate) async fn one_leads(
     contenders: [Store; 3],
     retry: Duration,
@@ -306,11 +306,11 @@ pub(crate) async fn one_leads(
 ) -> anyhow::Result<()> {
     for store in &contenders {
         store.set_timings(Duration::from_secs(30), retry);
-        // Its connections are open.
+        // Open the connections before the election starts.
         latest(store).await?;
     }
     let asking = futures_util::future::join_all(contenders.iter().map(wins));
-    // Before their requests are sent, amid them, or after their answers: each run finds another moment.
+    // The random delay makes the server die before, during or after the requests, depending on the run.
     let delay = Duration::from_millis(rand::random_range(0..20));
     let restart = async {
         tokio::time::sleep(delay).await;
@@ -339,13 +339,13 @@ pub(crate) async fn one_leads(
     Ok(())
 }
 
-/// Takes part until it is known who leads; the lease if it is this one.
+/// Competes for the leader key until the winner is known. Returns the lease if this member won.
 async fn wins(store: &Store) -> anyhow::Result<Option<Lease>> {
     loop {
         match store.acquire().await {
             Write::Done(lease) => return Ok(Some(lease)),
             Write::Refused(Refusal::Rejected(reason)) => bail!("rejected: {reason}"),
-            // It may have been this one, in a try whose answer is lost.
+            // This member may have won in an attempt whose answer was lost.
             Write::Refused(Refusal::Precondition) | Write::Unknown(_) => {}
         }
         if let Ok(cluster) = store.load(Freshness::Latest).await
@@ -361,7 +361,7 @@ async fn wins(store: &Store) -> anyhow::Result<Option<Lease>> {
     }
 }
 
-/// The cases of one store alone, which bring their own servers.
+/// Lists the cases that are specific to one store. They ignore the harness and set up their own servers.
 macro_rules! own {
     ($($case:ident),* $(,)?) => {
         vec![$(Case {

@@ -1,4 +1,4 @@
-//! Kubernetes as the store, with ConfigMaps and with Endpoints, against a real API server; and cases of its own.
+//! The Kubernetes backends (ConfigMaps and Endpoints) and the cases specific to Kubernetes, against a real API server.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ type Outcome = anyhow::Result<()>;
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(3);
 
-/// The whole suite on one server, each case in a namespace of its own.
+/// Runs the whole suite on one server, with a separate namespace for each case.
 struct OneServer {
     kubernetes: Rc<Kubernetes>,
     kind: Kind,
@@ -68,7 +68,7 @@ impl Backend for OneServer {
         Ok(Box::new(here))
     }
 
-    /// Each object of its single server goes to etcd's disk on its own.
+    /// The single server writes each object to etcd separately.
     fn at_once(&self) -> usize {
         5
     }
@@ -114,7 +114,7 @@ fn labels() -> BTreeMap<String, String> {
     BTreeMap::from([("application".to_owned(), "howdah".to_owned())])
 }
 
-/// The labels of everything in the cluster.
+/// The labels that every object of the cluster carries.
 fn all_labels(group: Option<&str>) -> Value {
     let mut all = json!({ "application": "howdah", "cluster-name": "demo" });
     if let Some(group) = group {
@@ -160,7 +160,7 @@ fn identity(name: &str) -> Identity {
     }
 }
 
-/// A namespace, and members there that may do what our manifests allow and nothing else.
+/// A namespace whose members have exactly the permissions that our manifests grant.
 struct InNamespace {
     kubernetes: Rc<Kubernetes>,
     kind: Kind,
@@ -186,7 +186,7 @@ impl InNamespace {
         self.proxies.of(name, &self.kubernetes.address(0)).await
     }
 
-    /// The pod of this member, made where there is none.
+    /// Creates this member's pod unless it exists.
     async fn pod(&self, name: &str, group: Option<&str>) -> Outcome {
         if !self.pods.borrow_mut().insert(name.to_owned()) {
             return Ok(());
@@ -202,13 +202,13 @@ impl InNamespace {
         format!("/api/v1/namespaces/{}/{plural}/{name}", self.namespace)
     }
 
-    /// One of the state's objects.
+    /// Reads one of the ConfigMaps or Endpoints that hold the cluster's state.
     async fn object(&self, name: &str) -> anyhow::Result<Value> {
         let path = self.path(self.kind.plural(), name);
         self.kubernetes.ask(ADMIN, "GET", &path, None).await?.good()
     }
 
-    /// Writes annotations as somebody else would.
+    /// Writes annotations as an outside client, and creates the object if it is missing.
     async fn annotate(&self, name: &str, annotations: Value, group: Option<&str>) -> Outcome {
         let body = json!({ "metadata": {
             "name": name, "labels": all_labels(group), "annotations": annotations,
@@ -304,7 +304,7 @@ impl Harness for InNamespace {
             "sync" | "failover" => (format!("{prefix}-{key}"), json!({ "leader": value })),
             _ => {
                 let name = key.strip_prefix("members/").unwrap_or_default();
-                // Other keys have no place.
+                // Other keys have no equivalent in Kubernetes.
                 if !name.is_empty() && !name.contains('/') {
                     self.pod(name, group).await.unwrap();
                     let body = json!({ "metadata": { "annotations": { "status": value } } });
@@ -319,12 +319,12 @@ impl Harness for InNamespace {
     }
 }
 
-/// A namespace of its own on the shared server.
+/// Creates a separate namespace on the shared server.
 async fn alone(namespace: &str, kind: Kind) -> anyhow::Result<InNamespace> {
     InNamespace::new(&Kubernetes::shared().await?, kind, namespace).await
 }
 
-/// Objects, annotations and labels are those that Patroni writes.
+/// The objects, annotations and labels match what Patroni writes.
 async fn what_python_nodes_see() -> Outcome {
     let here = alone("seen", Kind::ConfigMaps).await?;
     let store = here.open("a").await;
@@ -402,7 +402,7 @@ async fn what_python_nodes_see() -> Outcome {
     Ok(())
 }
 
-/// A Patroni node leads, renews and goes; this one sees each of it and takes over.
+/// A simulated Patroni member holds, renews and releases the leader key. A Howdah member sees each step and then takes over.
 async fn python_holds_and_lets_go() -> Outcome {
     let here = alone("patroni", Kind::ConfigMaps).await?;
     let store = here.open("a").await;
@@ -432,7 +432,7 @@ async fn python_holds_and_lets_go() -> Outcome {
     Ok(())
 }
 
-/// What time a record tells says nothing: only when this node has seen it change.
+/// The timestamps in the leader record are ignored. A lease counts from when this member saw the record change.
 async fn clocks_of_others_do_not_matter() -> Outcome {
     let here = alone("clocks", Kind::ConfigMaps).await?;
     for (who, year) in [("a", 1999), ("b", 2099)] {
@@ -453,7 +453,7 @@ async fn clocks_of_others_do_not_matter() -> Outcome {
     Ok(())
 }
 
-/// The API server's clock does not matter, unless it is so far off that it takes the members' tokens for outdated: these have one that does not end.
+/// The API server's clock does not matter, unless it is so far off that tokens seem expired. The members here use a token that never expires.
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let kubernetes = Kubernetes::start(Options::default()).await?;
     kubernetes.namespace("day").await?;
@@ -477,11 +477,11 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
     trial.all().await
 }
 
-/// Of two that decide on the same version one wins, and a neighbour's write is no lost race.
+/// Of two writes based on the same version, only one succeeds. A write to another annotation of the same object is not a lost race.
 async fn versions_of_the_decision_count() -> Outcome {
     let here = alone("versions", Kind::ConfigMaps).await?;
     let (a, b) = (here.open("a").await, here.open("b").await);
-    // Conflicts are the subject, not how long they take on a busy machine.
+    // Use long timeouts, because this case tests conflicts and not their duration on a busy machine.
     for store in [&a, &b] {
         store.set_timings(TTL * 10, RETRY * 3);
     }
@@ -489,7 +489,7 @@ async fn versions_of_the_decision_count() -> Outcome {
     let seen = latest(&b).await?;
     ensure!(seen.is_led_by(&name("a")));
     for turn in 0..10 {
-        // Somebody writes beside the lease all the time.
+        // Each renewal races with a write of the status, which lives in the same object.
         let status = format!(r#"{{"optime":{turn}}}"#);
         let (written, renewed) = tokio::join!(
             b.put(Document::Status, &status, Expect::Anything),
@@ -498,7 +498,7 @@ async fn versions_of_the_decision_count() -> Outcome {
         done(written)?;
         done(renewed).with_context(|| format!("turn {turn}"))?;
     }
-    // An own renewal that was long on its way arrives before the next one: the same tenure.
+    // One of the leader's own renewals arrives late and races with the next one. It is still the same lease.
     for turn in 0..10 {
         let late = json!({ "renewTime": format!("2026-01-01T00:00:{turn:02}.000000+00:00") });
         let (arrived, renewed) =
@@ -556,7 +556,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
     distrusts(&store).await
 }
 
-/// To Kubernetes a missing namespace is a missing object. It is no lost race.
+/// Kubernetes reports a missing namespace like a missing object. That must not be mistaken for a lost race.
 async fn a_missing_namespace_is_named() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     let access = access(&kubernetes, &kubernetes.url(0), ADMIN)?;
@@ -595,7 +595,7 @@ async fn allow(here: &InNamespace, user: &str) -> Outcome {
     Ok(())
 }
 
-/// Nobody who may not watch asks all the time whether it may by now; and when it may, it does.
+/// A member without permission to watch backs off between attempts, and starts watching once it has the permission.
 async fn missing_rights_are_asked_for_rarely() -> Outcome {
     let here = alone("unwatched", Kind::ConfigMaps).await?;
     let front = Front::start(&here.kubernetes).await?;
@@ -622,7 +622,7 @@ async fn missing_rights_are_asked_for_rarely() -> Outcome {
     Ok(())
 }
 
-/// As somebody outside of Kubernetes has it: the certificate beside the file, its key in it.
+/// Connects as a user outside Kubernetes would. The kubeconfig refers to a certificate file next to it and embeds the key.
 async fn a_kubeconfig_with_a_client_certificate() -> Outcome {
     let here = alone("certificate", Kind::ConfigMaps).await?;
     let file = |name: &str| here.kubernetes.certificate(name);
@@ -656,8 +656,8 @@ async fn a_kubeconfig_with_a_client_certificate() -> Outcome {
     done(store.release(lease).await)
 }
 
-/// Kubernetes replaces the token in a pod's file before it runs out. One that is not accepted any more is read again at once, amid a
-/// call of a leader that goes through all the same.
+/// Kubernetes replaces a pod's token file before the token expires.
+/// When the old token is rejected, the leader must reread the file within the same call, so that the call succeeds.
 async fn a_leader_outlives_its_token() -> Outcome {
     let here = alone("token", Kind::ConfigMaps).await?;
     let secrets = here.path("secrets", "");
@@ -684,7 +684,7 @@ async fn a_leader_outlives_its_token() -> Outcome {
     let lease = acquired(&store).await?;
     std::fs::write(&file, format!("{}\n", tokens[1]))?;
     ask("DELETE", &format!("{secrets}/first"), None).await?;
-    // The server remembers for some seconds that it was good.
+    // The server keeps accepting a revoked token from its cache for a few seconds.
     let path = here.path("configmaps", "demo-leader");
     eventually("the end of the first token", async || {
         let answer = here.kubernetes.ask(&tokens[0], "GET", &path, None).await;
@@ -704,11 +704,11 @@ async fn a_leader_outlives_its_token() -> Outcome {
     Ok(())
 }
 
-/// `retriable_http_codes`: what stands in front of the API servers has answers of its own for "not now".
+/// Tests `retriable_http_codes`. A proxy in front of the API servers may use its own status codes for temporary failures.
 async fn retriable_statuses_are_tried_again() -> Outcome {
     let here = alone("retriable", Kind::ConfigMaps).await?;
     let front = Front::start(&here.kubernetes).await?;
-    // ctl watches nothing: every request is one of these calls'.
+    // Connect as `ctl`, which has no watch, so that every request comes from the calls below.
     let open = |codes: &[u16]| -> anyhow::Result<Store> {
         let access = access(&here.kubernetes, &front.url(), &here.token)?;
         let settings = Settings {
@@ -726,7 +726,7 @@ async fn retriable_statuses_are_tried_again() -> Outcome {
     let error = latest(&untold).await.err().context("read past a refusal")?;
     ensure!(format!("{error:#}").contains("422"), "{error:#}");
 
-    // A write is not repeated: it may have happened. Reading tells whether it has.
+    // A write is not retried, because it may have been applied. It is read back instead.
     let put = async |store: &Store, ttl: u32| {
         let text = format!(r#"{{"ttl":{ttl}}}"#);
         store.put(Document::Config, &text, Expect::Anything).await
@@ -748,7 +748,7 @@ async fn retriable_statuses_are_tried_again() -> Outcome {
     Ok(())
 }
 
-/// A server may want to be left alone for longer than a lease lasts.
+/// A server's `Retry-After` may be longer than the lease. The renewal must not wait that long.
 async fn busy_server_ends_no_lease() -> Outcome {
     let here = alone("busy", Kind::ConfigMaps).await?;
     let front = Front::start(&here.kubernetes).await?;
@@ -764,7 +764,7 @@ async fn busy_server_ends_no_lease() -> Outcome {
     done(store.renew(&lease).await)
 }
 
-/// The leader renews its lease, and everybody hears of that: nobody has to ask whether its picture is still right.
+/// Every member's watch receives the leader's renewals, so no member needs extra requests to check that its cache is up to date.
 async fn idle_cluster_watches_and_renews() -> Outcome {
     let here = alone("idle", Kind::ConfigMaps).await?;
     let front = Front::start(&here.kubernetes).await?;
@@ -777,12 +777,13 @@ async fn idle_cluster_watches_and_renews() -> Outcome {
     let stores = [open("a").await?, open("b").await?, open("c").await?];
     let requests = || u64::try_from(front.seen("").len()).unwrap_or(u64::MAX);
     let sent = idle_for_a_minute(&stores, requests).await?;
-    // Six renewals; the rest is for a watch that had to begin again.
+    // Expect six renewals, and allow a few more requests in case a watch restarts.
     ensure!(sent <= 10, "{sent} requests: {:?}", front.seen(""));
     Ok(())
 }
 
-/// Kubernetes gives a node up after 40 seconds, and until then a Service that goes by the label would send clients to both.
+/// The new leader removes the role label from the old leader's pod. Kubernetes takes 40 seconds to mark a node as lost, and until then a Service that
+/// selects by that label would send clients to both pods.
 async fn lost_pod_loses_the_label_of_the_leader() -> Outcome {
     let here = alone("lost", Kind::ConfigMaps).await?;
     let (a, b, c) = (
@@ -805,7 +806,7 @@ async fn lost_pod_loses_the_label_of_the_leader() -> Outcome {
     done(b.put_member(&running("replica")).await)?;
     done(c.put_member(&running("replica")).await)?;
     ensure!(roles().await? == ["primary", "replica", "replica"]);
-    // From here on nothing is heard of the first one.
+    // After this release, `a` makes no more calls.
     done(a.release(lease).await)?;
     latest(&b).await?;
     acquired(&b).await?;
@@ -818,7 +819,7 @@ async fn lost_pod_loses_the_label_of_the_leader() -> Outcome {
     Ok(())
 }
 
-/// A pod that was deleted by force may run on for a while, with a token that still counts, when a new one has its name.
+/// A force-deleted pod may keep running with a valid token after a new pod has taken its name. It must not write to the new pod.
 async fn another_pod_of_that_name_is_left_alone() -> Outcome {
     let here = alone("twice", Kind::ConfigMaps).await?;
     let store = here.open("a").await;
@@ -838,7 +839,7 @@ async fn another_pod_of_that_name_is_left_alone() -> Outcome {
     Ok(())
 }
 
-/// `bypass_api_service`: a server that is replaced, and runs on with what it knew, would name itself for ever.
+/// With `bypass_api_service`, the list of servers must come from the Service. A replaced server that keeps running would list itself forever.
 async fn servers_are_discovered() -> Outcome {
     let here = alone("replaced", Kind::ConfigMaps).await?;
     let service = &Front::start(&here.kubernetes).await?;
@@ -878,7 +879,7 @@ async fn servers_are_discovered() -> Outcome {
     Ok(())
 }
 
-/// A watch from a version that is forgotten (410) begins with a list again.
+/// A watch whose version has been compacted (410) starts again with a list.
 async fn forgotten_history() -> Outcome {
     let flags = vec!["--watch-cache=false", "--min-request-timeout=1"];
     let kubernetes = Rc::new(Kubernetes::start(Options { servers: 1, flags }).await?);
@@ -897,11 +898,11 @@ async fn forgotten_history() -> Outcome {
         .await
         .with_context(|| format!("ttl {ttl}"))
     };
-    // The first one may come with the list, the second one comes with the watch.
+    // The first change may arrive with the initial list, but the second must come through the watch.
     put(1).await?;
     put(2).await?;
-    // What happens elsewhere moves the server's version on, and nobody tells this watch. When the server ends it after its time, it
-    // begins again from a version that is forgotten.
+    // Writes in another namespace advance the server's version without this watch seeing them.
+    // When the watch times out, it therefore resumes from a compacted version.
     let elsewhere = InNamespace::new(&kubernetes, Kind::ConfigMaps, "elsewhere").await?;
     for turn in 0..4 {
         let turn = json!({ "config": turn.to_string() });
@@ -926,7 +927,7 @@ async fn forgotten_history() -> Outcome {
     Ok(())
 }
 
-/// An etcd that was put back to an earlier state counts from there again: what was seen of the lost future is worth nothing.
+/// An etcd that is restored from a backup reuses revisions. Members must discard what they saw after the backup was taken.
 async fn history_begins_anew() -> Outcome {
     let kubernetes = Rc::new(Kubernetes::start(Options::default()).await?);
     let here = InNamespace::new(&kubernetes, Kind::ConfigMaps, "backup").await?;
@@ -972,13 +973,13 @@ async fn history_begins_anew() -> Outcome {
         })
         .await?;
     shows(1).await?;
-    // This one has no watch: of the lost future it knows what it has written itself.
+    // `ctl` has no watch, but it remembers its own write, which the restore has undone.
     let seen = latest(&ctl).await?.status.optime;
     ensure!(seen.0 == 1, "{seen:?}");
     let mut changes = b.changes();
     put(2).await?;
     shows(2).await?;
-    // Notifications come again, too.
+    // Notifications must resume too.
     changes.borrow_and_update();
     done(a.put(Document::Config, "{}", Expect::Anything).await)?;
     tokio::time::timeout(Duration::from_secs(30), changes.changed())
@@ -995,9 +996,10 @@ async fn restart_amid_an_election() -> Outcome {
         here.open("b").await,
         here.open("c").await,
     ];
-    // The server that comes back refuses everybody until it has read its roles: that is no rejection for whom it has let do this before.
+    // A restarted server answers 403 until it has loaded its roles. A member treats that as temporary only for requests that have succeeded before,
+    // so each contender acquires the key once.
     for store in &contenders {
-        // Its watch may not have told yet that the one before has let go.
+        // Retry, because this member's watch may not have delivered the previous release yet.
         let lease = eventually("the key", async || acquired(store).await.ok()).await?;
         done(store.release(lease).await)?;
     }
@@ -1009,7 +1011,8 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// The Endpoints of the leader's Service name its pod and nobody else, and the settings have the Service that keeps them.
+/// The Endpoints of the leader's Service point to the leader's pod only.
+/// The configuration's Endpoints get a Service that keeps them from being deleted.
 async fn services_follow_the_leader() -> Outcome {
     let here = alone("subsets", Kind::Endpoints).await?;
     let (a, b) = (here.handle("a").await?, here.open("b").await);
@@ -1050,8 +1053,8 @@ async fn services_follow_the_leader() -> Outcome {
     Ok(())
 }
 
-/// What Kubernetes' endpoints controller does with the Endpoints of a namespace when it starts (`checkLeftoverEndpoints`): those without a
-/// Service of their name are deleted. That leader elections in Endpoints are left alone is to end with them.
+/// Imitates the start of Kubernetes' endpoints controller (`checkLeftoverEndpoints`), which deletes Endpoints without a Service of the same name. Its
+/// exemption for leader-election Endpoints is not imitated, because that is due to be removed along with them.
 async fn start_controllers(here: &InNamespace) -> Outcome {
     let all = async |plural: &str| {
         let path = format!("/api/v1/namespaces/{}/{plural}", here.namespace);
@@ -1070,8 +1073,8 @@ async fn start_controllers(here: &InNamespace) -> Outcome {
     Ok(())
 }
 
-/// The synchronous state above all: without it the next leader could be one that lacks acknowledged commits. Also of a cluster whose
-/// objects were made by somebody who made no Services for them.
+/// The cluster's Endpoints survive, even those that were created without a Service.
+/// The synchronous state matters most: without it, the next leader could lack acknowledged commits.
 async fn endpoints_outlive_a_restart_of_the_controllers() -> Outcome {
     let here = alone("cleared", Kind::Endpoints).await?;
     let service =
@@ -1093,7 +1096,7 @@ async fn endpoints_outlive_a_restart_of_the_controllers() -> Outcome {
     ensure!(after == before, "{before:?} has become {after:?}");
     ensure!(after.sync.standbys == [name("b")] && after.failover.is_some());
 
-    // With its Service the object goes at once; whoever writes it again makes both.
+    // Deleting the Service deletes the object at once. The next write must recreate both.
     let path = here.path("services", "demo-sync");
     let deleted = here.kubernetes.ask(ADMIN, "DELETE", &path, None).await?;
     deleted.good()?;
@@ -1108,7 +1111,7 @@ async fn endpoints_outlive_a_restart_of_the_controllers() -> Outcome {
     Ok(())
 }
 
-/// A leader keeps its lease while one of the API servers is out of order, and after that.
+/// Checks that a leader keeps its lease during and after the failure of one of two API servers.
 async fn outlives(
     namespace: &str,
     harm: impl Fn(&Kubernetes) -> Outcome,
@@ -1131,10 +1134,10 @@ async fn outlives(
     };
     let handle = connect(&identity("a"), &settings)?;
     let store: Store = Arc::clone(&handle) as Store;
-    // What counts here is that no call fails, not how late it comes on a busy machine.
+    // Use a long lease, because this case tests that no call fails and not how long calls take on a busy machine.
     store.set_timings(TTL * 15, RETRY);
     eventually("both servers are known", async || {
-        // They, and the address in front of them.
+        // The list holds both servers and the configured address.
         (handle.servers().len() == 3).then_some(())
     })
     .await?;

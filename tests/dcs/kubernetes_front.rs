@@ -1,4 +1,4 @@
-//! What may stand between a member and an API server: plain HTTP that passes requests on, and answers some of them itself.
+//! A plain HTTP proxy between a member and an API server. It records requests and can answer some of them itself.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,26 +18,26 @@ use tokio::time::Instant;
 
 use crate::kubernetes_server::Kubernetes;
 
-/// What becomes of a request besides being passed on.
+/// A fault to inject into one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Instead {
-    /// The server never hears of it; this status is the answer.
+    /// Answers with this status without forwarding the request.
     Refuse(u16),
-    /// The server never hears of it: too many requests, and this many seconds are to pass before the next one.
+    /// Answers 429 with a `Retry-After` of this many seconds, without forwarding the request.
     Postpone(u32),
-    /// The server does it, and this status is the answer all the same.
+    /// Forwards the request, but replaces the server's answer with this status.
     Conceal(u16),
 }
 
-/// A request as it came.
+/// A request that the proxy has received.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) at: Instant,
-    /// Method and path, without the query; a watch is a method of its own here.
+    /// The method and the path, without the query. A watch is recorded with the method `WATCH`.
     pub(crate) what: String,
 }
 
-/// It ends with its owner.
+/// A running proxy. It stops accepting connections when it is dropped.
 pub(crate) struct Front {
     pub(crate) address: SocketAddr,
     state: Rc<State>,
@@ -87,12 +87,12 @@ impl Front {
         format!("http://{}", self.address)
     }
 
-    /// Of the next request that is not one of those below.
+    /// Queues a fault for the next request. Requests for a path set with `say` are exempt.
     pub(crate) fn next(&self, instead: Instead) {
         self.state.next.borrow_mut().push_back(instead);
     }
 
-    /// From now on this document is at this path.
+    /// Answers all later requests for this path with this document.
     pub(crate) fn say(&self, path: &str, document: Value) {
         self.state
             .said
@@ -100,7 +100,7 @@ impl Front {
             .insert(path.to_owned(), document);
     }
 
-    /// The requests so far that begin like this.
+    /// The requests so far whose method and path start with `what`.
     pub(crate) fn seen(&self, what: &str) -> Vec<Seen> {
         let seen = self.state.seen.borrow();
         seen.iter()

@@ -1,9 +1,9 @@
-//! Kubernetes' API servers over one etcd, on free loopback ports. Nothing else of Kubernetes runs: no controller, no scheduler, no node.
-//! So Services get no Endpoints of their own, pods get an address only where a test gives it to them, and nothing is cleared away.
+//! Kubernetes API servers that share one etcd, on free loopback ports. No controller, scheduler or node runs. So Services get no Endpoints
+//! automatically, pods have an address only if a test sets one, and nothing is garbage-collected.
 //!
-//! Besides what every server is started with ([`api_server`]), a case may need
-//! - `--watch-cache=false`, so that the end of history is noticed: with its cache, a server remembers more than etcd;
-//! - `--min-request-timeout`: how long a watch lasts at least, half an hour unless told otherwise; it ends within twice that.
+//! In addition to the common flags ([`api_server`]), a case may need:
+//! - `--watch-cache=false`, so that compaction takes effect. The cache keeps more history than etcd does.
+//! - `--min-request-timeout`, the minimum duration of a watch (30 minutes by default). A watch ends within twice that time.
 
 #[path = "api_server.rs"]
 mod api_server;
@@ -42,7 +42,7 @@ use crate::server::{Certificates, Process, script};
 /// The service account of our manifests.
 pub(crate) const ACCOUNT: &str = "demo";
 
-/// Where the cluster's state is kept: the overlay of the manifests that is for it.
+/// The kind of object that holds the cluster's state. Each kind has its own overlay in the manifests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     ConfigMaps,
@@ -50,7 +50,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Name of the objects in paths, and of the overlay.
+    /// The resource name in API paths, which is also the name of the overlay.
     pub(crate) fn plural(self) -> &'static str {
         match self {
             Kind::ConfigMaps => "configmaps",
@@ -83,7 +83,7 @@ impl Default for Options {
     }
 }
 
-/// Servers that keep their data over a restart. They end with it.
+/// API servers that keep their data across a restart. They are killed when this is dropped.
 pub(crate) struct Kubernetes {
     servers: Vec<Server>,
     etcd: Etcd,
@@ -100,16 +100,16 @@ struct Server {
     process: RefCell<Option<Process>>,
 }
 
-/// What a server said.
+/// A response of the API server.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// A document, or plain text as one.
+    /// The JSON body. A plain text body becomes a JSON string.
     pub(crate) body: Value,
 }
 
 impl Answer {
-    /// The document of a good answer.
+    /// Returns the body, and fails unless the status is 2xx.
     pub(crate) fn good(self) -> anyhow::Result<Value> {
         ensure!((200..300).contains(&self.status), "{self:?}");
         Ok(self.body)
@@ -117,7 +117,7 @@ impl Answer {
 }
 
 impl Kubernetes {
-    /// The one server of this run for whoever needs no other: it lives as long as somebody has it.
+    /// The server shared by all cases that do not need their own. It runs as long as any of them holds a reference.
     pub(crate) async fn shared() -> anyhow::Result<Rc<Self>> {
         thread_local! {
             static SHARED: Rc<tokio::sync::Mutex<Weak<Kubernetes>>> = Rc::default();
@@ -146,14 +146,14 @@ impl Kubernetes {
                 })
                 .collect::<anyhow::Result<_>>()?,
             trust: trust(&certificates.path("ca.pem"))?,
-            // What is tested here is not whether a disk keeps what it should.
+            // Durability is not under test, so etcd can skip `fsync`.
             etcd: Etcd::start(etcd_server::Options {
                 program: Some(etcd_server::newer().await?),
                 flags: vec!["--unsafe-no-fsync"],
                 ..etcd_server::Options::default()
             })
             .await?,
-            // Fetched before any case's time runs.
+            // Fetch `kubectl` here, so that the download does not count against a case's timeout.
             kubectl: script("fetch.sh", &["trixie", "kubectl"])
                 .await?
                 .join("usr/bin/kubectl"),
@@ -180,7 +180,7 @@ impl Kubernetes {
             .args(api_server::flags(&folder, &etcd, self.servers[index].port))
             .args(["--bind-address=127.0.0.1", "--advertise-address=127.0.0.1"])
             .args(&self.options.flags)
-            // It keeps what it makes itself where it is.
+            // The server writes its own files into its working directory.
             .current_dir(self.directory.path())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -190,18 +190,18 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Ends a server as a power failure would.
+    /// Kills a server with SIGKILL.
     pub(crate) fn kill(&self, index: usize) {
         self.servers[index].process.borrow_mut().take();
     }
 
-    /// The running process of a server.
+    /// The process ID of a running server.
     pub(crate) fn id(&self, index: usize) -> anyhow::Result<u32> {
         let process = self.servers[index].process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
     }
 
-    /// Lets a server stand still: its connections stay, and say nothing.
+    /// Freezes a server with SIGSTOP. Its connections stay open but get no answers.
     pub(crate) fn pause(&self, index: usize) -> anyhow::Result<()> {
         self.signal(index, rustix::process::Signal::STOP)
     }
@@ -219,7 +219,7 @@ impl Kubernetes {
         self.directory.path().join(format!("server{index}.log"))
     }
 
-    /// Stops everything, lets somebody at etcd's data, and starts everything again.
+    /// Kills the servers and etcd, calls `meanwhile` with etcd's data directory, and restarts them.
     pub(crate) async fn interrupt(
         &self,
         meanwhile: impl AsyncFnOnce(&Path) -> anyhow::Result<()>,
@@ -276,12 +276,12 @@ impl Kubernetes {
             .collect()
     }
 
-    /// `ca.pem`, and `client.pem` with `client.key` of a user called `howdah`, who may do nothing.
+    /// The path of `ca.pem`, `client.pem` or `client.key`. The client certificate is for the user `howdah`, who has no permissions.
     pub(crate) fn certificate(&self, name: &str) -> PathBuf {
         self.certificates.path(name)
     }
 
-    /// A request to the first server, without our code in between. A patch is a strategic one.
+    /// Sends a request to the first server, bypassing the code under test. `PATCH` uses a strategic merge patch.
     pub(crate) async fn ask(
         &self,
         token: &str,
@@ -334,7 +334,7 @@ impl Kubernetes {
         tokio::time::timeout(Duration::from_secs(10), exchange).await?
     }
 
-    /// A connection of its own to a server; it lasts for as long as somebody sends or reads.
+    /// Opens a new connection to a server. It stays open while the sender or a response is in use.
     pub(crate) async fn connect(&self, index: usize) -> anyhow::Result<SendRequest<Full<Bytes>>> {
         let stream = TcpStream::connect(self.address(index)).await?;
         let name = ServerName::try_from("127.0.0.1")?;
@@ -347,7 +347,7 @@ impl Kubernetes {
         Ok(sender)
     }
 
-    /// The first server's time of day, as it stands in the head of its answers.
+    /// The first server's wall-clock time, from the `Date` header of a response.
     pub(crate) async fn date(&self) -> anyhow::Result<String> {
         let request = Request::get("/").header("host", self.address(0));
         let request = request.body(Full::default())?;
@@ -356,7 +356,7 @@ impl Kubernetes {
         Ok(date.to_str()?.to_owned())
     }
 
-    /// Makes a namespace, if there is none of that name.
+    /// Creates a namespace unless it exists.
     pub(crate) async fn namespace(&self, name: &str) -> anyhow::Result<()> {
         let body = json!({ "metadata": { "name": name } });
         let answer = self
@@ -366,7 +366,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// The token of a member in this namespace, which may do exactly what our manifests allow: their account, role and binding are made.
+    /// Creates our manifests' service account, role and binding in this namespace. Returns a token with exactly those permissions.
     pub(crate) async fn member(&self, namespace: &str, kind: Kind) -> anyhow::Result<String> {
         self.namespace(namespace).await?;
         let rights = "apis/rbac.authorization.k8s.io/v1";
@@ -384,7 +384,7 @@ impl Kubernetes {
             self.exchange(0, request, object).await?.good()?;
         }
         let token = self.token(namespace, None).await?;
-        // Each server learns of roles by a watch.
+        // Each server learns of new roles through a watch, so wait until all of them have.
         let path = format!("/api/v1/namespaces/{namespace}/{}", kind.plural());
         for index in 0..self.servers.len() {
             let mut tries = 0;
@@ -402,7 +402,7 @@ impl Kubernetes {
         Ok(token)
     }
 
-    /// A new token of the members' service account. Bound to an object, it ends with that one.
+    /// Creates a token for the members' service account. If it is bound to an object, deleting that object revokes it.
     pub(crate) async fn token(
         &self,
         namespace: &str,
@@ -419,7 +419,7 @@ impl Kubernetes {
         Ok(token.context("no token")?.to_owned())
     }
 
-    /// A pod that runs nowhere; with an address, it is as if it ran.
+    /// Creates a pod object that no node runs. With an address, its status is set to `Running`.
     pub(crate) async fn pod(
         &self,
         namespace: &str,
@@ -444,7 +444,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Runs kubectl as the administrator, as somebody would who puts our manifests to use; what it prints.
+    /// Runs `kubectl` as the administrator, as a user of our manifests would. Returns its output.
     pub(crate) async fn kubectl(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let output = tokio::process::Command::new(&self.kubectl)
             .args(["--server", &self.url(0), "--token", ADMIN])
@@ -453,7 +453,7 @@ impl Kubernetes {
             .arg("--cache-dir")
             .arg(self.directory.path().join("kubectl"))
             .args(arguments)
-            // Neither somebody's own settings nor their cluster.
+            // Ignore the user's own settings and cluster.
             .env("KUBECONFIG", "/dev/null")
             .stdin(Stdio::null())
             .kill_on_drop(true)
@@ -465,12 +465,12 @@ impl Kubernetes {
             "kubectl {arguments:?}: {}",
             said.trim()
         );
-        // A warning is about something that is wrong, though it went through.
+        // Treat warnings as errors: they point to a mistake even though the command succeeded.
         ensure!(said.is_empty(), "kubectl {arguments:?}: {}", said.trim());
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Says in `default/kubernetes` that the API servers are at these addresses.
+    /// Lists these addresses as the API servers in the Endpoints `default/kubernetes`.
     pub(crate) async fn publish(&self, addresses: &[String]) -> anyhow::Result<()> {
         let subsets = addresses
             .iter()
@@ -501,9 +501,9 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Ends etcd's history here: nobody can watch from before the last change of an object.
+    /// Compacts etcd, so that no watch can start from before the last change of an object.
     pub(crate) async fn compact(&self) -> anyhow::Result<()> {
-        // One revision behind that change: the change itself could not be told with what was there before.
+        // Compact one revision past that change. At the change's own revision, its event could not be reported with the previous value.
         let put = json!({ "key": BASE64.encode("/compaction"), "value": "" });
         let answer = self.ask_etcd("/v3/kv/put", &put).await?;
         let compaction = json!({ "revision": answer["header"]["revision"], "physical": true });

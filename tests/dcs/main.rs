@@ -1,8 +1,8 @@
-//! One suite for every store: `cargo test --test dcs [filter]`, the filter matching `store case` (`"etcd3 renew"`).
+//! One test suite for every store. Run it with `cargo test --test dcs [filter]`; the filter matches `store case` (`"etcd3 renew"`).
 //!
-//! To register a store: a file beside this one with a `Backend`, and a line in `backends`. Each case gets a cluster of its own,
-//! many cases of all stores run at the same time, and a table store × case ends the run. A store whose server cannot be started is
-//! reported as "not run", which is a failure.
+//! To add a store, implement `Backend` in a file next to this one and list it in `backends`. Each case gets its own cluster, and cases of all stores
+//! run concurrently. The run ends with a table of results by store and case. A store whose server cannot be started is reported as "not run", which
+//! counts as a failure.
 
 #![cfg_attr(
     not(feature = "all-stores"),
@@ -76,7 +76,7 @@ use watch::Running;
 
 type Starting = Pin<Box<dyn Future<Output = anyhow::Result<Rc<dyn Backend>>>>>;
 
-/// Every store that is checked. Nothing is started before it is polled.
+/// Every store under test. A store's servers start only when its future is polled.
 fn backends() -> Vec<(&'static str, Starting)> {
     vec![
         (
@@ -120,17 +120,17 @@ fn backends() -> Vec<(&'static str, Starting)> {
     ]
 }
 
-/// Cases that run at the same time, over all stores: they share one thread and the machine with their servers, and they have
-/// deadlines of seconds.
+/// How many cases run concurrently, across all stores.
+/// They share one thread, compete with their servers for the machine, and have timeouts of a few seconds.
 const AT_ONCE: usize = 12;
 
-/// Servers that start at the same time: some of them are what the machine is busy with for seconds.
+/// How many stores start concurrently. Some servers keep the machine busy for seconds while they start.
 const STARTING_AT_ONCE: usize = 4;
 
-/// No case may take longer, whatever it waits for; nor may the cluster that it gets.
+/// The timeout for a case, and separately for setting up its cluster.
 const CASE_LIMIT: Duration = Duration::from_secs(120);
 
-/// No server may take longer to be there. Some are downloaded or compiled first.
+/// The timeout for starting a store's servers. Some are downloaded or compiled first.
 const START_LIMIT: Duration = Duration::from_secs(30 * 60);
 
 fn main() -> ExitCode {
@@ -153,7 +153,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether a filter can mean a case of this store: text that occurs in the name of any store means stores.
+/// Whether `filter` can match a case of `store`. A filter that occurs in the name of any store selects by store name only.
 fn may_mean(filter: &str, store: &str, stores: &[&str]) -> bool {
     match filter.split_once(' ') {
         Some((end_of_name, _)) => store.ends_with(end_of_name),

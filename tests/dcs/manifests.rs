@@ -1,5 +1,5 @@
-//! The manifests of `compose/kubernetes`: an API server takes them, a member that is started from them reads its settings, and may do
-//! what it must and no more. No store: the suite does not run on them.
+//! Tests the manifests in `compose/kubernetes`. An API server must accept them, and a member started from them must read its settings and have
+//! exactly the permissions that it needs. This backend is not a store, so the shared suite does not run on it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::memory::Memory;
 
 type Outcome = anyhow::Result<()>;
 
-/// Keeps the server for as long as the cases run.
+/// Keeps the shared server running until the cases have finished.
 pub(crate) struct Manifests {
     _kubernetes: Rc<Kubernetes>,
 }
@@ -57,15 +57,15 @@ impl Backend for Manifests {
 
 const KINDS: [Kind; 2] = [Kind::ConfigMaps, Kind::Endpoints];
 
-/// An overlay in one file.
+/// Builds an overlay into one file.
 async fn built(kubernetes: &Kubernetes, kind: Kind) -> anyhow::Result<NamedTempFile> {
     let overlay = kind.overlay();
     let overlay = overlay.to_str().context("a path that is no text")?;
     older(&kubernetes.kubectl(&["kustomize", overlay]).await?)
 }
 
-/// Manifests as the server here knows them, which is older than 1.21: disruption budgets are of the version before theirs, without the field
-/// that came in 1.26.
+/// Adapts manifests to the test server, which is older than 1.21.
+/// The disruption budget gets the previous API version and loses the field that was added in 1.26.
 pub(crate) fn older(text: &str) -> anyhow::Result<NamedTempFile> {
     let newer = [
         "apiVersion: policy/v1\n",
@@ -78,12 +78,12 @@ pub(crate) fn older(text: &str) -> anyhow::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// The objects of an overlay as they are submitted.
+/// The objects of an overlay, as `kubectl` would submit them.
 async fn objects(kubernetes: &Kubernetes, kind: Kind) -> anyhow::Result<Vec<Value>> {
     submitted(kubernetes, built(kubernetes, kind).await?.path()).await
 }
 
-/// The objects in a file, as they are submitted.
+/// The objects in a file, as `kubectl` would submit them.
 pub(crate) async fn submitted(kubernetes: &Kubernetes, file: &Path) -> anyhow::Result<Vec<Value>> {
     let file = file.to_str().context("a path that is no text")?;
     let text = kubernetes
@@ -100,7 +100,7 @@ pub(crate) fn named<'a>(objects: &'a [Value], kind: &str, name: &str) -> anyhow:
         .with_context(|| format!("no {kind} {name}"))
 }
 
-/// kubectl refuses fields that the server does not know, the server what is wrong with those that it knows.
+/// `kubectl` rejects fields that the server does not know, and the server rejects invalid values.
 async fn server_takes_every_object() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     let wanted = [
@@ -149,7 +149,7 @@ async fn server_takes_every_object() -> Outcome {
     Ok(())
 }
 
-/// A variable that the image brings along.
+/// An environment variable that the Dockerfile sets in the image.
 fn of_the_image(name: &str) -> anyhow::Result<(String, String)> {
     let recipe = include_str!("../../docker/Dockerfile");
     let value = recipe
@@ -159,7 +159,7 @@ fn of_the_image(name: &str) -> anyhow::Result<(String, String)> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// What a pod's container has in its environment, where the node fills in the pod's own data and the secret's.
+/// The environment of a pod's container, with test values for what the node would fill in from the pod's fields and from Secrets.
 pub(crate) fn environment(pod: &Value, ip: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut found = vec![of_the_image("PGDATA")?];
     for variable in pod["spec"]["containers"][0]["env"]
@@ -182,7 +182,7 @@ pub(crate) fn environment(pod: &Value, ip: &str) -> anyhow::Result<Vec<(String, 
                 .to_owned(),
             _ => anyhow::bail!("not known here: {variable}"),
         };
-        // Only what stands before it in the list can be named.
+        // A value can refer only to variables that come before it in the list.
         for (earlier, replacement) in &found {
             value = value.replace(&format!("$({earlier})"), replacement);
         }
@@ -226,7 +226,7 @@ async fn member_reads_its_settings() -> Outcome {
         ensure!(reached == "10.1.2.3:5432", "{reached}");
         let reached = config.restapi.connect_address.to_string();
         ensure!(reached == "10.1.2.3:8008", "{reached}");
-        // Nobody changes anything without a password, and the members outlast the API servers' absence.
+        // Changes through the REST API need a password, and failsafe mode keeps the cluster up during an API server outage.
         let authentication = config.restapi.authentication.as_ref();
         let password = authentication.map(|it| it.password.expose().to_owned());
         ensure!(password.as_deref() == Some("restapi"), "{authentication:?}");
@@ -246,7 +246,7 @@ async fn member_reads_its_settings() -> Outcome {
         ensure!(reached == "[fd00::5]:8008", "{reached}");
         let listens = config.postgresql.listen.listen_addresses();
         ensure!(listens == "*" && config.restapi.listen.host == "*");
-        // The members are the pods that have the store's labels and the scope's.
+        // A pod counts as a member only if it has the configured labels and the scope label.
         let set = named(&objects, "StatefulSet", "demo")?;
         let labels = &set["spec"]["template"]["metadata"]["labels"];
         for (name, value) in &section.labels {
@@ -263,7 +263,7 @@ async fn member_reads_its_settings() -> Outcome {
     Ok(())
 }
 
-/// A Service with a selector finds pods of the cluster and of one role; the leader's has none where the leader writes the Endpoints.
+/// The Services select the cluster's pods by role. With Endpoints, the leader's Service has no selector, because the leader writes them itself.
 async fn services_find_the_members() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     for kind in KINDS {
@@ -283,16 +283,16 @@ async fn services_find_the_members() -> Outcome {
             Kind::ConfigMaps => role(&section.leader_label_value),
             Kind::Endpoints => Value::Null,
         };
-        // The leader object in Endpoints has the name of the scope, and so its Service must.
+        // With Endpoints, the leader object is named after the scope, so its Service must be too.
         ensure!(selector(&config.scope)? == leader, "{kind:?}");
-        // A node that hangs says nothing of its pods, and the leader is well.
+        // The Service must ignore readiness, because a hung node stops reporting it even if the leader is healthy.
         let unready =
             &named(&objects, "Service", &config.scope)?["spec"]["publishNotReadyAddresses"];
         ensure!((*unready == true) == (kind == Kind::ConfigMaps), "{kind:?}");
         ensure!(selector("demo-replica")? == role(&section.follower_label_value));
         ensure!(selector("demo-members")? == *pods);
         ensure!(set["spec"]["serviceName"] == "demo-members");
-        // Endpoints that no Service has are deleted.
+        // Kubernetes deletes Endpoints that have no Service.
         for kept in ["demo-config", "demo-sync", "demo-failover"] {
             let service = named(&objects, "Service", kept).ok();
             ensure!(
@@ -306,7 +306,7 @@ async fn services_find_the_members() -> Outcome {
     Ok(())
 }
 
-/// Under the strictest of Kubernetes' own rules for pods; what is written goes to a volume, and the probes reach the REST API.
+/// The pods meet Kubernetes' strictest pod security standard, the data directory is on a volume, and the probes reach the REST API.
 async fn pods_ask_for_little_and_are_asked_how_they_are() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     for kind in KINDS {
@@ -318,7 +318,7 @@ async fn pods_ask_for_little_and_are_asked_how_they_are() -> Outcome {
         let context = &pod["securityContext"];
         ensure!(context["runAsNonRoot"] == true, "{context}");
         ensure!(context["seccompProfile"]["type"] == "RuntimeDefault");
-        // Whoever runs in it may write to its volumes.
+        // The container's group must be able to write to the volumes.
         ensure!(context["fsGroup"] == context["runAsGroup"], "{context}");
         let container = &pod["containers"][0];
         let wanted = json!({
@@ -349,7 +349,7 @@ async fn pods_ask_for_little_and_are_asked_how_they_are() -> Outcome {
     Ok(())
 }
 
-/// What keeps a cluster going in production finds its pods: by their labels, and by the names of their ports.
+/// The disruption budget, the spread constraint and the network policy select the members' pods and the right ports.
 async fn whatever_looks_after_the_members_finds_them() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     for kind in KINDS {
@@ -366,7 +366,7 @@ async fn whatever_looks_after_the_members_finds_them() -> Outcome {
         let (config, _) = settings(&objects)?;
         let rules = policy["ingress"].as_array().context("no rules")?;
         for rule in rules {
-            // PostgreSQL asks everybody for a password; health checks and settings are not for everybody.
+            // Only PostgreSQL's port is open to everyone, because it requires a password. Health checks and settings are restricted.
             let open = rule["from"].is_null();
             let port = rule["ports"][0]["port"].as_u64();
             ensure!(open == (port == Some(config.postgresql.listen.port.into())));
@@ -379,7 +379,7 @@ async fn whatever_looks_after_the_members_finds_them() -> Outcome {
     Ok(())
 }
 
-/// What Prometheus' operator brings the kind with, as far as ours uses it. The server drops every field that is not named here.
+/// The parts of the Prometheus operator's `PodMonitor` definition that our monitor uses. The server drops every field that is not listed.
 fn pod_monitors() -> Value {
     let text = json!({ "type": "string" });
     let endpoint = json!({ "type": "object", "properties": { "port": text, "path": text } });
@@ -440,7 +440,7 @@ async fn a_monitor_is_taken_and_finds_the_members() -> Outcome {
     Ok(())
 }
 
-/// Asks for each thing, for which it must be let through or not.
+/// Sends each request and checks that it is allowed or forbidden as expected.
 async fn may(
     kubernetes: &Kubernetes,
     token: &str,
@@ -476,7 +476,7 @@ async fn member_may(kind: Kind, other: Kind) -> Outcome {
     let watch = "watch=1&timeoutSeconds=1";
     let anew = || metadata("anew");
     let wanted = [
-        // A turn of the loop, and the commands for people.
+        // The agent's loop and `ctl` need these requests.
         ("POST", at(mine), metadata("demo-x"), true),
         ("GET", at(&format!("{mine}?{selector}")), None, true),
         ("GET", at(&format!("{mine}?{selector}&{watch}")), None, true),
@@ -487,14 +487,14 @@ async fn member_may(kind: Kind, other: Kind) -> Outcome {
         ("GET", at("pods/demo-0"), None, true),
         ("PATCH", at("pods/demo-0"), note(), true),
         ("DELETE", at(&format!("{mine}?{selector}")), None, true),
-        // A headless Service keeps the settings' Endpoints; ConfigMaps need none.
+        // A headless Service keeps the configuration's Endpoints from being deleted. ConfigMaps need none.
         (
             "POST",
             at("services"),
             Some(headless),
             kind == Kind::Endpoints,
         ),
-        // Nothing else.
+        // Everything else is forbidden.
         (
             "PUT",
             at(&format!("{mine}/demo-x")),
@@ -535,7 +535,7 @@ async fn member_may(kind: Kind, other: Kind) -> Outcome {
         ),
     ];
     may(&kubernetes, &token, &wanted).await?;
-    // The rights come from the binding and from nowhere else.
+    // The permissions come only from the role binding.
     may(&kubernetes, STRANGER, &[("GET", at(mine), None, false)]).await
 }
 
@@ -547,10 +547,11 @@ async fn member_with_endpoints_may_do_what_it_must() -> Outcome {
     member_may(Kind::Endpoints, Kind::ConfigMaps).await
 }
 
-/// The addresses of the API servers lie in another namespace than the members. This server has EndpointSlices of the version before theirs.
+/// Reading the API servers' addresses needs an extra role, because they are usually in another namespace than the members. The test server has only
+/// the `v1beta1` version of EndpointSlices.
 async fn only_the_extra_role_shows_the_servers() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
-    // The role's file names this namespace as the members'.
+    // `bypass.yaml` expects the members in the namespace `default`.
     let token = kubernetes.member("default", Kind::ConfigMaps).await?;
     let slices = "/apis/discovery.k8s.io/v1beta1/namespaces/default/endpointslices";
     let slice = json!({
@@ -567,7 +568,7 @@ async fn only_the_extra_role_shows_the_servers() -> Outcome {
     let bypass = manifests().join("bypass.yaml");
     let bypass = bypass.to_str().context("a path that is no text")?;
     kubernetes.kubectl(&["apply", "-f", bypass]).await?;
-    // The server learns of roles by a watch.
+    // The server learns of new roles through a watch, so retry.
     let shown = crate::harness::eventually("the role", async || {
         let answer = kubernetes.ask(&token, "GET", &path, None).await.ok()?;
         (answer.status == 200).then_some(answer.body)

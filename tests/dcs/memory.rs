@@ -83,7 +83,7 @@ impl Harness for MemoryHarness {
         let fault = match how {
             Cut::Refused | Cut::Silent => Fault::Unreachable,
             Cut::AnswersLost => Fault::AnswersLost,
-            // Nothing takes time here.
+            // Calls to the in-memory store take no time, so they cannot be delayed.
             Cut::Late(_) => Fault::None,
         };
         self.fault(name, fault);

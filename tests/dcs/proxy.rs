@@ -1,4 +1,4 @@
-//! A TCP connection that can be broken in the ways networks break.
+//! A TCP proxy that injects network faults.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::harness::{acquired, done, eventually, latest};
 use crate::port::free_port;
 use crate::requests::Requests;
 
-/// A connection of its own to one server for each member, so that each can be broken alone.
+/// One proxy per member to the same server, so that each member can be cut off separately.
 #[derive(Default)]
 pub(crate) struct Proxies(RefCell<BTreeMap<String, Rc<Proxy>>>);
 
@@ -33,7 +33,7 @@ impl Proxies {
         Rc::clone(proxies.entry(member.to_owned()).or_insert(proxy))
     }
 
-    /// How many requests have come by, if they are not encrypted.
+    /// How many requests have passed through. The count is meaningful only without TLS.
     pub(crate) fn requests(&self) -> u64 {
         let proxies = self.0.borrow();
         proxies.values().map(|proxy| proxy.requests.get()).sum()
@@ -46,7 +46,7 @@ impl Proxies {
     }
 }
 
-/// One forwarded address. Connections that lived through a cut do not outlive it: what was swallowed stays swallowed.
+/// A proxy for one address. Mending a cut closes the existing connections, so data that was held back is never delivered.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     target: Rc<RefCell<String>>,
@@ -64,7 +64,7 @@ struct State {
 
 impl Proxy {
     pub(crate) async fn start(target: &str) -> Rc<Self> {
-        // Of those ports no outgoing connection gets one: it must be free again when a cut is mended.
+        // Outgoing connections never get a port from `free_port`'s range, so the port is still free when a cut is mended.
         let listener = TcpListener::bind(("127.0.0.1", free_port()));
         let listener = listener.await.unwrap();
         let proxy = Rc::new(Proxy {
@@ -94,13 +94,13 @@ impl Proxy {
         }
     }
 
-    /// Leads to another server from now on. Connections that stand end.
+    /// Switches to another server and closes the existing connections.
     pub(crate) fn lead_to(&self, target: &str) {
         self.lead_next_to(target);
         self.state.send_modify(|state| state.generation += 1);
     }
 
-    /// Like `lead_to`, but for new connections; those that stand stay.
+    /// Like `lead_to`, but keeps the existing connections open.
     pub(crate) fn lead_next_to(&self, target: &str) {
         self.target.replace(target.to_owned());
     }
@@ -111,7 +111,7 @@ impl Proxy {
             state.generation += 1;
         });
         if !self.listening.replace(true) {
-            // The accepting task lets go of the port when it has seen the cut.
+            // The accept task releases the port only after it has seen the cut.
             let listener = loop {
                 match TcpListener::bind(self.address).await {
                     Ok(listener) => break listener,
@@ -166,7 +166,7 @@ async fn forward(
     }
 }
 
-/// Forwards one way while that is whole.
+/// Forwards one direction of a connection, except while that direction is cut.
 async fn pipe(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -179,7 +179,7 @@ async fn pipe(
         Some(Cut::AnswersLost) => !answers,
         Some(Cut::Refused | Cut::Silent) => false,
     };
-    // What comes late comes one after the other all the same, and not ever later.
+    // The queue keeps delayed data in order and prevents the delays from adding up.
     let (on_its_way, mut arriving) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
     let reading = async move {
         let mut buffer = vec![0; 16 * 1024];
@@ -212,7 +212,7 @@ async fn pipe(
     }
 }
 
-/// A store behind these proxies is used while each of them in turn carries nothing and says so to nobody; `writer` has a way of its own.
+/// Checks that `store` keeps working while each of its proxies in turn silently drops all traffic. `writer` must connect without them.
 pub(crate) async fn each_goes_silent(
     store: &Store,
     writer: &Store,

@@ -1,5 +1,5 @@
-//! The embedded store, twice: each member on a Raft node of its own (three nodes, cut off from each other where a case breaks
-//! connections), and members as clients of a single node.
+//! The embedded store in two setups. In one, members use their own Raft nodes (three, partitioned when a case cuts a connection). In the other,
+//! members are clients of a single node.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -26,7 +26,7 @@ const BASE: &str = "/service/demo";
 const TTL: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(4);
 
-/// Clusters of `nodes` nodes; not all cases at the same time, elections need processor time.
+/// Creates clusters of `nodes` nodes. It limits how many run concurrently, because elections need CPU time.
 pub(crate) struct Raft {
     nodes: usize,
     permits: Arc<Semaphore>,
@@ -84,7 +84,7 @@ impl Backend for Raft {
     }
 }
 
-/// An address nobody listens on at the moment, below the ports that outgoing connections get.
+/// A currently unused address, with a port below the range for outgoing connections.
 async fn free_address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
@@ -108,11 +108,11 @@ fn identity(name: &str) -> Identity {
 }
 
 struct RaftHarness {
-    // In this order: nodes stop before their disks go.
+    // The field order matters: the nodes must stop before their directories are deleted.
     nodes: Vec<RaftNode>,
-    /// (from, to) among the nodes.
+    /// The links between the nodes, keyed by `(from, to)`.
     links: BTreeMap<(usize, usize), Link>,
-    /// Per member, where members are clients.
+    /// The link of each member that connects as a client.
     clients: Mutex<BTreeMap<String, Link>>,
     foreigner: ExternalClient,
     addresses: Vec<String>,
@@ -136,7 +136,7 @@ impl RaftHarness {
         }
         let node = self.node_of(name);
         for ((from, to), link) in &self.links {
-            // What is lost are the answers to this member; it still hears the others.
+            // With `AnswersLost`, only the answers to this node are dropped. It still receives the other nodes' requests.
             let incoming = *to == node && mode != Some(Cut::AnswersLost);
             if *from == node || incoming {
                 link.mode.send_replace(mode);
@@ -252,7 +252,7 @@ async fn carry(
     }
 }
 
-/// Carries bytes one way until the path breaks; a path that has lost anything breaks at the latest when it is mended.
+/// Forwards one direction of a connection until it is cut. A connection that has dropped data is closed at the latest when the link is mended.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,

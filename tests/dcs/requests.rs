@@ -1,22 +1,22 @@
 //! Counts the requests in what a client sends.
 
-/// What HTTP/2 begins with.
+/// The preface that starts an HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Length, type, flags and stream of a frame.
+/// The size of a frame header: length, type, flags and stream ID.
 const FRAME_HEADER: usize = 9;
-/// The type of the frame that a request begins with.
+/// The type of the frame that starts a request.
 const HEADERS: u8 = 1;
 
-/// One connection. Requests of all other protocols than HTTP/2 are taken to come in one piece each.
+/// The request counter of one connection. For protocols other than HTTP/2, each piece of data read counts as one request.
 #[derive(Default)]
 pub(crate) struct Requests {
-    /// Of HTTP/2: how much of the current frame is still to come, and the part of a frame's header that has come.
+    /// For HTTP/2: the remaining length of the current frame's body, and the bytes of the next header received so far.
     frames: Option<(u32, Vec<u8>)>,
     begun: bool,
 }
 
 impl Requests {
-    /// How many begin in the next piece.
+    /// Returns how many requests begin in this piece of data.
     pub(crate) fn begin_in(&mut self, mut piece: &[u8]) -> u64 {
         if !std::mem::replace(&mut self.begun, true)
             && let Some(rest) = piece.strip_prefix(PREFACE)

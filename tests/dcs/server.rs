@@ -1,4 +1,4 @@
-//! What every real server of a store needs: ports, certificates, an end.
+//! Helpers for running real store servers: certificates, fetch scripts and child processes.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -9,7 +9,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-/// Certificates of one authority: a server's, and a client's, whose common name is `howdah`.
+/// A certificate authority with a server certificate, a client certificate and an expired one. The client's common name is `howdah`.
 pub(crate) struct Certificates {
     directory: TempDir,
 }
@@ -23,7 +23,7 @@ impl Certificates {
         let certificate = params.self_signed(&key)?;
         std::fs::write(directory.path().join("ca.pem"), certificate.pem())?;
         let issuer = Issuer::new(params, key);
-        // The last one is a container's.
+        // `kubernetes` is the server's host name when it runs in a container.
         let names = ["127.0.0.1", "localhost", "kubernetes"];
         for (name, common_name, usage) in [
             ("server", "server", ExtendedKeyUsagePurpose::ServerAuth),
@@ -37,7 +37,7 @@ impl Certificates {
             params
                 .distinguished_name
                 .push(DnType::CommonName, common_name);
-            // etcd's gateway talks to itself with the server's certificate.
+            // etcd's gateway connects to its own server, with the server certificate as its client certificate.
             params.extended_key_usages = vec![usage, ExtendedKeyUsagePurpose::ClientAuth];
             let key = KeyPair::generate()?;
             let certificate = params.signed_by(&key, &issuer)?;
@@ -60,7 +60,7 @@ impl Certificates {
     }
 }
 
-/// What one of our scripts has put where it says. All stores share one thread: nobody waits while it downloads.
+/// Runs a script in `tests/dcs` and returns the path that it prints. It is async so that a download does not block the thread that all stores share.
 pub(crate) async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/dcs")
@@ -76,7 +76,7 @@ pub(crate) async fn script(name: &str, arguments: &[&str]) -> anyhow::Result<Pat
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 
-/// A child that ends, as by a power failure, with its owner.
+/// A child process that is killed with SIGKILL when this is dropped.
 pub(crate) struct Process(Child);
 
 impl Process {

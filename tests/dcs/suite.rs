@@ -1,4 +1,4 @@
-//! The cases: what every store must do, in the words of the `Dcs` trait.
+//! The shared cases: what every store must do, expressed through the `Dcs` trait.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -210,7 +210,7 @@ async fn adopt_after_restart(h: &dyn Harness) -> Outcome {
     let leader = latest(&after).await?.leader.context("no leader")?;
     let lease = done(after.adopt(&leader).await)?;
     for _ in 0..3 {
-        // The process before is silent: only what hangs on the new one may survive.
+        // The old process renews nothing, so the keys survive only if they have moved to the new one.
         h.elapse(h.ttl() / 2).await;
         done(after.renew(&lease).await)?;
         done(after.put_member(&document(1)).await)?;
@@ -235,7 +235,7 @@ async fn adopt_only_mine(h: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// The holder is silent, and its lease would last a while yet.
+/// The key is taken from a silent holder whose lease has not expired yet.
 async fn take_over_from_a_silent_holder(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
     done(a.put_member(&document(1)).await)?;
@@ -246,7 +246,7 @@ async fn take_over_from_a_silent_holder(h: &dyn Harness) -> Outcome {
     refused(a.renew(&old).await)?;
     refused(a.release(old).await)?;
     for _ in 0..3 {
-        // Nothing of it hangs on what the former holder keeps alive.
+        // The new lease must not depend on the former holder's session.
         h.elapse(h.ttl() / 2).await;
         done(b.renew(&lease).await)?;
         ensure!(latest(&a).await?.is_led_by(&name("b")));
@@ -261,7 +261,7 @@ async fn take_over_of_what_has_changed_is_refused(h: &dyn Harness) -> Outcome {
     done(a.release(lease).await)?;
     refused(b.take_over(&seen).await)?;
     ensure!(latest(&b).await?.is_unlocked(), "it made the key again");
-    // The same holder, and another key.
+    // The same member acquires the key again, so the key that `b` saw is outdated.
     let lease = acquired(&a).await?;
     refused(b.take_over(&seen).await)?;
     done(a.renew(&lease).await)?;
@@ -272,7 +272,7 @@ async fn take_over_of_what_has_changed_is_refused(h: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Who takes the key over need not have been told of its last change yet.
+/// A member can take the key over before its own watch has delivered the key's last change.
 async fn take_over_of_what_another_has_just_seen(h: &dyn Harness) -> Outcome {
     let (a, b, c) = (h.open("a").await, h.open("b").await, h.open("c").await);
     acquired(&a).await?;
@@ -422,7 +422,7 @@ async fn put_at_revision(h: &dyn Harness) -> Outcome {
     )?;
     let config = latest(&a).await?.config.context("no config")?;
     ensure!(config.revision == second && config.data["ttl"] == 2);
-    // Several dependent writes in one turn, as the synchronous state needs them.
+    // Updating the synchronous state takes several dependent writes in one turn.
     let third = done(
         a.put(Document::Config, r#"{"ttl":4}"#, Expect::At(second))
             .await,
@@ -458,7 +458,7 @@ async fn delete_conditions(h: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// Of whoever read the first one no write may hit the second.
+/// A conditional write based on a deleted document must not affect a new document with the same key.
 async fn a_document_made_again_is_another_one(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
     let put = async |value: &str| done(b.put(Document::Config, value, Expect::Absent).await);
@@ -541,7 +541,7 @@ async fn member_expires(h: &dyn Harness) -> Outcome {
 async fn member_is_kept_by_put_member(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
     for turn in 0..4 {
-        // Changed only every other time: an unchanged document must be kept alive all the same.
+        // The document changes only every other turn, because an unchanged document must be kept alive too.
         done(a.put_member(&document(1 + turn / 2)).await)?;
         h.elapse(h.ttl() / 2).await;
         ensure!(
@@ -567,7 +567,7 @@ async fn member_is_rebound_after_session_loss(h: &dyn Harness) -> Outcome {
     })
     .await?;
     for _ in 0..2 {
-        // Patroni allows the turn that notices to fail; ours repairs at once, which the second pass does not undo.
+        // Patroni may fail the turn that notices the lost session. Howdah recreates the key at once, and the second pass must not undo that.
         done(a.put_member(&document(1)).await)?;
         let cluster = latest(&a).await?;
         let member = cluster.members.get(&name("a")).context("not recreated")?;
@@ -625,7 +625,7 @@ async fn watch_leader_expiry(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
     acquired(&a).await?;
     let mut changes = watched(h, &b).await?;
-    // There may be news before that: of somebody else who uses the same servers.
+    // Other users of the same servers may cause notifications before the expiry.
     loop {
         notified(h, &mut changes, h.ttl() * 3, "expiry").await?;
         if b.load(Freshness::Recent).await?.is_unlocked() {
@@ -634,11 +634,11 @@ async fn watch_leader_expiry(h: &dyn Harness) -> Outcome {
     }
 }
 
-/// A router on a machine without a member hears of everything that members hear of.
+/// A connection without a member name, such as a standalone router's, gets the same notifications as a member's.
 async fn watch_without_a_name(h: &dyn Harness) -> Outcome {
     let (a, b, nobody) = (h.open("a").await, h.open("b").await, h.open("").await);
     done(a.put_member(&document(1)).await)?;
-    // Whoever has no name may have read before, as ctl does.
+    // A nameless connection may read before it starts to watch, as `ctl` does.
     ensure!(latest(&nobody).await?.members.len() == 1);
     let mut changes = watched(h, &nobody).await?;
     let lease = acquired(&a).await?;
@@ -677,19 +677,19 @@ async fn watch_member(h: &dyn Harness) -> Outcome {
     let mut changes = watched(h, &b).await?;
     done(a.put_member(&document(1)).await)?;
     notified(h, &mut changes, h.ttl() / 2, "a new member").await?;
-    // A position alone is no news: everybody writes one in every turn.
+    // Change the state. A new WAL position alone causes no notification, because every member writes one in every turn.
     let mut changes = watched(h, &b).await?;
     done(a.put_member(r#"{"state":"stopped"}"#).await)?;
     notified(h, &mut changes, h.ttl() / 2, "a changed member").await
 }
 
-/// A receiver of a watch that is known to run, with everything so far seen.
+/// Waits until the watch is running and up to date, and returns a receiver with no pending notification.
 async fn watched(
     h: &dyn Harness,
     store: &Store,
 ) -> anyhow::Result<tokio::sync::watch::Receiver<u64>> {
     let mut changes = store.changes();
-    // What happened before may still be on its way: it must not count as the answer to what comes next.
+    // Notifications of earlier changes may still be in flight. They must not be mistaken for the next change.
     let mut waited = Duration::ZERO;
     loop {
         let (recent, latest) = (store.load(Freshness::Recent).await?, latest(store).await?);
@@ -770,7 +770,7 @@ async fn malformed_documents(h: &dyn Harness) -> Outcome {
         let cluster = store.load(freshness).await?;
         ensure!(cluster.config.is_none() && cluster.config_revision.is_some());
         let members: Vec<&str> = cluster.members.keys().map(|name| name.as_str()).collect();
-        // A key below a member's makes that member where there are no keys without the ones above them.
+        // Where parent paths are keys too, writing `members/c/d` also creates the member `c`.
         let expected: &[&str] = if h.folders_are_keys() {
             &["b", "c"]
         } else {
@@ -831,7 +831,7 @@ async fn groups_are_read_together(h: &dyn Harness) -> Outcome {
         ("12/leader", "w1"),
         ("12/members/w1", r#"{"state":"running","role":"primary"}"#),
         ("12/members/w2", r#"{"state":"running","role":"replica"}"#),
-        // Not a group's, though it looks like one.
+        // A group number has no leading zero, so this key belongs to no group.
         ("012/leader", "x"),
         ("members/a", "{}"),
     ] {
@@ -936,7 +936,7 @@ async fn answers_lost(h: &dyn Harness) -> Outcome {
     h.cut("a", Cut::AnswersLost).await;
     unknown(a.acquire().await)?;
     h.mend("a").await;
-    // Whatever came of it, and whenever: it may still happen after the answer was given up. One of the two leads afterwards.
+    // The request may or may not have been applied, and may still be applied after its timeout. Either way, `a` must end up as the leader.
     let mut waited = Duration::ZERO;
     let lease = loop {
         let answer = match a
@@ -962,17 +962,17 @@ async fn answers_lost(h: &dyn Harness) -> Outcome {
     done(a.renew(&lease).await)
 }
 
-/// Whoever is answered late is served all the same, and keeps what it has.
+/// A member whose answers are delayed can still write, and keeps its lease and its member key.
 async fn slow_server(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
-    // A server that has just started is slower still.
+    // A server that has just started is slow even without the added delay.
     eventually("a first answer", async || latest(&a).await.ok()).await?;
     h.cut("a", Cut::Late(100)).await;
     done(a.put_member(&document(1)).await).context("member")?;
     let lease = acquired(&a).await?;
     let put = a.put(Document::Config, r#"{"ttl":1}"#, Expect::Absent);
     let first = done(put.await).context("config")?;
-    // No answer in time is no harm on a machine that is busy besides; the lease must go on.
+    // On a busy machine a call may time out, which is harmless. Only a refusal means that the lease is lost.
     let goes_on = async || {
         let renewed = match a.renew(&lease).await {
             Write::Done(()) => a.put_member(&document(1)).await,
@@ -993,7 +993,7 @@ async fn slow_server(h: &dyn Harness) -> Outcome {
     }
     let put = a.put(Document::Config, r#"{"ttl":2}"#, Expect::At(first));
     done(put.await).context("config")?;
-    // Renewed right before each: what the other one is told is then no matter of a lease that has just ended.
+    // Renew right before each check, so that `b` does not see a lease that has just expired.
     ensure!(eventually("a renewal", goes_on).await?.is_ok());
     refused(b.acquire().await)?;
     ensure!(eventually("a renewal", goes_on).await?.is_ok());
@@ -1003,7 +1003,7 @@ async fn slow_server(h: &dyn Harness) -> Outcome {
 
 async fn notified_after_reconnect(h: &dyn Harness) -> Outcome {
     let (a, b) = (h.open("a").await, h.open("b").await);
-    // This member's session may end meanwhile, and take the connection of just this write along.
+    // Retry the write, because the session of `a` may expire meanwhile and close the connection that the write uses.
     let put = async |optime: u32| {
         let text = format!(r#"{{"optime":{optime}}}"#);
         let written = async || match a.put(Document::Status, &text, Expect::Anything).await {
@@ -1039,8 +1039,8 @@ async fn notified_after_reconnect(h: &dyn Harness) -> Outcome {
     notified(h, &mut changes, h.ttl(), "a change after the reconnect").await
 }
 
-/// A server whose disk hangs goes on answering what needs no disk, from what it last knew. Whichever server it is, nobody believes it for
-/// long: the leader keeps its lease, and once the leader is gone another member leads in about the usual time.
+/// A server whose disk hangs keeps answering from stale state. Whichever server it is, no member may rely on it for long. The leader must keep its
+/// lease, and once the leader is gone, another member must take over in about the usual time.
 async fn server_that_is_asked_hangs_on_its_disk(h: &dyn Harness) -> Outcome {
     let ensemble = h.ensemble().await?;
     let ttl = ensemble.ttl();
@@ -1056,7 +1056,7 @@ async fn server_that_is_asked_hangs_on_its_disk(h: &dyn Harness) -> Outcome {
             continue;
         }
         ensemble.all_turn_to(server);
-        // Until the server before has caught up, nobody has renewed it.
+        // The lease may have expired, because nobody renewed it while the previous server was catching up.
         if !matches!(stores[leader].1.renew(&lease).await, Write::Done(())) {
             lease = acquired(&stores[leader].1).await?;
         }
@@ -1078,7 +1078,7 @@ async fn server_that_is_asked_hangs_on_its_disk(h: &dyn Harness) -> Outcome {
         kept(&stores[leader].1, &lease, ttl)
             .await
             .with_context(context)?;
-        // The leader is never heard of again.
+        // From here on, the leader makes no more calls.
         let gone = clock::now();
         let others = (0..stores.len()).filter(|at| *at != leader);
         let electing = others.map(|at| Box::pin(elected(&stores[at].1, ttl / 3, at)));
@@ -1086,18 +1086,18 @@ async fn server_that_is_asked_hangs_on_its_disk(h: &dyn Harness) -> Outcome {
             .await
             .with_context(context)??;
         let took = clock::now().since(gone);
-        // If it leads the servers they elect another one first, which gives each lease its whole time anew.
+        // If the hung server is the store's own leader, the others first elect a new one, which gives every lease its full `ttl` again.
         ensure!(took < ttl * 3, "{}: a new one after {took:?}", context());
         (leader, lease) = (next, new);
         ensemble.mend(server).await?;
         hung += 1;
     }
-    // All but one, if the others cannot miss that.
+    // At most one server may be skipped because the others cannot work without it.
     ensure!(hung + 1 >= ensemble.servers(), "only {hung} servers hung");
     Ok(())
 }
 
-/// Renews a lease before it can end. The servers may have to elect a leader first: one attempt may come to nothing.
+/// Renews a lease, retrying for up to half the `ttl`. An attempt may time out while the store's servers elect their own leader.
 async fn kept(store: &Store, lease: &Lease, ttl: Duration) -> Outcome {
     let begun = clock::now();
     loop {
@@ -1109,7 +1109,7 @@ async fn kept(store: &Store, lease: &Lease, ttl: Duration) -> Outcome {
     }
 }
 
-/// Looks in regular turns, and when there is news, until the place of the leader is free, and takes it.
+/// Checks the leader key once per `turn` and on every notification, and acquires it when it is free.
 async fn elected(store: &Store, turn: Duration, at: usize) -> anyhow::Result<(usize, Lease)> {
     let mut changes = store.changes();
     loop {
@@ -1119,13 +1119,13 @@ async fn elected(store: &Store, turn: Duration, at: usize) -> anyhow::Result<(us
         {
             return Ok((at, lease));
         }
-        // As every member does in each of its turns.
+        // A real member also writes its document in every turn.
         let _ = store.put_member(&document(1)).await;
         let _ = tokio::time::timeout(turn, changes.changed()).await;
     }
 }
 
-/// One store serves many clusters, and most of them do nothing most of the time.
+/// The load of an idle cluster matters, because one store serves many clusters and most of them are idle most of the time.
 async fn idle_cluster_asks_for_little(h: &dyn Harness) -> Outcome {
     let stores = [h.open("n1").await, h.open("n2").await, h.open("n3").await];
     let sent = idle_for_a_minute(&stores, || h.requests().unwrap_or_default()).await?;
@@ -1134,7 +1134,7 @@ async fn idle_cluster_asks_for_little(h: &dyn Harness) -> Outcome {
     Ok(())
 }
 
-/// What three agents do in the turns of an idle minute with the default timings; how many requests that was.
+/// Makes the store calls of three idle agents for one minute at the default timings. Returns the number of requests sent.
 pub(crate) async fn idle_for_a_minute(
     stores: &[Store; 3],
     requests: impl Fn() -> u64,
@@ -1155,7 +1155,7 @@ pub(crate) async fn idle_for_a_minute(
         }
         anyhow::Ok(())
     };
-    // What everybody does once.
+    // The first turn includes one-time setup, so it is not counted.
     turn().await?;
     let (before, begin) = (requests(), Instant::now());
     for number in 1..=6 {

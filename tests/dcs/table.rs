@@ -1,16 +1,15 @@
-//! What came of the suite: a table of the cases that are written once for all stores, one of what their servers go through, which
-//! each store has cases of its own for, and a list of what only one store has. No cell is empty: a store that a case does not fit
-//! says why.
+//! Prints the results: a table of the shared cases, a table of the server-failure cases that each store implements separately, and a list of the
+//! cases that only one store has. No cell may be empty: if a case does not apply to a store, a reason must be given.
 
 use std::io::Write;
 
-/// What came of one case on one store.
+/// The result of one case on one store.
 pub(crate) enum Verdict {
     Passed,
-    /// The store has not got what the case is about.
+    /// The store lacks the feature that the case tests.
     DoesNotApply(&'static str),
     Failed(String),
-    /// As bad as failed.
+    /// The case could not be run, which counts as a failure.
     NotRun(String),
 }
 
@@ -18,7 +17,7 @@ pub(crate) enum Verdict {
 pub(crate) struct Line {
     pub(crate) store: &'static str,
     pub(crate) case: &'static str,
-    /// Whether it is the store's own.
+    /// Whether the case is specific to the store, and not part of the shared suite.
     pub(crate) own: bool,
     pub(crate) verdict: Verdict,
 }
@@ -49,7 +48,7 @@ impl Line {
     }
 }
 
-/// Why a store has no case of its own for what the servers of others go through.
+/// Why a store does not implement a server-failure case that other stores have.
 fn excuse(family: &str, case: &str) -> Option<&'static str> {
     Some(match (family, case) {
         ("memory", _) => "it has no server",
@@ -79,7 +78,7 @@ fn excuse(family: &str, case: &str) -> Option<&'static str> {
     })
 }
 
-/// Each once, in the order of their first appearance.
+/// Removes duplicates and keeps the order of first appearance.
 fn distinct(names: impl Iterator<Item = &'static str>) -> Vec<&'static str> {
     let mut found = Vec::new();
     for name in names {
@@ -90,20 +89,19 @@ fn distinct(names: impl Iterator<Item = &'static str>) -> Vec<&'static str> {
     found
 }
 
-/// Prints the table, then why what failed has failed, then the count. Whether all is well: something has run, nothing has failed,
-/// and no cell of the table is empty.
+/// Prints the tables, the reasons for failures, and the totals. Returns `true` if at least one case ran, none failed and no cell is empty.
 pub(crate) fn print(lines: &[Line]) -> bool {
     let mut out = std::io::stdout().lock();
     let empty = write(&mut out, lines);
     let failed = lines.iter().filter(|line| line.is_bad()).count() + empty;
-    // What does not apply has not passed: it does not count.
+    // Cases that do not apply are left out of the total, because they have not passed.
     let apply = lines.iter().filter(|line| line.applies()).count();
     let _ = writeln!(out, "\n{} more do not apply", lines.len() - apply);
     let _ = writeln!(out, "{} cases, {failed} failed", apply + empty);
     failed == 0 && apply > 0
 }
 
-/// The number of empty cells.
+/// Writes the tables and the failures. Returns the number of empty cells.
 fn write(out: &mut impl Write, lines: &[Line]) -> usize {
     let shared = || lines.iter().filter(|line| !line.own);
     let stores = distinct(shared().map(|line| line.store));
@@ -128,7 +126,7 @@ fn write(out: &mut impl Write, lines: &[Line]) -> usize {
             let _ = writeln!(out, "n/a     {} {}: {reason}", line.store, line.case);
         }
     }
-    // Last, and as Rust's own harness names its tests: who reads only the end of a log sees it.
+    // Failures come last and in the format of Rust's test harness, so that the end of a log shows them.
     for line in lines {
         if let Verdict::Failed(reason) | Verdict::NotRun(reason) = &line.verdict {
             let (store, case) = (line.store, line.case);
@@ -139,7 +137,7 @@ fn write(out: &mut impl Write, lines: &[Line]) -> usize {
     empty
 }
 
-/// The stores' own cases: together where several have one of the same name. The number of empty cells.
+/// Writes the store-specific cases. Those that several stores implement under one name share a table. Returns the number of empty cells.
 fn write_own(out: &mut impl Write, lines: &[Line]) -> usize {
     let own = |case: &'static str| {
         lines
@@ -187,7 +185,7 @@ fn write_own(out: &mut impl Write, lines: &[Line]) -> usize {
     for line in alone.into_iter().flat_map(own) {
         let _ = writeln!(out, "{:<38} {}: {}", line.case, line.store, line.cell());
     }
-    // One line for all that a store lacks for one reason.
+    // Print one line per store and reason.
     for family in families {
         let mine: Vec<_> = excuses.iter().filter(|it| it.0 == family).collect();
         for reason in distinct(mine.iter().map(|it| it.2)) {

@@ -1,8 +1,8 @@
-//! Sets the time of day that one running process sees: a real server whose clock is ahead or behind.
+//! Shifts the wall clock of one running process, to test a real server whose clock is ahead or behind.
 //!
-//! Servers written in Go ask the code that the kernel maps into every process (the vDSO), past any library that could stand in between,
-//! and a time namespace has no time of day. So that code is changed in the one process: it adds so many seconds to CLOCK_REALTIME. What
-//! time passes by (CLOCK_MONOTONIC) stays as it is, as it does when somebody sets a machine's clock.
+//! Go programs read the time directly from the vDSO, so a preloaded library cannot intercept it, and time namespaces do not cover the wall clock.
+//! This module therefore patches the process's vDSO to add an offset to `CLOCK_REALTIME`. `CLOCK_MONOTONIC` is unaffected, just as when a machine's
+//! clock is set.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -23,17 +23,17 @@ type Outcome = anyhow::Result<()>;
 /// How far clocks are set ahead and back.
 pub(crate) const DAY: i64 = 86_400;
 
-/// Whether the machine's code of this module can run.
+/// Whether this module's machine code can run on the target architecture.
 pub(crate) const CAN_BE_SET: bool = cfg!(target_arch = "x86_64");
 
-/// The cases, which are reported as not run where that is no use.
+/// Marks these cases as needing a settable clock, so that they are reported as not run on other architectures.
 pub(crate) fn cases(cases: Vec<Case>) -> Vec<Case> {
     let needs = Needs::Clock;
     let needy = cases.into_iter().map(|case| Case { needs, ..case });
     needy.collect()
 }
 
-/// `clock_gettime` with `ahead` seconds added to the time of day; in between, the kernel is asked the slow way.
+/// Machine code for a `clock_gettime` that makes the real system call and adds `ahead` seconds to the wall-clock time.
 fn code(ahead: i64) -> Vec<u8> {
     let mut code = vec![
         0xb8, 0xe4, 0, 0, 0, // mov eax, SYS_clock_gettime
@@ -52,7 +52,7 @@ fn code(ahead: i64) -> Vec<u8> {
     code
 }
 
-/// Sets the clock of a process ahead by so many seconds, from the real time; 0 sets it right again.
+/// Sets the clock of a process `ahead` seconds ahead of the real time. 0 restores it.
 pub(crate) async fn set(process: u32, ahead: i64) -> Outcome {
     let id = Pid::from_raw(i32::try_from(process)?).context("no process")?;
     let changed = change(process, id, ahead).await;
@@ -76,7 +76,7 @@ async fn change(process: u32, id: Pid, ahead: i64) -> Outcome {
     memory.read_exact_at(&mut image, from)?;
     let entry = function(&image, b"__vdso_clock_gettime").context("no clock_gettime")?;
     let code = code(ahead);
-    // Behind the image its last page is empty, unless this has been here before.
+    // The end of the vDSO's last page is empty, unless an earlier call has put the code there.
     let place = image.len() - 64;
     ensure!(
         image[place..].iter().all(|byte| *byte == 0) || image[place..].starts_with(&code[..18]),
@@ -84,7 +84,7 @@ async fn change(process: u32, id: Pid, ahead: i64) -> Outcome {
     );
     let mut jump = vec![0xe9];
     jump.extend(i32::try_from(place - entry - 5)?.to_le_bytes());
-    // Nobody may be amid what changes.
+    // No thread may be executing the bytes that are about to change.
     loop {
         kill_process(id, Signal::STOP)?;
         if stands_still(process, from + u64::try_from(entry)?)? {
@@ -98,7 +98,7 @@ async fn change(process: u32, id: Pid, ahead: i64) -> Outcome {
     Ok(())
 }
 
-/// Whether all threads have stopped, and none of them behind the first byte of the jump that is to be written at `entry`.
+/// Whether all threads have stopped, and none is inside the jump that will be written at `entry` (past its first byte).
 fn stands_still(process: u32, entry: u64) -> anyhow::Result<bool> {
     for task in std::fs::read_dir(format!("/proc/{process}/task"))? {
         let task = task?.path();
@@ -107,7 +107,7 @@ fn stands_still(process: u32, entry: u64) -> anyhow::Result<bool> {
             .rsplit(") ")
             .next()
             .is_some_and(|it| it.starts_with('T'));
-        // The last number is where it goes on.
+        // The last field is the thread's program counter.
         let at = std::fs::read_to_string(task.join("syscall"))?;
         let at = at.split_whitespace().last().unwrap_or_default();
         let at = u64::from_str_radix(at.trim_start_matches("0x"), 16).unwrap_or_default();
@@ -118,7 +118,7 @@ fn stands_still(process: u32, entry: u64) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Where a function begins in an ELF image, by its table of dynamic symbols.
+/// The offset of a function in an ELF image, from the dynamic symbol table.
 fn function(image: &[u8], wanted: &[u8]) -> Option<usize> {
     let number = |at: usize, length: usize| -> Option<usize> {
         let mut bytes = [0; 8];
@@ -139,19 +139,19 @@ fn function(image: &[u8], wanted: &[u8]) -> Option<usize> {
     })
 }
 
-/// How far ahead of this test a time of day is, in seconds since 1970.
+/// How many seconds the Unix time `said` is ahead of this process's clock.
 pub(crate) fn ahead(said: i64) -> i64 {
     said - clock::wall().0 / 1000
 }
 
-/// How far ahead a server's clock is by what stands in the head of its answers.
+/// How many seconds a server's clock is ahead, according to its `Date` header.
 pub(crate) fn ahead_by(date: &str) -> anyhow::Result<i64> {
     Ok(ahead(
         chrono::DateTime::parse_from_rfc2822(date)?.timestamp(),
     ))
 }
 
-/// Like `ahead_by`, but for any server that speaks plain HTTP.
+/// Like `ahead_by`, but fetches the header from a plain HTTP server.
 pub(crate) async fn ahead_at(address: &str) -> anyhow::Result<i64> {
     let asking = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -164,12 +164,12 @@ pub(crate) async fn ahead_at(address: &str) -> anyhow::Result<i64> {
     tokio::time::timeout(Duration::from_secs(5), asking).await?
 }
 
-/// What becomes of a lease when a server's clock is set ahead or back by a day.
+/// Checks how a lease behaves when a server's clock is set ahead or back by a day.
 pub(crate) struct Trial<'a, S> {
     pub(crate) leader: &'a Store,
     pub(crate) other: &'a Store,
     pub(crate) ttl: Duration,
-    /// Sets the clock, and returns what the server says of it.
+    /// Shifts the server's clock and returns the offset that the server reports.
     pub(crate) set: S,
 }
 
@@ -180,9 +180,9 @@ impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
         Ok(())
     }
 
-    /// It does not end with that, and can be renewed; then the clock is set right again.
+    /// Checks that a lease stays valid and renewable when the clock is shifted, and again when it is restored.
     pub(crate) async fn outlives(&self, ahead: i64) -> Outcome {
-        // No member takes part in an election before it has looked.
+        // A real member always reads the store before it takes part in an election.
         ensure!(latest(self.other).await?.is_unlocked());
         let lease = acquired(self.leader).await?;
         for clock in [ahead, 0] {
@@ -191,7 +191,7 @@ impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
                 tokio::time::sleep(self.ttl / 3).await;
                 let acquired = self.other.acquire().await;
                 let renewed = self.leader.renew(&lease).await;
-                // On a busy machine there may be no answer in time: that is nobody's lease.
+                // On a busy machine a call may time out, which neither grants nor ends a lease.
                 ensure!(
                     !matches!(acquired, Write::Done(_)) && !matches!(renewed, Write::Refused(_)),
                     "{clock} s, turn {turn}: {acquired:?}, {renewed:?}"
@@ -201,12 +201,12 @@ impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
         done(self.leader.release(lease).await)
     }
 
-    /// Without a renewal it ends in its time.
+    /// Checks that a lease that is not renewed expires on time although the clock is shifted.
     pub(crate) async fn ends(&self, ahead: i64) -> Outcome {
-        // The server counts from when it has taken the request, the answer may be long on its way.
+        // Measure from before the request. The server counts from when it receives it, and the answer may be delayed.
         let asked = Instant::now();
         let lease = acquired(self.leader).await?;
-        // Nobody knows how long a lease has lasted that he has never seen.
+        // The other member must see the lease first, or it cannot know how long the lease has lasted.
         ensure!(!latest(self.other).await?.is_unlocked());
         self.set(ahead).await?;
         let other = eventually("the end of the lease", async || {
@@ -218,7 +218,7 @@ impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
         .await
         .with_context(|| format!("{ahead} s"))?;
         let lasted = asked.elapsed();
-        // Some stores look after their leases only now and then, and Consul gives them twice their time.
+        // The upper bound is loose because some stores check for expiry only periodically, and Consul doubles the TTL.
         ensure!(
             lasted > self.ttl - Duration::from_millis(100) && lasted < self.ttl * 3,
             "{ahead} s: it has lasted {lasted:?}"
@@ -228,7 +228,7 @@ impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
         self.set(0).await
     }
 
-    /// All of it, both ways: the time of day is no matter.
+    /// Runs both checks with the clock set ahead and set back.
     pub(crate) async fn all(&self) -> Outcome {
         for ahead in [DAY, -DAY] {
             self.outlives(ahead).await?;

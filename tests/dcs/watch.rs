@@ -1,4 +1,5 @@
-//! All cases share one thread. Whatever blocks it ends every deadline, too; so a second thread looks on, and says who ran.
+//! Detects a blocked test thread. All cases share one thread, so blocking it also disables their timeouts.
+//! A second thread monitors it and reports which cases were running.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,13 +11,13 @@ use std::time::Duration;
 use howdah::clock;
 use howdah::types::Moment;
 
-/// A thread that has not come round for so long does not only have much to do.
+/// After this long without a heartbeat, the test thread counts as blocked and not just busy.
 const BLOCKED: Duration = Duration::from_secs(90);
 
 static RUNNING: Mutex<BTreeMap<String, Moment>> = Mutex::new(BTreeMap::new());
 static LAST_ROUND: Mutex<Option<Moment>> = Mutex::new(None);
 
-/// What runs for as long as this is kept.
+/// Lists a case or a server start as running until this is dropped.
 pub(crate) struct Running(String);
 
 impl Running {
@@ -32,7 +33,7 @@ impl Drop for Running {
     }
 }
 
-/// Says again and again that the thread of all cases comes round.
+/// Records a heartbeat of the test thread twice a second.
 pub(crate) async fn come_round() {
     loop {
         *LAST_ROUND.lock().unwrap() = Some(clock::now());
@@ -40,7 +41,7 @@ pub(crate) async fn come_round() {
     }
 }
 
-/// Runs all cases on a thread of their own, and returns what they return; `None` once that thread is blocked, after saying what ran.
+/// Runs `cases` on a new thread and returns the result. Returns `None` if that thread panics or blocks; a blocked thread is reported first.
 pub(crate) fn over<T: Send + 'static>(cases: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (result, ended) = channel();
     std::thread::spawn(move || {
@@ -65,7 +66,7 @@ pub(crate) fn over<T: Send + 'static>(cases: impl FnOnce() -> T + Send + 'static
     }
 }
 
-/// What ran, the last begun last, and what the thread waits for.
+/// Lists what is running, oldest first, and the system call in which the thread is blocked.
 fn report(thread: &str) -> String {
     let mut text =
         format!("the thread of all cases has been blocked for {BLOCKED:?}; these ran:\n");

@@ -1,5 +1,5 @@
-//! The embedded store on three witnesses, `howdah raft-controller` as it is shipped: members that are no voters use it as they would any
-//! other store, with a password, and several clusters share it.
+//! The embedded store on three witnesses that run the real `howdah raft-controller`. Members are non-voting clients that connect with a password, as
+//! to any other store, and several clusters share the witnesses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ const PASSWORD: &str = "secret";
 
 type Outcome = anyhow::Result<()>;
 
-/// Three processes that keep their data over a restart. They end with it.
+/// Three processes that keep their data across a restart. They are killed when this is dropped.
 struct Witnesses {
     ports: [u16; 3],
     processes: RefCell<[Option<Process>; 3]>,
@@ -84,12 +84,12 @@ impl Witnesses {
         Ok(())
     }
 
-    /// Ends one as a power failure would.
+    /// Kills a witness with SIGKILL.
     fn kill(&self, index: usize) {
         self.processes.borrow_mut()[index].take();
     }
 
-    /// Waits until one answers by itself.
+    /// Waits until this witness serves a linearizable read.
     async fn is_of_use(&self, index: usize) -> Outcome {
         let address = vec![self.addresses().swap_remove(index)];
         let store = raft::client(address, password(), &identity("", "/own"));
@@ -127,7 +127,7 @@ fn identity(name: &str, base: &str) -> Identity {
     }
 }
 
-/// The whole suite on one set of them.
+/// Runs the whole suite on one set of witnesses.
 struct OneSet {
     witnesses: Rc<Witnesses>,
     clusters: Cell<u32>,
@@ -168,7 +168,7 @@ struct OnWitnesses {
     witnesses: Rc<Witnesses>,
     base: String,
     foreigner: ExternalClient,
-    /// Each member's to all of them.
+    /// Each member's proxies, one for each witness.
     ways: RefCell<BTreeMap<String, Vec<Rc<Proxy>>>>,
 }
 
@@ -244,9 +244,9 @@ impl Harness for OnWitnesses {
     }
 }
 
-/// Witnesses of its own.
+/// A separate set of witnesses whose disks can be made to hang.
 struct OnDisks {
-    /// The first to go: who waits for the end of a process also waits for whoever traces it.
+    /// Declared first so that it is dropped first: waiting for a traced process to exit also waits for its tracer.
     hung: RefCell<BTreeMap<usize, HungDisk>>,
     witnesses: Witnesses,
 }
@@ -281,7 +281,7 @@ fn open(witnesses: &Witnesses, name: &str) -> Store {
     raft::client(witnesses.addresses(), password(), &identity(name, "/own"))
 }
 
-/// Each of them is lost once, with whoever leads them, and comes back.
+/// Each witness in turn is killed and restarted, including the Raft leader.
 async fn server_after_server_fails() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let (a, b) = (open(&witnesses, "a"), open(&witnesses, "b"));
@@ -302,13 +302,13 @@ async fn server_after_server_fails() -> Outcome {
         let seen = latest(&b).await?;
         ensure!(seen.status.optime.0 == u64::try_from(index)? && seen.leader_member().is_some());
         witnesses.run(index)?;
-        // It has to be of use again before the next one may go.
+        // The witness must be back before the next one is killed, or the quorum is lost.
         witnesses.is_of_use(index).await?;
     }
     Ok(())
 }
 
-/// All of them die under an election and come back.
+/// All witnesses are killed and restarted during an election.
 async fn restart_amid_an_election() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let contenders = ["a", "b", "c"].map(|name| open(&witnesses, name));
@@ -324,7 +324,7 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// Of three addresses one after the other swallows everything.
+/// Each of three addresses in turn silently drops all traffic.
 async fn black_holed_server() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let mut proxies = Vec::new();
@@ -338,7 +338,7 @@ async fn black_holed_server() -> Outcome {
     each_goes_silent(&store, &writer, &proxies).await
 }
 
-/// With another password nothing is told and nothing is taken.
+/// A client with the wrong password can neither read nor write.
 async fn forbidden_write_is_rejected() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let wrong = Some(Secret::new("another"));
@@ -353,7 +353,7 @@ async fn forbidden_write_is_rejected() -> Outcome {
     Ok(())
 }
 
-/// One clock is right, one is ahead, one is behind.
+/// One witness has the right time, one is ahead and one is behind.
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let (a, b) = (open(&witnesses, "a"), open(&witnesses, "b"));
@@ -368,7 +368,7 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
         },
     };
     trial.all().await?;
-    // What one says when it ends carries its time.
+    // The timestamp of a witness's shutdown message proves that its clock really was shifted.
     wall_clock::set(witnesses.id(1)?, DAY).await?;
     let id = i32::try_from(witnesses.id(1)?)?;
     let id = rustix::process::Pid::from_raw(id).context("no process")?;

@@ -1,4 +1,4 @@
-//! ZooKeeper: one plain server, one with TLS and client certificates, Exhibitor in front of it, and cases of its own.
+//! The ZooKeeper backends and the cases specific to ZooKeeper and Exhibitor. One server is plain; the other uses TLS and client certificates.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub(crate) async fn plain() -> anyhow::Result<Rc<dyn Backend>> {
 pub(crate) async fn secured() -> anyhow::Result<Rc<dyn Backend>> {
     let certificates = Certificates::make()?;
     let zookeeper = Rc::new(Zookeeper::start(1, Some(certificates)).await?);
-    // Java loads its cryptography for the first handshake, which on a busy machine takes longer than a call.
+    // Warm the server up. Java loads its crypto code during the first handshake, which can time out on a busy machine.
     let first = open("first", &settings(&zookeeper));
     eventually("an answer over TLS", async || {
         first.load(Freshness::Latest).await.ok()
@@ -69,7 +69,7 @@ impl Backend for OneServer {
         }))
     }
 
-    /// Java has to warm up, and has two processors at best.
+    /// The JVM is slow until it has warmed up, and may have only two CPUs.
     fn at_once(&self) -> usize {
         5
     }
@@ -197,7 +197,7 @@ impl Harness for ZookeeperHarness {
     }
 
     async fn put_raw(&self, relative: &str, value: &str) {
-        // No path ends in a slash: such a key cannot be.
+        // A ZooKeeper path cannot end in a slash.
         if relative.ends_with('/') {
             return;
         }
@@ -226,11 +226,11 @@ impl Harness for ZookeeperHarness {
     }
 }
 
-/// Three servers that everybody knows.
+/// Three servers, all listed in every member's settings.
 struct ThreeServers {
-    /// The first to go: who waits for the end of a process also waits for whoever traces it.
+    /// Declared first so that it is dropped first: waiting for a traced process to exit also waits for its tracer.
     hung: RefCell<Option<HungDisk>>,
-    /// To each of them, if it does not lead elsewhere at the moment.
+    /// One proxy for each server. `all_turn_to` temporarily points them all at the same server.
     ways: Vec<Rc<Proxy>>,
     servers: Zookeeper,
 }
@@ -286,7 +286,7 @@ async fn server() -> anyhow::Result<Zookeeper> {
     Zookeeper::start(1, None).await
 }
 
-/// Nodes, values and session as spec/dcs.md §5.5 has them.
+/// The nodes, values and session match spec/dcs.md §5.5.
 async fn what_python_nodes_see() -> Outcome {
     let zookeeper = server().await?;
     let store = open("node1", &settings(&zookeeper));
@@ -324,7 +324,7 @@ async fn what_python_nodes_see() -> Outcome {
     Ok(())
 }
 
-/// A Python node holds the lock, its session ends, and ours takes over at once.
+/// A simulated Patroni member holds the leader key. When its session ends, a Howdah member takes over at once.
 async fn python_holds_and_lets_go() -> Outcome {
     let zookeeper = server().await?;
     let mut python = Stranger::connect(&zookeeper.admin_address()).await?;
@@ -357,7 +357,7 @@ async fn python_holds_and_lets_go() -> Outcome {
     done(store.renew(&lease).await)
 }
 
-/// A session that is not reopened ends, although the process lives, reads and watches.
+/// The session expires when the agent's loop stops renewing it, even though the process still reads and watches.
 async fn a_loop_that_hangs_loses_its_keys() -> Outcome {
     let zookeeper = server().await?;
     let (hung, other): (Store, Store) = (
@@ -368,7 +368,7 @@ async fn a_loop_that_hangs_loses_its_keys() -> Outcome {
     let lease = acquired(&hung).await?;
     let started = tokio::time::Instant::now();
     eventually("the end of the session", async || {
-        // Something happens all the time, and the watch of the hung node reads it.
+        // Keep writing, so that the hung member's watch keeps sending requests.
         let _ = other
             .put(Document::Status, "{\"optime\":1}", Expect::Anything)
             .await;
@@ -384,7 +384,7 @@ async fn a_loop_that_hangs_loses_its_keys() -> Outcome {
     refused(hung.renew(&lease).await)
 }
 
-/// The session that holds the key ends right before the transaction that moves the key to another one, and somebody else leads.
+/// The old session ends and another member acquires the key, right before the transaction that would move the key to the new session.
 async fn adopting_does_not_hit_another_leader() -> Outcome {
     let zookeeper = server().await?;
     let direct = settings(&zookeeper);
@@ -413,7 +413,7 @@ async fn adopting_does_not_hit_another_leader() -> Outcome {
     done(other.renew(&lease?).await)
 }
 
-/// A server that starts, or is elected by the others, gives each session the time that it was made with.
+/// A restarted or newly elected server resets each session to the timeout that it was created with. A longer `ttl` must survive that.
 async fn a_longer_ttl_outlives_a_restart() -> Outcome {
     let zookeeper = server().await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&zookeeper)) });
@@ -422,7 +422,7 @@ async fn a_longer_ttl_outlives_a_restart() -> Outcome {
     a.set_timings(Duration::from_secs(30), RETRY);
     done(a.renew(&lease).await)?;
     done(a.put_member(&document(1)).await)?;
-    // Its end shows that the time is over that the leader had at first.
+    // When the session of `b` expires, the leader's original `ttl` is certain to have passed.
     b.set_timings(TTL * 2, RETRY);
     done(b.put_member(&document(1)).await)?;
     zookeeper.kill(0);
@@ -440,8 +440,8 @@ async fn a_longer_ttl_outlives_a_restart() -> Outcome {
     done(a.renew(&lease).await)
 }
 
-/// The first transaction that moves the key to a longer session gets lost. Right before the next one the old session ends, and somebody
-/// else leads.
+/// The first transaction that moves the key to a longer session is lost.
+/// Right before the second one, the old session ends and another member acquires the key.
 async fn a_longer_ttl_does_not_hit_another_leader() -> Outcome {
     let zookeeper = server().await?;
     let direct = settings(&zookeeper);
@@ -471,7 +471,7 @@ async fn a_longer_ttl_does_not_hit_another_leader() -> Outcome {
         let owner = Stranger::impostor(&zookeeper.admin_address(), session).await?;
         owner.close().await?;
         let lease = acquired(&other).await?;
-        // The lost one arrives now, too.
+        // This also delivers the transaction that seemed lost.
         gate.open.notify_waiters();
         Ok::<_, anyhow::Error>(lease)
     };
@@ -480,7 +480,7 @@ async fn a_longer_ttl_does_not_hit_another_leader() -> Outcome {
     done(other.renew(&lease?).await)
 }
 
-/// A way to a server that stops each transaction until it is told to go on.
+/// A proxy that holds back each transaction until `open` is notified.
 struct Gate {
     address: String,
     reached: Rc<Notify>,
@@ -537,7 +537,7 @@ impl Gate {
     }
 }
 
-/// The servers' longest session is shorter than ttl: nobody may lead on it.
+/// No member may acquire the leader key if the servers' maximum session timeout is shorter than `ttl`.
 async fn too_short_a_session_is_refused() -> Outcome {
     let zookeeper = server().await?;
     let mut identity = identity("a", "/service/demo");
@@ -552,7 +552,7 @@ async fn too_short_a_session_is_refused() -> Outcome {
     Ok(())
 }
 
-/// `set_acls` and `auth_data`: a node of one user is closed to others.
+/// With `set_acls` and `auth_data`, one user's nodes are inaccessible to other users.
 async fn forbidden_write_is_rejected() -> Outcome {
     let zookeeper = server().await?;
     // sha1("howdah:secret") in base64, as DigestAuthenticationProvider makes it.
@@ -596,7 +596,7 @@ async fn restarted_server() -> Outcome {
     );
     zookeeper.run(0)?;
     zookeeper.ready().await?;
-    // A restarted server gives every session its full time again.
+    // A restarted server gives every session its full timeout again.
     eventually("renewal", async || {
         matches!(store.renew(&lease).await, Write::Done(())).then_some(())
     })
@@ -613,7 +613,7 @@ async fn restarted_server() -> Outcome {
     Ok(())
 }
 
-/// The server dies under an election and comes back.
+/// The server is killed and restarted during an election.
 async fn restart_amid_an_election() -> Outcome {
     let server = server().await?;
     let contenders = ["a", "b", "c"].map(|name| -> Store { open(name, &settings(&server)) });
@@ -625,7 +625,8 @@ async fn restart_amid_an_election() -> Outcome {
     .await
 }
 
-/// The leader of the servers is cut off from them and does not know yet: it still reopens sessions, which the next one will not know of.
+/// ZooKeeper's leader has lost its quorum but has not noticed yet.
+/// It still reopens sessions, but its successor will not know of that, so it must not count as a renewal.
 async fn a_server_without_a_majority_renews_nothing() -> Outcome {
     let zookeeper = Zookeeper::start(3, None).await?;
     let leading = zookeeper.leading().await?;
@@ -641,7 +642,7 @@ async fn a_server_without_a_majority_renews_nothing() -> Outcome {
     for index in others.clone() {
         zookeeper.signal(index, Signal::STOP)?;
     }
-    // A process stops when its threads get the processor next: until then it may confirm one more.
+    // SIGSTOP takes effect only when the threads are next scheduled, so one more renewal may succeed.
     let refused = eventually("nothing is renewed", async || {
         matches!(store.renew(&lease).await, Write::Unknown(_)).then_some(())
     })
@@ -656,7 +657,7 @@ async fn a_server_without_a_majority_renews_nothing() -> Outcome {
     .await
 }
 
-/// The server comes back empty, counting from the beginning.
+/// The server restarts without its data, so its transaction IDs start over.
 async fn history_begins_anew() -> Outcome {
     let zookeeper = server().await?;
     let store: Store = open("a", &settings(&zookeeper));
@@ -702,7 +703,7 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
     trial.all().await
 }
 
-/// Of two addresses one swallows everything: reads, renewals and the watch go on over the other, whichever it is.
+/// Each of two addresses in turn silently drops all traffic. Reads, renewals and the watch must continue through the other.
 async fn black_holed_server() -> Outcome {
     let server = server().await?;
     let proxies = [
@@ -719,14 +720,14 @@ async fn black_holed_server() -> Outcome {
     };
     let store: Store = open("a", &settings);
     let writer: Store = open("b", &direct);
-    // The other one rests for longer than the usual time to live, too.
+    // The writer needs the long `ttl` too, because it is idle for longer than the usual one.
     for store in [&store, &writer] {
         store.set_timings(Duration::from_secs(30), RETRY * 2);
     }
     each_goes_silent(&store, &writer, &proxies).await
 }
 
-/// Three servers, each of them lost once, with whoever leads them.
+/// Each of three servers in turn is killed and restarted, including ZooKeeper's leader.
 async fn server_after_server_fails() -> Outcome {
     let zookeeper = Zookeeper::start(3, None).await?;
     let (a, b): (Store, Store) = (
@@ -767,7 +768,7 @@ async fn server_after_server_fails() -> Outcome {
     done(a.renew(&lease).await)
 }
 
-/// A stand-in for Exhibitor's one endpoint, which first names a server that is not there, in front of a real ZooKeeper.
+/// A mock of Exhibitor's endpoint first lists an unreachable server, and then a real ZooKeeper.
 async fn servers_are_discovered() -> Outcome {
     let zookeeper = server().await?;
     let real = zookeeper
@@ -797,7 +798,7 @@ async fn servers_are_discovered() -> Outcome {
         }
     });
     let settings = exhibitor::Settings {
-        // Nobody listens at the others.
+        // Exhibitor listens only on 127.0.0.1.
         hosts: [9, 8, 1, 7].map(|host| format!("127.0.0.{host}")).to_vec(),
         port,
         poll_interval: Duration::from_secs(1),
@@ -837,7 +838,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
     Ok(())
 }
 
-/// Patroni's client checks who has signed a certificate, and not for whom.
+/// Like Patroni's client, Howdah by default checks a certificate's issuer but not its host name.
 async fn a_certificate_with_another_name_is_believed_unless_told_otherwise() -> Outcome {
     let zookeeper = Zookeeper::start(1, Some(Certificates::make()?)).await?;
     let by_another_name = Settings {
@@ -863,7 +864,7 @@ async fn a_certificate_with_another_name_is_believed_unless_told_otherwise() -> 
     Ok(())
 }
 
-/// `key_password`: the client's key is kept encrypted.
+/// Tests `key_password` with an encrypted client key.
 async fn encrypted_key_needs_its_password() -> Outcome {
     let zookeeper = Zookeeper::start(1, Some(Certificates::make()?)).await?;
     let plain = settings(&zookeeper);

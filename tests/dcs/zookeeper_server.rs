@@ -1,4 +1,4 @@
-//! Real ZooKeeper servers on free loopback ports: this machine's release, and with TLS a newer one.
+//! Real ZooKeeper servers on free loopback ports. Plain servers run the installed release, and TLS servers run a newer one.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -14,15 +14,15 @@ use tokio::net::TcpStream;
 use crate::port::free_port;
 use crate::server::{Certificates, Process, script};
 
-/// Where Debian's package libzookeeper-java puts what the server consists of; of several ways of logging the first one is taken.
+/// The class path for Debian's `libzookeeper-java`. `slf4j-simple` comes first, because the first logging backend found is used.
 const CLASSES: &str = "/usr/share/java/slf4j-simple.jar:/usr/share/java/*";
-/// Password of the stores of keys, which Java wants to have one.
+/// The password of the key store and the trust store. Java requires one.
 const PASSWORD: &str = "password";
-/// Both are made once: that takes seconds in which the thread of all stores must not wait.
+/// The key store and the trust store are created once and asynchronously, because that takes seconds and must not block the shared thread.
 const KEY_STORE: &str = "server.p12";
 const TRUST_STORE: &str = "trust.p12";
 
-/// Debian trixie's ZooKeeper 3.9, on the rest of this machine's classes; bookworm has 3.8.
+/// The class path for Debian trixie's ZooKeeper 3.9, with the installed libraries for the rest. Bookworm has 3.8.
 async fn newer() -> anyhow::Result<String> {
     let folder = script("fetch.sh", &["trixie", "libzookeeper-java"]).await?;
     Ok(format!("{}/usr/share/java/*:{CLASSES}", folder.display()))
@@ -33,15 +33,15 @@ pub(crate) struct Zookeeper {
     nodes: Vec<Node>,
     certificates: Option<Certificates>,
     classes: String,
-    /// Whether what is written is on the disk before it counts. Most tests have no use for that, and it takes its time.
+    /// Whether writes are flushed to disk before they are acknowledged. That is slow, and most tests do not need it.
     flushes: bool,
     directory: TempDir,
 }
 
 struct Node {
-    /// For the handles: plain, or TLS where there are certificates.
+    /// The port for the code under test. It uses TLS if there are certificates.
     port: u16,
-    /// For the test itself: always plain.
+    /// The port for the test's own requests. It never uses TLS.
     admin_port: u16,
     peer_ports: [u16; 2],
     process: RefCell<Option<Process>>,
@@ -55,7 +55,7 @@ impl Zookeeper {
         Self::start_with(nodes, certificates, false).await
     }
 
-    /// Servers that wait for their disks.
+    /// Starts servers that flush every write to disk.
     pub(crate) async fn on_disks(nodes: usize) -> anyhow::Result<Self> {
         Self::start_with(nodes, None, true).await
     }
@@ -136,7 +136,7 @@ impl Zookeeper {
         Ok(text)
     }
 
-    /// Java reads PKCS12, which openssl writes.
+    /// Converts the server's certificate and key to PKCS12, which Java can read.
     async fn make_key_store(&self, certificates: &Certificates) -> anyhow::Result<()> {
         let mut command = tokio::process::Command::new("openssl");
         command
@@ -180,7 +180,7 @@ impl Zookeeper {
                 "-Xmx128m",
                 "-XX:TieredStopAtLevel=1",
                 "-XX:+UseSerialGC",
-                // Counters in a file, for which all threads wait while the disk is busy.
+                // The JVM keeps its counters in a file, which stalls all threads while the disk is busy.
                 "-XX:-UsePerfData",
                 "-cp",
                 &self.classes,
@@ -202,12 +202,12 @@ impl Zookeeper {
         Ok(())
     }
 
-    /// Ends a server as a power failure would.
+    /// Kills a server with SIGKILL.
     pub(crate) fn kill(&self, index: usize) {
         self.nodes[index].process.borrow_mut().take();
     }
 
-    /// The running process of a server.
+    /// The process ID of a running server.
     pub(crate) fn id(&self, index: usize) -> anyhow::Result<u32> {
         let process = self.nodes[index].process.borrow();
         Ok(process.as_ref().context("it does not run")?.id())
@@ -252,7 +252,7 @@ impl Zookeeper {
             .ok()?
     }
 
-    /// The server that leads the others.
+    /// The index of ZooKeeper's leader.
     pub(crate) async fn leading(&self) -> anyhow::Result<usize> {
         for index in 0..self.nodes.len() {
             if self.mode(index).await.as_deref() == Some("leader") {
@@ -292,19 +292,19 @@ impl Zookeeper {
     }
 }
 
-/// Somebody else's hands: a few requests as bytes, so that no line of the code under test is in between.
+/// A minimal ZooKeeper client that acts as an outside user. It encodes its requests itself, so it shares nothing with the code under test.
 pub(crate) struct Stranger {
     stream: TcpStream,
     number: i32,
 }
 
 impl Stranger {
-    /// Connects on a session of its own.
+    /// Connects with a new session.
     pub(crate) async fn connect(address: &str) -> anyhow::Result<Self> {
         Self::on_session(address, 0, [0; 16]).await
     }
 
-    /// Connects on somebody's session: its password is made from its id (`ZooKeeperServer.generatePasswd`).
+    /// Connects to an existing session. The session's password is derived from its ID (`ZooKeeperServer.generatePasswd`).
     pub(crate) async fn impostor(address: &str, session: i64) -> anyhow::Result<Self> {
         const SUPER_SECRET: i64 = 0xB341_5C00;
         const FACTOR: i64 = 0x5_DEEC_E66D;
@@ -335,7 +335,7 @@ impl Stranger {
         Ok(Stranger { stream, number: 0 })
     }
 
-    /// The error of the answer, and its body.
+    /// Sends a request and returns the answer's error code and body.
     async fn ask(&mut self, opcode: i32, body: &[u8]) -> anyhow::Result<(i32, Vec<u8>)> {
         self.number += 1;
         let mut bytes = Vec::from(self.number.to_be_bytes());
@@ -362,7 +362,7 @@ impl Stranger {
         Ok(self.ask(1, &body).await?.0)
     }
 
-    /// Creates a node in place of whatever is there, with its parents.
+    /// Creates a node and its parents, replacing any existing node.
     pub(crate) async fn put(
         &mut self,
         path: &str,
@@ -379,7 +379,7 @@ impl Stranger {
         Ok(())
     }
 
-    /// Value, version and owning session; `None`: no such node.
+    /// Returns a node's value, version and owning session, or `None` if it does not exist.
     pub(crate) async fn get(&mut self, path: &str) -> anyhow::Result<Option<(String, i32, i64)>> {
         let body = [Self::text(path), vec![0]].concat();
         let (error, answer) = self.ask(4, &body).await?;
@@ -395,18 +395,18 @@ impl Stranger {
         )))
     }
 
-    /// The server's time of day, in seconds since 1970, as it stamps it on a node that is written.
+    /// The server's wall-clock time in Unix seconds, taken from the creation time of a new node.
     pub(crate) async fn time(&mut self) -> anyhow::Result<i64> {
         self.put("/time", "", false).await?;
         let (_, answer) = self
             .ask(4, &[Self::text("/time"), vec![0]].concat())
             .await?;
-        // After the value, which is empty, and two transactions' numbers.
+        // The creation time follows the empty value and two transaction IDs.
         let created = answer.get(20..28).context("short answer")?;
         Ok(i64::from_be_bytes(created.try_into()?) / 1000)
     }
 
-    /// Ends this session, and every node it owns.
+    /// Closes the session, which deletes its ephemeral nodes.
     pub(crate) async fn close(mut self) -> anyhow::Result<()> {
         self.ask(-11, &[]).await?;
         Ok(())

@@ -1,5 +1,5 @@
-//! One story, played with two members of Patroni and with two of ours: after each scene the store's documents, the members' answers and what
-//! their logs say to tools are the same, types and order included, but for what differs on purpose.
+//! Runs one scenario on two Patroni members and on two Howdah members. After each step, the store's documents, the members' answers and the log lines
+//! that tools read must match, including types and order. Only intentional differences are allowed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +13,7 @@ use crate::etcd::{Etcd, Wire};
 use crate::members::{self, Kind};
 use crate::picture;
 
-/// What differs on purpose: a part of the line, and the manual's sentence about it (docs/spec/differences.md).
+/// The intentional differences: a part of the differing line, and the text that documents it in `docs/spec/differences.md`.
 const ON_PURPOSE: &[(&str, &str)] = &[
     ("sync_state: \"sync\"", "the only voter shows as `quorum`"),
     ("sync_state: \"quorum\"", "the only voter shows as `quorum`"),
@@ -76,7 +76,7 @@ const ON_PURPOSE: &[(&str, &str)] = &[
     ),
 ];
 
-/// How long both may take to come to the same state.
+/// How long the two clusters may take to reach the same state.
 const SAME: Duration = Duration::from_secs(60);
 
 /// One of the two clusters, with its store.
@@ -84,7 +84,7 @@ struct Side {
     etcd: Etcd,
     wires: Vec<Wire>,
     cluster: Cluster,
-    /// How long each member's log was when the scene began.
+    /// The length of each member's log when the current step began.
     read: Vec<usize>,
 }
 
@@ -108,14 +108,14 @@ impl Side {
             .collect()
     }
 
-    /// A request to a member; what it answers.
+    /// Sends a request to a member and returns the normalized answer.
     fn ask(&self, at: usize, method: &str, path: &str, body: &str) -> String {
         let answer = self.cluster.nodes[at].ask(method, path, body);
         picture::answer(&self.cluster, answer)
     }
 }
 
-/// Both, and where they were not alike.
+/// The two clusters and the differences found between them.
 struct Story {
     sides: [Side; 2],
     differences: Vec<String>,
@@ -123,7 +123,7 @@ struct Story {
 }
 
 impl Story {
-    /// Does the same with both, then waits until they look the same. `act` returns what was answered.
+    /// Applies `act` to both clusters and waits until they look the same. `act` returns the answers that it got, which are compared too.
     fn scene(&mut self, title: &str, act: impl Fn(&mut Side) -> Vec<String>) {
         for side in &mut self.sides {
             side.read = side.cluster.nodes.iter().map(|it| it.log().len()).collect();
@@ -165,7 +165,7 @@ impl Story {
     }
 }
 
-/// The lines that only one has, and whether the others come in the same order.
+/// Reports the lines that only one side has, and the first common line that is out of order.
 fn differences(theirs: &[String], ours: &[String]) -> Vec<String> {
     let only = |some: &[String], others: &[String], whose: &str| {
         let only = some.iter().filter(|line| !others.contains(line));
@@ -210,7 +210,7 @@ fn with_tags(side: &mut Side, tags: &str) -> Vec<String> {
     fs::write(&file, format!("{text}tags: {tags}\n")).unwrap();
     give(&file);
     let said = side.ask(1, "POST", "/reload", "");
-    // A reload is only scheduled, and two clusters that have both not done it yet look alike.
+    // A reload is asynchronous. Wait for it, because the clusters would also match if neither had reloaded yet.
     wait_until("the member has its new tags", PATIENCE, || {
         let status = side.cluster.nodes[1].ask("GET", "/patroni", "");
         status.is_some_and(|(_, body)| body.contains("nofailover") == tags.contains("nofailover"))
@@ -237,7 +237,7 @@ fn one_story_with_members_of_each() {
     let manual = manual.split_whitespace().collect::<Vec<_>>().join(" ");
     for (at, (part, reason)) in ON_PURPOSE.iter().enumerate() {
         assert!(manual.contains(reason), "the manual does not say: {reason}");
-        // Who says something again says it or not, as it happens.
+        // Differences in the log need not occur, because whether a line is repeated depends on timing.
         let is_due = !part.contains(" log: ");
         assert!(
             !is_due || story.used.contains(&at),
@@ -249,7 +249,7 @@ fn one_story_with_members_of_each() {
 }
 
 impl Story {
-    /// Everything that was said since the members were started counts.
+    /// Compares the new clusters, including everything logged since the members started.
     fn scene_of_the_start(&mut self) {
         self.compare("a new cluster", &[vec![], vec![]]);
     }

@@ -1,4 +1,4 @@
-//! Every command of Patroni's command line and ours, against members of either: they say and do the same.
+//! Runs every command of `patronictl` and `howdah ctl` against both Patroni and Howdah members. The output and the effects must match.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ fn every_command(kind: Kind) {
     removal(&mut cluster, &tools, kind);
 }
 
-/// Waits until the cluster is healthy and its members have told the store so: that is what the tools show.
+/// Waits until the cluster is healthy and the members have published that in the store, which is what the tools display.
 #[track_caller]
 fn await_told(cluster: &Cluster) {
     cluster.await_healthy();
@@ -171,7 +171,7 @@ fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
         rest,
     );
 
-    // What one schedules the other flushes.
+    // One tool schedules a restart, and the other flushes it.
     let at = ["restart", "demo", "n2", "--force", "--scheduled", LATER];
     let flush = ["flush", "demo", "n2", "restart", "--force"];
     let scheduled = BOTH.map(|whose| {
@@ -191,7 +191,7 @@ fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
         };
         let flushed = tools.run(other, &flush, "");
         flushed.must_contain("Success: flush scheduled restart for member n2");
-        // Not the year alone: a port may be 20440.
+        // Match more than the year, because a port may be 20440.
         wait_until("nothing is scheduled", PATIENCE, || {
             let told = tools.run(Kind::Howdah, &["list", "demo"], "");
             !told.out.contains("2044-05")
@@ -201,8 +201,8 @@ fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
     assert_eq!(scheduled[0], scheduled[1]);
     tools.alike(&flush, "", rest);
 
-    // A pending restart, its reason, and its end. Not of a setting in which no standby may stay below its primary: there
-    // the first restart ends the standbys that still have the old value, and nothing is pending any more.
+    // Check that a pending restart is shown with its reason and then cleared. Avoid settings that may not be lower on a standby than on the primary:
+    // restarting the primary would stop the standbys that have the old value, and leave nothing pending.
     let setting = "superuser_reserved_connections";
     cluster.configure(&format!(
         r#"{{"postgresql": {{"parameters": {{"{setting}": 4}}}}}}"#
@@ -266,7 +266,7 @@ fn pause(cluster: &Cluster, tools: &Tools) {
 }
 
 fn changes_of_the_leader(cluster: &Cluster, tools: &Tools) {
-    // Refused, declined, impossible.
+    // These commands are rejected as invalid or declined at the prompt.
     for (arguments, input) in [
         ("switchover demo", "n1\nn2\nnow\nn\n"),
         ("switchover demo", "n2\n"),
@@ -283,7 +283,7 @@ fn changes_of_the_leader(cluster: &Cluster, tools: &Tools) {
         let arguments: Vec<&str> = arguments.split(' ').collect();
         tools.same_asked(&arguments, input);
     }
-    // Scheduled by one, dropped by the other.
+    // One tool schedules a switchover, and the other cancels it.
     let at = [
         "switchover",
         "demo",
@@ -302,7 +302,7 @@ fn changes_of_the_leader(cluster: &Cluster, tools: &Tools) {
             .run(other, &["flush", "demo", "switchover"], "")
             .must_contain("Success: scheduled switchover deleted");
     }
-    // Done: the same words, and the one who was named leads.
+    // Both tools must report success in the same words, and the candidate must become the leader.
     for (action, word) in [
         ("switchover", "Successfully switched over to"),
         ("failover", "Successfully failed over to"),
@@ -341,7 +341,7 @@ fn copies(cluster: &Cluster, tools: &Tools) {
     }
 }
 
-/// `demote-cluster` and `promote-cluster`: to a standby cluster whose only source is an archive, and back.
+/// Turns the cluster into a standby cluster fed only by an archive (`demote-cluster`), and back (`promote-cluster`).
 fn changes_of_the_kind(cluster: &Cluster, tools: &Tools) {
     let demote = [
         "demote-cluster",
@@ -389,13 +389,13 @@ fn removal(cluster: &mut Cluster, tools: &Tools, kind: Kind) {
     for node in &mut cluster.nodes {
         assert!(node.stop().success(), "{} ends well", node.name);
     }
-    // By the other's tool: the members were of this kind.
+    // Remove the cluster with the other implementation's tool.
     let other = if kind == Kind::Patroni {
         Kind::Howdah
     } else {
         Kind::Patroni
     };
-    // The last but one may have been handed the key a moment before it was stopped; with a leader, its name is asked for as well.
+    // A member may have received the leader key just before it was stopped. Wait until the key is gone, or `remove` also asks for the leader's name.
     wait_until("nobody leads", Duration::from_secs(60), || {
         let said = tools.run(other, &["list", "demo"], "");
         said.status == Some(0) && !said.out.contains("Leader")

@@ -1,6 +1,6 @@
-//! Howdah's and Patroni's members in one cluster whose state Kubernetes keeps: our manifests' rights, a pod for each member.
+//! Howdah and Patroni members in one cluster with Kubernetes as the store. Each member has a pod and the permissions from our manifests.
 //!
-//! No node runs those pods: each is an object, with an address that only stands in documents, and its member is a process here.
+//! No node runs the pods. Each is only an API object with an unused address, and its member runs as a local process.
 
 use std::fs;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::kubernetes_server::{Kind, Kubernetes, Options};
 use crate::members::{self, Kind::Howdah, Kind::Patroni};
 use crate::writer::{Writer, assert_one_writer, missing};
 
-/// The `ttl` of these clusters, with the time an election takes.
+/// The `ttl` of these clusters plus the time for an election.
 const ELECTION: Duration = Duration::from_secs(35);
 /// Namespace of the objects.
 const NAMESPACE: &str = "demo";
@@ -55,11 +55,11 @@ fn mixed(kind: Kind) {
         }
     }
 
-    // From here on whoever follows has every row that was acknowledged.
+    // In quorum mode, a failover loses no acknowledged row.
     cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
     await_voters(&cluster);
 
-    // Nobody deletes the pod of a leader whose machine is gone.
+    // Kill the leader but leave its pod, as happens when its machine is lost.
     cluster.nodes[2].kill();
     let next = cluster.await_other(2, ELECTION);
     cluster.nodes[2].start();
@@ -67,7 +67,7 @@ fn mixed(kind: Kind) {
     await_voters(&cluster);
     server.await_roles(&cluster);
 
-    // Patroni's leader dies, too; or it dies as a replica.
+    // Kill the Patroni member too, whether it has become the leader or is still a replica.
     cluster.nodes[1].kill();
     if next == 1 {
         cluster.await_other(1, ELECTION);
@@ -82,7 +82,7 @@ fn mixed(kind: Kind) {
     assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
 }
 
-/// Waits until the cluster says that both standbys vote.
+/// Waits until the leader reports both replicas as quorum standbys.
 #[track_caller]
 fn await_voters(cluster: &Cluster) {
     let leader = &cluster.nodes[cluster.await_primary()];
@@ -97,12 +97,12 @@ fn await_voters(cluster: &Cluster) {
     });
 }
 
-/// The API server, with what a cluster of three finds there.
+/// The API server, with the pods and tokens for a cluster of three.
 struct Server {
-    // In the order in which they have to end.
+    // The fields must be dropped in this order.
     kubernetes: Kubernetes,
     kind: Kind,
-    /// Of each member's pod, with which it ends.
+    /// Each member's token. It is bound to the member's pod, so deleting the pod revokes it.
     tokens: Vec<String>,
     local: tokio::task::LocalSet,
     runtime: tokio::runtime::Runtime,
@@ -135,7 +135,8 @@ impl Server {
         }
     }
 
-    /// Of the file of a member; the way to the server is in a kubeconfig, as somebody outside of Kubernetes has it.
+    /// Returns the `kubernetes` section of a member's configuration.
+    /// Also writes the kubeconfig that the member connects with, as from outside Kubernetes.
     fn section(&self, at: usize, node: &mut Node) -> String {
         let authority = fs::read(self.kubernetes.certificate("ca.pem")).unwrap();
         let config = json!({
@@ -173,7 +174,7 @@ kubernetes:
         )
     }
 
-    /// The pod is deleted by force, although it runs on, and its StatefulSet makes a new one of its name.
+    /// Force-deletes a pod while its member keeps running, and creates a new pod with the same name, as a StatefulSet would.
     fn replace_pod(&mut self, at: usize) {
         let path = format!(
             "/api/v1/namespaces/{NAMESPACE}/pods/n{}?gracePeriodSeconds=0",
@@ -197,7 +198,7 @@ kubernetes:
         answer.good().unwrap()
     }
 
-    /// What Services go by: the pods' labels, or the address in the leader's Endpoints.
+    /// Waits until everything that Services route by is up to date: the pods' labels and the address in the leader's Endpoints.
     #[track_caller]
     fn await_roles(&self, cluster: &Cluster) {
         let leader = cluster.await_primary();
@@ -227,7 +228,7 @@ kubernetes:
     }
 }
 
-/// A pod and its token.
+/// Creates a pod and returns a token that is bound to it.
 async fn run_pod(kubernetes: &Kubernetes, number: usize) -> anyhow::Result<String> {
     let labels = json!({"application": "howdah", "cluster-name": "demo"});
     let name = format!("n{number}");
@@ -237,13 +238,13 @@ async fn run_pod(kubernetes: &Kubernetes, number: usize) -> anyhow::Result<Strin
     kubernetes.token(NAMESPACE, Some(bound)).await
 }
 
-/// Of a pod; nobody listens there.
+/// The address of a pod. Nothing listens on it.
 fn address(number: usize) -> String {
     format!("10.77.0.{number}")
 }
 
-/// Control planes are replaced, and members are started meanwhile: first one of them, then all at once. That takes longer than `ttl`, and
-/// failsafe mode is on, as in our manifests.
+/// The API server is down for longer than `ttl`, as when a control plane is replaced. Meanwhile one member restarts, and then all of them at once.
+/// Failsafe mode is on, as in our manifests.
 #[test]
 fn members_start_while_the_api_server_is_away() {
     let server = Server::start(Kind::ConfigMaps);
@@ -291,7 +292,7 @@ fn members_start_while_the_api_server_is_away() {
     }
 }
 
-/// Three of ours with a `ttl` of ten seconds.
+/// Starts three Howdah members in failsafe mode, with a `ttl` of ten seconds.
 fn in_failsafe_mode(server: &Server) -> Cluster {
     let cluster = members::start_over(&[Howdah; 3], |at, node| server.section(at, node));
     cluster.configure(r#"{"failsafe_mode": true, "ttl": 10, "loop_wait": 1, "retry_timeout": 3}"#);
@@ -304,8 +305,8 @@ fn in_failsafe_mode(server: &Server) -> Cluster {
     cluster
 }
 
-/// People do that when a node does not answer. Its leader runs on, no Service leads there any more, and the new pod finds its name in the
-/// leader key.
+/// Operators force-delete a pod when its node does not respond.
+/// The old leader keeps running although no Service routes to it, and the new pod finds its own name in the leader key.
 #[test]
 fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
     let mut server = Server::start(Kind::ConfigMaps);
@@ -320,7 +321,7 @@ fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
     let section = server.section(0, pod);
     members::configure(pod, &section, Howdah);
     pod.start();
-    // The API server remembers for some seconds that a token was good.
+    // The API server keeps accepting the revoked token from its cache for a few seconds.
     let leader = cluster.await_other(0, ELECTION);
     let first = writer.await_write(clock::now(), PATIENCE);
     println!(

@@ -1,8 +1,8 @@
-//! Howdah beside the real Patroni, which `tests/interop/fetch.sh` installs below `target/`: its command line against our members,
-//! ours against its members, both in one cluster, one replaced by the other while clients write.
+//! Tests Howdah against the real Patroni, which `tests/interop/fetch.sh` installs under `target/`. The tests run each command line against the
+//! other's members, mix both in one cluster, and migrate between them while clients write.
 //!
-//! Members are processes on loopback with real PostgreSQL and a real etcd, as in the tier `agent`, whose harness this one shares, or a
-//! real API server of Kubernetes, as in the tier `dcs`.
+//! Members are processes on loopback with a real PostgreSQL, using the harness of the `agent` tier.
+//! The store is a real etcd, or a real Kubernetes API server as in the `dcs` tier.
 
 #![allow(
     clippy::unwrap_used,

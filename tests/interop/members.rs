@@ -1,11 +1,11 @@
-//! Members that are ours or Patroni's, over the same configuration file.
+//! Starts members with either Howdah or Patroni, from the same configuration file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, give, wait_until};
 
-/// Whose program runs a member.
+/// Which implementation runs a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Howdah,
@@ -24,17 +24,17 @@ pub(crate) fn upstream(program: &str) -> PathBuf {
     path
 }
 
-/// The file that both programs read, and both command lines.
+/// The member's configuration file, which both daemons and both command lines read.
 pub(crate) fn file(node: &Node) -> PathBuf {
     node.dir.join("patroni.yml")
 }
 
-/// The section that says where the cluster's state is, for a way to etcd.
+/// The store section for an etcd that is reachable on this port.
 pub(crate) fn etcd3(port: u16) -> String {
     format!("etcd3:\n  proxy: http://127.0.0.1:{port}\n")
 }
 
-/// The shortest `ttl` that Patroni takes.
+/// The text of a member's configuration file. Its `ttl` is the shortest that Patroni accepts.
 fn text(node: &Node, store: &str) -> String {
     format!(
         "\
@@ -81,7 +81,7 @@ postgresql:
     )
 }
 
-/// From its next start on, this program runs the member.
+/// Selects the implementation that runs the member from its next start.
 pub(crate) fn assign(node: &mut Node, kind: Kind) {
     let program = match kind {
         Kind::Howdah => PathBuf::from(env!("CARGO_BIN_EXE_howdah")),
@@ -90,19 +90,19 @@ pub(crate) fn assign(node: &mut Node, kind: Kind) {
     node.program = Some(vec![program, file(node)]);
 }
 
-/// Writes the member's file, and has this program run it.
+/// Writes the member's configuration file and selects the implementation that runs it.
 pub(crate) fn configure(node: &mut Node, store: &str, kind: Kind) {
     fs::write(file(node), text(node, store)).unwrap();
     give(&file(node));
     assign(node, kind);
 }
 
-/// A healthy cluster of these, each with its way to etcd (a port); the first one creates it.
+/// Starts a cluster of these members and waits until it is healthy. `etcd` gives each member's etcd port. The first member bootstraps the cluster.
 pub(crate) fn start(kinds: &[Kind], etcd: impl Fn(usize) -> u16) -> Cluster {
     start_over(kinds, |at, _| etcd3(etcd(at)))
 }
 
-/// Like `start`, but over any store: its section of the file for each member, which may get more in its environment.
+/// Like `start`, but for any store. `store` returns each member's store section and may add to its environment.
 pub(crate) fn start_over(kinds: &[Kind], store: impl Fn(usize, &mut Node) -> String) -> Cluster {
     let mut cluster = Cluster::prepare(kinds.len());
     for (at, node) in cluster.nodes.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! A running cluster changes its program, member by member, on the same data directories, under write load: to Howdah and back.
+//! Migrates a running cluster from Patroni to Howdah and back, member by member, on the same data directories and under write load.
 
 use howdah::clock;
 
@@ -40,7 +40,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
         tools.same(&["show-config", "demo"]);
     }
     for node in &cluster.nodes {
-        // Nobody was copied again: what a replica had is what it goes on with.
+        // Each replica keeps its data directory, so only its initial clone may appear in the log.
         let bootstrapped = node.log().matches("replica has been created").count();
         assert!(bootstrapped <= 1, "{} was copied again", node.name);
         assert!(
@@ -51,7 +51,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
     }
 }
 
-/// The replicas first, then a switchover to one of them, the former leader last.
+/// Migrates the replicas, switches over to one of them, and then migrates the former leader.
 fn roll(cluster: &mut Cluster, to: Kind) {
     let leader = cluster.await_primary();
     for at in cluster.others(leader) {

@@ -14,7 +14,7 @@ use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
 use Kind::{Howdah, Patroni};
 
-/// The `ttl` of these clusters, with the time an election takes.
+/// The `ttl` of these clusters plus the time for an election.
 const ELECTION: Duration = Duration::from_secs(35);
 
 #[test]
@@ -27,7 +27,7 @@ fn two_of_patronis_and_one_of_ours() {
     mixed([Patroni, Patroni, Howdah]);
 }
 
-/// The first two are of one kind, the third of the other; the first creates the cluster.
+/// The first two members run one implementation and the third runs the other. The first member bootstraps the cluster.
 fn mixed(kinds: [Kind; 3]) {
     let etcd = Etcd::start();
     let wires: Vec<_> = kinds.iter().map(|_| etcd.wire()).collect();
@@ -37,7 +37,7 @@ fn mixed(kinds: [Kind; 3]) {
     metrics(&cluster, kinds);
     let mut writer = Writer::start(&cluster);
 
-    // Planned, in both directions, and what the other kind's leader is told.
+    // Switch over in both directions. Under each kind of leader, change the configuration and reinitialize a replica of the other kind.
     for (leader, copied, work_mem) in [(2, 0, "6MB"), (0, 2, "7MB")] {
         switchover(&cluster, leader);
         config(&cluster, work_mem);
@@ -45,11 +45,11 @@ fn mixed(kinds: [Kind; 3]) {
     }
     pause(&cluster);
     if cluster.primary() != Some(0) {
-        // What was stopped by hand is led by another once the pause is over.
+        // Another member may have become the leader after the pause, because the primary was stopped manually.
         switchover(&cluster, 0);
     }
 
-    // Whoever is named has everything, the other kind included.
+    // In both synchronous modes, switch over to a synchronous standby of the other kind and back.
     for (mode, role) in [("true", "Sync Standby"), ("\"quorum\"", "Quorum Standby")] {
         let change = format!(r#"{{"synchronous_mode": {mode}, "synchronous_node_count": 2}}"#);
         cluster.configure(&change);
@@ -66,7 +66,7 @@ fn mixed(kinds: [Kind; 3]) {
             == Ok("")
     });
 
-    // The store is away for longer than the lease lasts.
+    // Cut off the store for longer than the lease lasts.
     cluster.configure(r#"{"failsafe_mode": true}"#);
     all_are_asked(&cluster);
     for wire in &wires {
@@ -80,7 +80,7 @@ fn mixed(kinds: [Kind; 3]) {
     for wire in &wires {
         wire.mend();
     }
-    // The store is asked first: Patroni's `/primary` says yes until it has read that the key is gone, and no until it has taken it again.
+    // Check the store first. Patroni's `/primary` succeeds until Patroni sees that the key is gone, and then fails until it has acquired it again.
     wait_until("the leader has its key again", PATIENCE, || {
         assert!(!cluster.nodes[1].is_primary() && !cluster.nodes[2].is_primary());
         with_role(&tools, "Leader") == [cluster.nodes[0].name.as_str()]
@@ -88,7 +88,7 @@ fn mixed(kinds: [Kind; 3]) {
     cluster.await_healthy();
     assert_eq!(cluster.nodes[0].query("SELECT pg_is_in_recovery()"), "f");
 
-    // The leader's machine is gone: the store forgets it after `ttl`, and the other kind follows, with everything.
+    // Kill the leader. Its key expires after `ttl`, and the member of the other kind takes over with all acknowledged commits.
     cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
     synchronous(&cluster, &tools, "Quorum Standby", 2);
     assert!(cluster.nodes[1].stop().success());
@@ -106,12 +106,12 @@ fn mixed(kinds: [Kind; 3]) {
         node.start();
     }
     cluster.await_healthy();
-    // Patroni's leader publishes the members as they return. One that is not published has to hear all who are before it leads; that stays
-    // so for two leases after the mode is switched off, since a leader that is cut off may not have heard of it.
+    // A Patroni leader adds returning members to the failsafe topology. A member outside it needs an answer from every listed member before it can
+    // lead. That still holds for two leases after the mode is turned off, because an isolated leader may not have seen the change.
     all_are_asked(&cluster);
-    // Who streams is not yet written down as one who votes: stopped before that, the leader has no successor.
+    // A streaming replica may not be recorded as a voter yet. If the leader stopped before that, no member could replace it.
     synchronous(&cluster, &tools, "Quorum Standby", 0);
-    // Told to stop: the key is given back at once, to the other kind.
+    // On a clean shutdown, the leader releases the key at once and a member of the other kind takes it.
     assert!(cluster.nodes[2].stop().success());
     cluster.await_other(2, PATIENCE);
     cluster.nodes[2].start();
@@ -131,7 +131,7 @@ fn mixed(kinds: [Kind; 3]) {
     assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
 }
 
-/// Waits until every member is among those whom a leader asks for their word in failsafe mode, and knows it.
+/// Waits until every member reports a failsafe topology with all three members.
 #[track_caller]
 fn all_are_asked(cluster: &Cluster) {
     wait_until("everybody knows the members", PATIENCE, || {
@@ -146,7 +146,7 @@ fn all_are_asked(cluster: &Cluster) {
     });
 }
 
-/// Whoever collects Patroni's metrics finds each of them in ours, of the same kind.
+/// Checks that Howdah exports each of Patroni's metrics, with the same type.
 fn metrics(cluster: &Cluster, kinds: [Kind; 3]) {
     let [ours, theirs] = [Howdah, Patroni].map(|kind| {
         let at = kinds.iter().position(|member| *member == kind).unwrap();
@@ -194,7 +194,7 @@ fn reinitialize(cluster: &Cluster, at: usize) {
     cluster.await_healthy();
 }
 
-/// Nobody replaces a leader that is stopped by hand meanwhile.
+/// Checks that there is no failover when the primary is stopped manually during a pause.
 fn pause(cluster: &Cluster) {
     cluster.configure(r#"{"pause": true}"#);
     wait_until("all know of the pause", PATIENCE, || {
@@ -229,7 +229,7 @@ fn synchronous(cluster: &Cluster, tools: &Tools, role: &str, to: usize) {
     wait_until("the standbys are synchronous", PATIENCE, || {
         with_role(tools, role).len() == 2 && with_role(tools, "Replica").is_empty()
     });
-    // The client goes on writing: positions differ from one look to the next.
+    // Compare only the shape, because the client keeps writing and the WAL positions change between calls.
     let said = tools.same_shape(&["list", "demo"]);
     said.must_contain(&cluster.nodes[to].name);
 }

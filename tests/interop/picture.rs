@@ -1,5 +1,5 @@
-//! What can be seen of a cluster from outside, as lines that are the same for two clusters that are in the same state: documents in the
-//! store, answers of the members, what their logs say to tools.
+//! Describes a cluster's externally visible state as lines of text: the store's documents, the members' answers, and the log lines that tools read.
+//! Two clusters in the same state produce the same lines.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Node};
 use crate::etcd::{Etcd, coded};
 
-/// Where the members' documents are.
+/// The key prefix of the cluster in the store.
 const PLACE: &str = "/service/demo/";
 
-/// Every route that answers by its status.
+/// The routes that are compared by status code only.
 const CHECKS: [&str; 16] = [
     "/",
     "/primary",
@@ -34,7 +34,7 @@ const CHECKS: [&str; 16] = [
     "/failsafe",
 ];
 
-/// What log classifiers, operators' tests and runbooks look for, with its level.
+/// The log messages, with their levels, that log classifiers, operators' tests and runbooks look for.
 const TOLD: [(&str, &str); 19] = [
     ("WARNING", "No standbys available!"),
     (
@@ -65,7 +65,7 @@ const TOLD: [(&str, &str); 19] = [
 
 /// Every document of the cluster, by its name.
 pub(crate) fn documents(etcd: &Etcd) -> Vec<(String, String)> {
-    // `0` is what comes after `/`.
+    // `0` follows `/` in ASCII, so this range covers the whole prefix.
     let end = PLACE.replace("demo/", "demo0");
     let range = format!(
         r#"{{"key": "{}", "range_end": "{}"}}"#,
@@ -88,7 +88,7 @@ pub(crate) fn documents(etcd: &Etcd) -> Vec<(String, String)> {
     .collect()
 }
 
-/// How the store and the members' answers look.
+/// Describes the store's documents and the members' answers, metrics and slots.
 pub(crate) fn take(etcd: &Etcd, cluster: &Cluster) -> Vec<String> {
     let mut lines = Lines {
         cluster,
@@ -112,7 +112,7 @@ pub(crate) fn take(etcd: &Etcd, cluster: &Cluster) -> Vec<String> {
     lines.all
 }
 
-/// What the log of a member has said to tools since it was so long.
+/// The messages from `TOLD` that a member has logged after the byte offset `since`.
 pub(crate) fn told(node: &Node, since: usize) -> BTreeSet<String> {
     let log = node.log();
     let has = |(level, text): &(&str, &str)| {
@@ -124,7 +124,7 @@ pub(crate) fn told(node: &Node, since: usize) -> BTreeSet<String> {
         .collect()
 }
 
-/// One answer, as a line.
+/// Formats an HTTP answer as a normalized line.
 pub(crate) fn answer(cluster: &Cluster, answer: Option<(u16, String)>) -> String {
     let (status, body) = answer.unwrap_or_default();
     format!("answer: {status} {}", alike(cluster, &body))
@@ -136,7 +136,7 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    /// A JSON text by its parts, so that a difference names one; any other text as it is.
+    /// Adds one line for each JSON value, so that a difference names its field. Text that is not JSON is added whole.
     fn body(&mut self, of: &str, text: &str) {
         match serde_json::from_str(text) {
             Ok(value) => self.value(of, "", &value),
@@ -150,7 +150,7 @@ impl Lines<'_> {
         match value {
             Value::Object(parts) if !parts.is_empty() => {
                 let mut parts: Vec<_> = parts.iter().collect();
-                // Names of slots, in the order in which they came up.
+                // Slots are listed in order of creation, which may differ, so sort them.
                 if at == ".slots" {
                     parts.sort_by_key(|(name, _)| *name);
                 }
@@ -164,7 +164,7 @@ impl Lines<'_> {
                 }
             }
             Value::Number(number) => {
-                // Positions, ports and times of day are nobody's business here, and everything else is small.
+                // Mask WAL positions, ports and timestamps. All other numbers are small.
                 let is_position = number.as_u64().is_none_or(|number| number > 9_999);
                 let text = match is_position {
                     true => "<number>".to_owned(),
@@ -175,7 +175,7 @@ impl Lines<'_> {
             }
             other => {
                 let text = match at {
-                    // There is none before the first commit after a start.
+                    // This is null until the first commit after a start.
                     ".xlog.replayed_timestamp" => "<time>".to_owned(),
                     _ => alike(self.cluster, &other.to_string()),
                 };
@@ -184,7 +184,7 @@ impl Lines<'_> {
         }
     }
 
-    /// Names, kinds and what is true of Patroni's own.
+    /// Adds the names and types of Patroni's metrics, and their values where those are 0 or 1.
     fn metrics(&mut self, node: &Node) {
         let (_, body) = node.ask("GET", "/metrics", "").unwrap_or_default();
         for line in body.lines().filter(|line| line.contains("patroni_")) {
@@ -213,7 +213,7 @@ impl Lines<'_> {
     }
 }
 
-/// A text without what no two clusters have in common: ports, directories, times, positions, numbers of systems.
+/// Masks what always differs between two clusters: ports, directories, times, WAL positions and system identifiers.
 fn alike(cluster: &Cluster, text: &str) -> String {
     let mut text = text.to_owned();
     for node in &cluster.nodes {

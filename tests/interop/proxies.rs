@@ -1,4 +1,4 @@
-//! What leads clients to the primary, as its own documentation and Patroni's set it up: HAProxy, and Debian's vip-manager.
+//! Tests the tools that route clients to the primary, configured as their documentation and Patroni's describe: HAProxy and Debian's vip-manager.
 
 use std::fs;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -13,7 +13,7 @@ use crate::members::{self, Kind};
 use crate::network::{Host, ip, leave_the_network};
 use crate::port::free_port;
 
-/// A program that ends with this.
+/// A child process that is killed when this is dropped.
 struct Beside(Child);
 
 impl Drop for Beside {
@@ -33,7 +33,7 @@ fn beside(command: &mut Command, log: &Path) -> Beside {
     Beside(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
 }
 
-/// The port of the server that answers at this address; `None`: no answer.
+/// The port of the PostgreSQL that answers at this address, or `None` if none does.
 fn answers(host: &str, port: u16) -> Option<u16> {
     let output = Command::new(format!("{PROGRAMS}/psql"))
         .args([
@@ -68,7 +68,7 @@ fn haproxy_as_patronis_documentation_sets_it_up() {
             )
         })
         .collect();
-    // The template of Patroni's demo, but for the ports; and a check that is told nothing, which is `OPTIONS /` in HTTP/1.0.
+    // This is the template from Patroni's demo with other ports. `plain` adds the default check, which sends `OPTIONS /` with HTTP/1.0.
     let settings = format!(
         "\
 global
@@ -130,7 +130,7 @@ listen plain
     cluster.switchover(second);
     cluster.await_healthy();
     follows(&cluster, second);
-    // A member that is gone gets nobody any more.
+    // The proxy must stop sending clients to a member that has stopped.
     assert!(cluster.nodes[second].stop().success());
     let third = cluster.await_other(second, PATIENCE);
     wait_until("the proxy leads to the new primary", PATIENCE, || {
@@ -138,7 +138,7 @@ listen plain
     });
 }
 
-/// In place of a member: its REST API says that it is the primary, and its server is whoever accepts from the listener.
+/// A mock member whose REST API always reports it as the primary. The returned listener takes the place of its PostgreSQL.
 fn stand_in() -> TcpListener {
     let api = TcpListener::bind((Host::ADDRESS, 8008)).unwrap();
     std::thread::spawn(move || {
@@ -151,7 +151,7 @@ fn stand_in() -> TcpListener {
     TcpListener::bind((Host::ADDRESS, 5432)).unwrap()
 }
 
-/// The file that we give people, and the kernel's setting that it asks for.
+/// Tests the `haproxy.cfg` that we ship, with the kernel setting that it asks for.
 #[test]
 fn haproxy_parts_with_a_host_that_is_gone_and_not_with_a_server_that_waits() {
     let story = std::thread::spawn(|| {
@@ -182,7 +182,7 @@ fn haproxy_parts_with_a_host_that_is_gone_and_not_with_a_server_that_waits() {
                 client
                     .set_read_timeout(Some(Duration::from_millis(100)))
                     .unwrap();
-                // One that leads nowhere ends.
+                // HAProxy closes the connection if no server is available.
                 let is_open = (&*client).read(&mut [0]).is_err();
                 server.accept().ok().filter(|_| is_open)
             });
@@ -199,7 +199,7 @@ fn haproxy_parts_with_a_host_that_is_gone_and_not_with_a_server_that_waits() {
         while let Ok(count) = (&client).write(&[0; 65_536]) {
             sent += count;
         }
-        // Longer than the proxy gives a host that is gone.
+        // Wait longer than the proxy takes to give up on a lost host.
         client
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
@@ -226,7 +226,7 @@ fn debians_vip_manager_moves_the_address_to_each_leader() {
         let mut cluster = Cluster::prepare(2);
         let mut managers = Vec::new();
         for (at, node) in cluster.nodes.iter_mut().enumerate() {
-            // It reads etcd through the old API only: the members keep their state there.
+            // This vip-manager supports only etcd's v2 API, so the members must keep their state there.
             for (name, value) in [
                 ("ETCD_HOST", format!("127.0.0.1:{}", etcd.port)),
                 ("RAFT_SELF_ADDR", String::new()),
@@ -237,7 +237,7 @@ fn debians_vip_manager_moves_the_address_to_each_leader() {
                 node.environment.insert(format!("PATRONI_{name}"), value);
             }
             node.start();
-            // The network card of its machine.
+            // Create a network interface for this member's machine.
             let card = &node.name;
             ip(&format!("link add {card} type veth peer name {card}-far"));
             ip(&format!("address add 10.77.0.{}/24 dev {card}", at + 1));

@@ -1,4 +1,4 @@
-//! Both command lines, asked the same.
+//! Runs the same commands with `patronictl` and `howdah ctl` and compares the results.
 
 use std::cell::RefCell;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::cluster::PATIENCE;
 use crate::members::{Kind, upstream};
 
-/// What a command said.
+/// The exit status and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Said {
     pub(crate) status: Option<i32>,
@@ -28,7 +28,7 @@ impl Said {
         assert!(self.out.contains(text), "no {text:?} in {self:#?}");
     }
 
-    /// What remains when times, positions and the widths that follow from them are left out.
+    /// The output with times and WAL positions masked, and without the column widths that depend on them.
     fn shape(&self) -> Said {
         Said {
             out: shape(&self.out),
@@ -63,7 +63,7 @@ fn shape(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Patroni's command line, ready for calls; see `patronictl.py`.
+/// A long-running process that executes `patronictl` commands; see `patronictl.py`.
 struct Patronictl {
     process: Child,
     answers: BufReader<ChildStdout>,
@@ -97,7 +97,7 @@ impl Drop for Patronictl {
     }
 }
 
-/// What both find around them.
+/// Sets up the same environment for both tools.
 fn surroundings(command: &mut Command) -> &mut Command {
     command
         .env_clear()
@@ -111,11 +111,11 @@ fn surroundings(command: &mut Command) -> &mut Command {
         .stderr(Stdio::piped())
 }
 
-/// Both, with one member's configuration file.
+/// Both command lines, using one member's configuration file.
 pub(crate) struct Tools {
     config: PathBuf,
     patronictl: RefCell<Patronictl>,
-    /// Where they did not say the same.
+    /// The commands whose results differed.
     differences: RefCell<Vec<String>>,
 }
 
@@ -128,7 +128,7 @@ impl Tools {
         }
     }
 
-    /// Runs one of them; `input` is what somebody would type or pipe.
+    /// Runs one of the tools, with `input` on its standard input.
     pub(crate) fn run(&self, whose: Kind, arguments: &[&str], input: &str) -> Said {
         let arguments = [&["-c", self.config.to_str().unwrap()], arguments].concat();
         if whose == Kind::Patroni {
@@ -137,7 +137,7 @@ impl Tools {
         let mut command = Command::new(env!("CARGO_BIN_EXE_howdah"));
         command.arg("ctl").args(arguments);
         let mut child = surroundings(&mut command).spawn().unwrap();
-        // It may end without reading.
+        // The command may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
         Said {
@@ -147,25 +147,25 @@ impl Tools {
         }
     }
 
-    /// Both say the same, to the letter, of a cluster that nothing happens to. What they say.
+    /// Checks that both tools give identical results on an unchanging cluster. Returns Patroni's result.
     #[track_caller]
     pub(crate) fn same(&self, arguments: &[&str]) -> Said {
         self.same_when(arguments, "", Clone::clone)
     }
 
-    /// Like `same`, but with times left out.
+    /// Like `same`, but ignores times, WAL positions and column widths.
     #[track_caller]
     pub(crate) fn same_shape(&self, arguments: &[&str]) -> Said {
         self.same_when(arguments, "", Said::shape)
     }
 
-    /// Like `same`, but with something typed.
+    /// Like `same_shape`, with `input` on standard input.
     #[track_caller]
     pub(crate) fn same_asked(&self, arguments: &[&str], input: &str) -> Said {
         self.same_when(arguments, input, Said::shape)
     }
 
-    /// Members write into the store meanwhile: what differs must go on differing to be a fault.
+    /// Retries for up to 30 seconds before it records a difference, because members may write to the store between the two runs.
     fn same_when(&self, arguments: &[&str], input: &str, look: impl Fn(&Said) -> Said) -> Said {
         let began = clock::now();
         loop {
@@ -181,7 +181,7 @@ impl Tools {
         }
     }
 
-    /// One after the other does the same thing, `restore` undoes it; they say the same but for times. What upstream's said.
+    /// Runs a command with each tool, calling `restore` after each to undo it. The results must have the same shape. Returns Patroni's result.
     #[track_caller]
     pub(crate) fn alike(&self, arguments: &[&str], input: &str, restore: impl Fn(&Said)) -> Said {
         let said = [Kind::Patroni, Kind::Howdah].map(|whose| {
@@ -196,7 +196,7 @@ impl Tools {
         theirs
     }
 
-    /// Runs it until its output holds `text`.
+    /// Repeats a command until its output contains `text`.
     #[track_caller]
     pub(crate) fn until(&self, whose: Kind, arguments: &[&str], text: &str) {
         let began = clock::now();
@@ -226,7 +226,7 @@ impl Tools {
     }
 }
 
-/// All differences at once, when the story ends.
+/// Reports all differences together at the end of the test.
 impl Drop for Tools {
     fn drop(&mut self) {
         let found = self.differences.borrow();

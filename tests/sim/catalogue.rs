@@ -1,15 +1,16 @@
-//! Triggers of bugs that other managers of PostgreSQL have had, as histories with names. Everything in them is given but small delays;
-//! the rules of every run hold here, too.
+//! Named scenarios that reproduce the triggers of bugs in other PostgreSQL managers. The faults are scripted, and only small delays are random. The
+//! invariants apply as in every run.
 //!
-//! What of the list is not here, and why:
+//! These entries of the bug catalogue are covered elsewhere, or cannot be simulated:
 //!
-//! - conflicting write between decision and write: every run, as rule S5, with the planted fault "unconditional writes";
-//! - failsafe topology, promotion after failsafe (B6, B7, B8): `failsafe.rs`;
-//! - watchdog outlives the stop, children survive the postmaster, signals while spawning: `tests/pid1` and `tests/postgres`, real processes;
-//! - two members of one name: decided before an agent has a turn at all;
-//! - timeline raised by hand while standbys are cut off, status queries that time out: `tests/stories`;
-//! - logical slots after a promotion: real servers only;
-//! - full disk: a promotion or start that fails, in every run at random;
+//! - a conflicting write between a decision and its write: invariant S5 in every run, and the planted fault "unconditional writes";
+//! - the failsafe topology, and a promotion after failsafe mode (B6, B7, B8): `failsafe.rs`;
+//! - a watchdog that outlives the stop, children that survive the postmaster, signals while spawning: real processes in `tests/pid1` and
+//!   `tests/postgres`;
+//! - two members with the same name: detected before the agent's first turn;
+//! - a timeline raised by hand while standbys are cut off, and status queries that time out: `tests/stories`;
+//! - logical slots after a promotion: needs real servers;
+//! - a full disk: promotions and starts fail at random in every run;
 //! - slow clients of the REST API: `src/api`.
 
 use std::time::Duration;
@@ -29,7 +30,7 @@ const PRIORITY: Synchronous = Synchronous::Priority {
     strict: true,
     count: 1,
 };
-/// Delays differ by seed; the story does not.
+/// How many seeds each scenario runs with. The seed changes the delays, not the scripted faults.
 const SEEDS: u64 = 3;
 
 fn millis(time: Duration) -> u64 {
@@ -37,7 +38,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl World {
-    /// That time passes, whatever rule is broken in it.
+    /// Advances time by `time` milliseconds, without panicking if an invariant is violated.
     pub(crate) fn after_regardless(&mut self, time: u64) {
         let now = millis(self.now.0) - 1_000_000;
         self.run_until(now + time);
@@ -65,7 +66,7 @@ impl World {
         self.trace.iter().any(|line| line.contains(what))
     }
 
-    /// Waits for a writer other than this one.
+    /// Waits up to `within` milliseconds for a node other than `old` to accept writes, and returns it.
     pub(crate) fn next_writer(&mut self, old: usize, within: u64) -> usize {
         for _ in 0..within / 100 {
             self.after(100);
@@ -77,7 +78,7 @@ impl World {
     }
 }
 
-/// A settled cluster, its story, and a good end: everybody back, nothing lost.
+/// Runs `story` on a settled cluster. Then heals all faults and checks that every member has recovered and that nothing was lost.
 pub(crate) fn history(nodes: usize, synchronous: Synchronous, story: impl Fn(&mut World, usize)) {
     let dynamic = Dynamic {
         synchronous,
@@ -86,7 +87,7 @@ pub(crate) fn history(nodes: usize, synchronous: Synchronous, story: impl Fn(&mu
     history_of(nodes, dynamic, story);
 }
 
-/// Like `history`, but with other settings.
+/// Like `history`, but takes all dynamic settings.
 pub(crate) fn history_of(nodes: usize, dynamic: Dynamic, story: impl Fn(&mut World, usize)) {
     for seed in 0..SEEDS {
         let mut world = World::calm(seed, nodes, dynamic);
@@ -273,7 +274,7 @@ fn b07_an_agent_that_has_just_been_restarted_is_cut_off_from_everybody() {
             world.did("taking it up again")
         };
         assert!((0..ttl()).any(|_| takes_up(world)));
-        // Its first message to the store is under way.
+        // The new agent's first write to the store is in flight.
         let (node, millis) = (number(leader), 2 * ttl());
         world.suffer(Fault::CutStore { node, millis });
         world.suffer(Fault::Isolate { node, millis });
@@ -302,7 +303,7 @@ fn b15_a_slow_start_in_synchronous_mode_without_synchronous_members() {
         for _ in 0..4 {
             world.crash_postgres(leader);
             world.after(3000);
-            // One for which commits have waited has them, whatever its tags say by now.
+            // A standby that was published as synchronous has the commits, even if it has been tagged `nosync` since.
             let has_them =
                 |node: usize| world.did(&format!("publishing the synchronous standbys: [n{node}]"));
             let new = world.writer().filter(|node| *node != leader);
@@ -496,7 +497,7 @@ fn b30_a_member_that_does_not_answer_does_not_hold_up_the_election() {
     });
 }
 
-/// Found by a chaos run: eight hundred acknowledged rows were on a member that answered, and another one took the key.
+/// Guards against data loss: a member must not take the leader key while a reachable member on a later timeline has acknowledged rows that it lacks.
 #[test]
 fn a_standby_that_missed_a_timeline_waits_for_the_leader_that_opened_it() {
     history(3, Synchronous::Off, |world, first| {

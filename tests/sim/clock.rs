@@ -1,4 +1,4 @@
-//! Clocks: every node has one of its own, which started at another time and runs a little too fast or too slow.
+//! Simulated clocks. Each node's clock has its own offset and runs slightly fast or slow.
 
 use std::time::Duration;
 
@@ -6,18 +6,18 @@ use howdah::types::{Moment, WallTime};
 
 use crate::rng::Rng;
 
-/// No clock is further off than this, in millionths.
+/// The maximum drift of a clock, in parts per million.
 const DRIFT_MAX: u64 = 10_000;
-/// Wall clocks differ by no more than this, in milliseconds.
+/// The maximum offset of a wall clock from true time, in milliseconds.
 const SKEW_MAX: u64 = 3_000;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Clock {
-    /// What it showed when the world began.
+    /// The clock's reading at true time zero.
     ahead: Duration,
-    /// Its rate, in millionths above the true one.
+    /// How much faster than true time the clock runs, in parts per million.
     drift: i64,
-    /// Wall time, in milliseconds before or after the true one.
+    /// The offset of the wall clock from true time, in milliseconds.
     skew: i64,
 }
 
@@ -33,21 +33,21 @@ impl Clock {
         }
     }
 
-    /// What it shows at this true time.
+    /// Returns the clock's reading at the true time `now`.
     pub(crate) fn read(&self, now: Moment) -> Moment {
         let nanos = i128::try_from(now.0.as_nanos()).unwrap_or(0);
         let shown = nanos + nanos * i128::from(self.drift) / 1_000_000;
         Moment(self.ahead + Duration::from_nanos(u64::try_from(shown).unwrap_or(0)))
     }
 
-    /// The true time at which it shows this, or a little later.
+    /// Returns the true time at which the clock reads `shown`, rounded up slightly.
     pub(crate) fn when(&self, shown: Moment) -> Moment {
         let nanos = i128::try_from(shown.0.saturating_sub(self.ahead).as_nanos()).unwrap_or(0);
         let real = nanos * 1_000_000 / (1_000_000 + i128::from(self.drift)) + 1000;
         Moment(Duration::from_nanos(u64::try_from(real).unwrap_or(0)))
     }
 
-    /// Wall time by it.
+    /// Returns the node's wall-clock time at the true time `now`.
     pub(crate) fn wall(&self, now: Moment) -> WallTime {
         WallTime(i64::try_from(now.0.as_millis()).unwrap_or(0) + self.skew)
     }

@@ -1,4 +1,4 @@
-//! A leader whose container has ended is replaced at once, and faults are planted into what that rests on.
+//! Immediate failover when the leader's container has exited, and planted faults for the conditions that make it safe.
 
 use howdah::ha::Memory;
 use howdah::ha::decide;
@@ -14,7 +14,7 @@ fn fast(world: &mut World) {
     world.store.dynamic = Dynamic::PLAIN;
 }
 
-/// Long before the lease has ended, and in spite of a container that is started again at once, one member leads.
+/// Failover happens long before the lease ends. There is only one writer, even if the old leader's container restarts at once.
 #[test]
 fn a_dead_leader_is_replaced_at_once() {
     let mut early = 0;
@@ -32,7 +32,7 @@ fn a_dead_leader_is_replaced_at_once() {
     assert!(early > 20, "{early} of 40");
 }
 
-/// Takes every session of the leader key for the one whose holder has died.
+/// Planted fault: applies a leader's death to any later session of the leader key with the same name.
 pub(crate) fn disregards_the_session(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
@@ -45,7 +45,7 @@ pub(crate) fn disregards_the_session(obs: &Observation, memory: &Memory) -> Deci
     decide(&obs, memory)
 }
 
-/// Is promoted although somebody else was faster.
+/// Planted fault: promotes after the leader's death without having won the leader key.
 pub(crate) fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Why::LeaderDied { .. } = decision.why {
@@ -57,7 +57,7 @@ pub(crate) fn disregards_the_refusal(obs: &Observation, memory: &Memory) -> Deci
     decision
 }
 
-/// A container that is started again goes on under the lease of its predecessor.
+/// Planted fault: a restarted container continues under its previous lease without adopting the leader key.
 fn opens_without_taking_the_key_up(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     let mine = obs

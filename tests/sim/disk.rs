@@ -1,4 +1,4 @@
-//! Disks that hang, as histories with names, and the planted fault for them.
+//! Scenarios and a planted fault for hung disks.
 
 use howdah::ha::observation::Synchronous;
 

@@ -1,7 +1,7 @@
-//! A store that may end a lease long before its `ttl`, as Consul does where the session hangs on health checks or on an agent that leaves.
+//! Tests with a store that may end a lease long before its `ttl`. Consul does so when a session's health check fails or its Consul agent leaves.
 //!
-//! The next leader may begin before the last one can know. What is left to hold: the last one ends as early as Patroni's, and what was
-//! acknowledged in the synchronous modes is kept.
+//! The new leader may then start before the old one can know. Two guarantees remain: the old leader stops as early as Patroni's would, and commits
+//! that were acknowledged in the synchronous modes are kept.
 
 use howdah::ha::observation::Synchronous;
 
@@ -36,7 +36,7 @@ fn a_leader_that_the_store_has_dropped_ends_soon() {
     for synchronous in [Synchronous::Off, quorum] {
         history(3, synchronous, |world, leader| {
             world.guarantees_full_ttl = false;
-            // From the next renewal on.
+            // The shorter lease applies from the next renewal.
             world.after(4_000);
             world.suffer(Fault::CutStore {
                 node: number(leader),

@@ -1,9 +1,11 @@
-//! Three nodes and every order of what can happen to them, up to a stated number of events: elections while the synchronous set changes.
+//! An exhaustive search of all orders of events on three nodes, up to a fixed depth. It covers elections while the synchronous set changes.
 //!
-//! No chance and little time: the search keeps every state that it has reached and goes on from each in every way. An event is a node's
-//! turn (the real core's) up to the next step that others can notice, with every outcome a write can have, or something from outside: a commit, a standby that
-//! receives, a connection lost or made, the end of the leader, an agent's restart, another mode. It starts in a settled cluster.
-//! The rule is S2: whoever is promoted has everything of which a client was told, and whoever leads gets everything of which one is told later.
+//! The search has no randomness and only a coarse model of time. It starts from a settled cluster, and tries every possible event in every state that
+//! it reaches. One kind of event runs a node's turn (with the real core) up to the next step that others can observe, with every possible outcome of
+//! a write. The other events are external: a commit, a standby receiving WAL, a lost or new connection, the leader's death, an agent restart, or a
+//! change of mode.
+//!
+//! The invariant is S2. A promoted member has every commit that was acknowledged before, and the leader has every commit that is acknowledged later.
 
 mod death;
 mod takeover;
@@ -34,14 +36,14 @@ use crate::synchronous::Rule;
 use crate::world::{Allowed, Core, START, Watchdog};
 
 const NODES: usize = 3;
-/// The whole search, in events; `HOWDAH_SIM_DEPTH` asks for more.
+/// The default search depth, in events. `HOWDAH_SIM_DEPTH` overrides it.
 const DEPTH: usize = 5;
-/// Longer than a server's processes need to take up a setting.
+/// Longer than PostgreSQL's processes need to apply a changed setting.
 const MOMENT: Duration = Duration::from_millis(150);
 /// Longer than a silent leader is tolerated.
 const SILENT_FOR: Duration = Duration::from_secs(3);
 
-/// What may still happen from outside.
+/// How many more events of each kind may happen.
 #[derive(Debug, Clone, Copy)]
 struct Budget {
     commits: u8,
@@ -51,17 +53,17 @@ struct Budget {
     restarts: u8,
     modes: u8,
     moments: u8,
-    /// How often the standbys begin or cease to hear their leader.
+    /// How often the standbys may stop or resume hearing the leader.
     silences: u8,
 }
 
 #[derive(Debug, Clone)]
 struct Node {
     alive: bool,
-    /// Its agent stands still, and whoever would stop its PostgreSQL then.
+    /// The agent is frozen, and so is every guard that would stop PostgreSQL in its place.
     frozen: bool,
     pg: Pg,
-    /// It receives nothing until `sync` has another revision.
+    /// The node receives no WAL until `sync` has a revision other than this one.
     cut: Option<Revision>,
     connected: bool,
     set: Option<StandbyNames>,
@@ -76,31 +78,31 @@ struct Node {
 struct Model {
     now: Moment,
     allowed: Allowed,
-    /// Nobody has heard the leader for long; it may be well.
+    /// No standby has heard from the leader for a long time, although it may be healthy.
     silent: bool,
-    /// The end of the leader's container, as its standbys have learned of it.
+    /// The exit of the leader's container, as the standbys have observed it.
     death: Option<Death>,
     mode: Synchronous,
     cluster: Cluster,
     revision: u64,
-    /// A write that was not answered and may still arrive.
+    /// An unanswered write that may still reach the store.
     late: Option<SyncState>,
     nodes: Vec<Node>,
-    /// What clients were told of: a server, and how much of it.
+    /// The acknowledged commits: a snapshot of the server, and the position up to which it acknowledged them.
     told: Vec<(Pg, u64)>,
     budget: Budget,
     broken: Option<String>,
-    /// The last step changed what others can notice.
+    /// The last step changed something that other nodes can observe.
     noticed: bool,
 }
 
-/// How a write to the store goes.
+/// What happens to a write to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Answered,
-    /// It happens, and the answer is lost.
+    /// The write is applied, but the answer is lost.
     AnswerLost,
-    /// It may happen later.
+    /// The write is not answered and may be applied later.
     Late,
 }
 
@@ -113,17 +115,17 @@ enum Event {
     Connect(usize),
     /// The leader's node dies, and its lease ends.
     LoseLeader,
-    /// The leader's container ends, and its key stays in the store.
+    /// The leader's container exits, but its key stays in the store.
     EndContainer,
-    /// Nobody looks after the leader's PostgreSQL any more, and its lease ends.
+    /// The leader's agent and guards freeze while its PostgreSQL keeps running, and its lease ends.
     Abandon,
-    /// A dead node comes back; its PostgreSQL is down.
+    /// A dead node comes back with PostgreSQL stopped.
     Revive(usize),
     RestartAgent(usize),
     Arrive,
     Mode(Synchronous),
     Moment,
-    /// The standbys cease to hear the leader, or hear it again.
+    /// The standbys stop hearing the leader, or hear it again.
     Silence,
 }
 
@@ -165,7 +167,7 @@ const PRIORITY: Synchronous = Synchronous::Priority {
 };
 
 impl Model {
-    /// n0 leads, the others stream from it; the published state and the server's go together.
+    /// A cluster in which n0 leads and the others stream from it. The published synchronous state matches the primary's setting.
     fn settled(
         mode: Synchronous,
         voters: &[usize],
@@ -246,7 +248,7 @@ impl Model {
             noticed: false,
         };
         model.nodes[0].lease = Some(now);
-        // Everybody has looked around once, and the leader's server is no new one.
+        // Run two rounds of turns, so that every node has observed the cluster and the leader's server does not count as newly started.
         for _ in 0..2 {
             for node in 0..NODES {
                 while model.step(node, Fate::Answered, decide) {}
@@ -259,12 +261,12 @@ impl Model {
         model
     }
 
-    /// More than one while a leader does not know yet that it has been replaced.
+    /// The nodes that accept writes. There can be several while a leader does not yet know that it has been replaced.
     fn primaries(&self) -> impl Iterator<Item = usize> + '_ {
         (0..NODES).filter(|node| self.nodes[*node].alive && self.nodes[*node].pg.accepts_writes())
     }
 
-    /// From whom a standby receives.
+    /// Returns the primary that `node` streams from.
     fn streams(&self, node: usize) -> Option<usize> {
         let n = &self.nodes[node];
         let Some(Upstream::Member { name, .. }) = &n.pg.follows else {
@@ -390,7 +392,7 @@ impl Model {
         });
     }
 
-    /// Clients are told of what is confirmed.
+    /// Acknowledges to clients the commits that the synchronous standbys have confirmed.
     fn acknowledge(&mut self) {
         if self.mode == Synchronous::Off {
             // Nothing holds a commit back, so a second primary is a second writer.
@@ -463,7 +465,7 @@ impl Model {
         same
     }
 
-    /// One step of a node's turn; `false`: the turn is over.
+    /// Runs one step of a node's turn. Returns `false` when the turn is over.
     fn step(&mut self, node: usize, fate: Fate, core: Core) -> bool {
         let mut obs = match self.nodes[node].turn.take() {
             Some(obs) => *obs,
@@ -474,7 +476,7 @@ impl Model {
         let decision = core(&obs, &self.nodes[node].memory);
         self.nodes[node].memory = decision.memory;
         obs.tried.steps += 1;
-        // It waits for this alone, and nothing else happens meanwhile: one event less.
+        // The node only waits for the setting to take effect. Advancing time here saves one event of search depth.
         if decision.why == Why::NamesNotInForce
             && self.nodes[node].pg.names == self.nodes[node].pg.names_on_disk
         {
@@ -493,7 +495,7 @@ impl Model {
         true
     }
 
-    /// Steps up to one that others can notice, or to the turn's end.
+    /// Runs steps until one is observable by other nodes, or the turn ends.
     fn advance(&mut self, node: usize, fate: Fate, core: Core) {
         self.noticed = false;
         while self.step(node, fate, core) && !self.noticed {}
@@ -611,7 +613,7 @@ impl Model {
         true
     }
 
-    /// The key is this node's.
+    /// Gives the leader key and a new lease to `node`.
     fn lead(&mut self, node: usize) {
         let revision = self.next_revision();
         self.cluster.leader = Some(Leader {
@@ -682,7 +684,7 @@ impl Model {
         }
     }
 
-    /// Jobs end at once: what can happen between is in the random histories.
+    /// Runs a job to completion at once. The random runs cover events in the middle of a job.
     fn work(&mut self, node: usize, job: &Job) {
         let now = self.now;
         let branch = self.next_revision().0;
@@ -732,7 +734,7 @@ impl Model {
         }
     }
 
-    /// Everything that may happen next.
+    /// Returns all events that can happen next.
     fn events(&self) -> Vec<Event> {
         let (mut events, budget) = (Vec::new(), self.budget);
         for node in 0..NODES {
@@ -791,7 +793,7 @@ impl Model {
         events
     }
 
-    /// `false`: the same as something else that may happen.
+    /// Applies an event. Returns `false` if it is equivalent to another possible event, so that the search can skip it.
     fn happen(&mut self, event: Event, core: Core) -> bool {
         match event {
             Event::Step(node, fate) => {
@@ -900,13 +902,13 @@ impl Model {
     }
 }
 
-/// Where a broken rule was found.
+/// A violation, and the events that lead to it.
 struct Found {
     what: String,
     path: Vec<Event>,
 }
 
-/// Every order of events up to this many of them. Gives the number of states, or the shortest way to a broken rule.
+/// Searches breadth-first through all orders of up to `depth` events. Returns the number of states, or the shortest path to a violation.
 fn search(start: Model, depth: usize, core: Core) -> Result<usize, Found> {
     let mut known = HashSet::from([start.fingerprint()]);
     let mut layer = vec![(start, Vec::new())];
@@ -943,7 +945,8 @@ fn quorum() -> Model {
     Model::settled(QUORUM, &[1, 2], 1, "ANY 1 (n1,n2)", ALLOWED)
 }
 
-/// A commit was acknowledged because of n1, which then disappeared; n2 is behind, and the leader has begun to do without n1.
+/// A commit was acknowledged with n1's confirmation, and then n1 disconnected. n2 lags, and the leader has begun to remove n1 from the synchronous
+/// set.
 fn after_a_commit_on_one() -> Model {
     let mut model = quorum();
     for event in [
@@ -961,7 +964,7 @@ fn priority() -> Model {
     Model::settled(PRIORITY, &[1], 0, "n1", ALLOWED)
 }
 
-/// The search holds for the real core.
+/// Asserts that the real core violates nothing, and that the search reaches more than `least` states.
 fn holds(start: Model, least: usize) {
     holds_to(start, depth(), least);
 }

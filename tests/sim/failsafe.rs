@@ -1,5 +1,4 @@
-//! Failsafe mode as histories with names, those of the bug catalogue included, and the planted faults for which a certain order of events
-//! is needed.
+//! Scenarios for failsafe mode, including those from the bug catalogue, and the planted faults that need a specific order of events.
 
 use crate::catalogue::{history_of, number, other, ttl};
 use crate::faults::Fault;
@@ -14,7 +13,7 @@ const FAILSAFE: Dynamic = Dynamic {
 };
 
 impl World {
-    /// It goes on as the only writer for so long.
+    /// Asserts that `leader` remains the writer for `millis` milliseconds.
     fn goes_on(&mut self, leader: usize, millis: u64) {
         for _ in 0..millis / 100 {
             self.after(100);
@@ -161,7 +160,7 @@ fn one_that_the_topology_leaves_out_leads_when_it_alone_has_data() {
     });
 }
 
-/// The history in which this core, and not the real one, lets two nodes write.
+/// Asserts that `story` leads to two writers with `core`, and to no violation with the real core.
 fn only_breaks(core: Core, story: impl Fn(&mut World, usize)) {
     for (under_test, breaks) in [(howdah::ha::decide as Core, false), (core, true)] {
         let mut world = World::calm(1, 4, FAILSAFE);
@@ -183,7 +182,7 @@ fn cut_from_store(world: &mut World, leader: usize) {
     });
 }
 
-/// It reaches the store and nobody else, so that nobody objects to it.
+/// Cuts `member` off from all other members but not from the store, so that no member can object when it races for the key.
 fn alone_with_the_store(world: &mut World, member: usize) {
     world.suffer(Fault::Isolate {
         node: number(member),

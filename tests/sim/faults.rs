@@ -1,4 +1,4 @@
-//! What goes wrong, and when. A plan is drawn from the seed before the world starts.
+//! The faults that the simulator injects. The seed determines a plan of faults before the run starts.
 
 mod ailing;
 mod alone;
@@ -17,81 +17,81 @@ use crate::rng::Rng;
 use crate::store::Dynamic;
 use crate::world::{TTL, World};
 
-/// When faults begin: the cluster has normally been created by then.
+/// When faults begin, in milliseconds. The cluster has normally been created by then.
 const BEGIN: u64 = 8_000;
-/// When everything is healed.
+/// When the faults are healed, in milliseconds.
 pub(crate) const HEAL: u64 = 45_000;
-/// When the run ends.
+/// When the run ends, in milliseconds.
 pub(crate) const END: u64 = 110_000;
 
-/// Within this time a cluster that has lost its leader has another one, however slowly that starts.
+/// The time in which a cluster replaces a lost leader, even if PostgreSQL starts slowly. In milliseconds.
 pub(crate) const SETTLES: u64 = 30_000;
 
-/// A store's client notices by then that its watch is silent.
+/// A store client notices a silent watch within this many milliseconds.
 const STALE_MAX: u64 = 2_000;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Fault {
-    /// The container dies and comes back.
+    /// The container dies and restarts after `back` milliseconds.
     KillContainer { node: Pick, back: u64 },
-    /// The agent dies; init restarts it; PostgreSQL goes on.
+    /// The agent dies and init restarts it. PostgreSQL keeps running.
     KillAgent { node: Pick },
-    /// The agent stands still.
+    /// The agent freezes. PostgreSQL and init keep running.
     Freeze { node: Pick, millis: u64 },
     /// The postmaster dies.
     CrashPostgres { node: Pick },
-    /// The container is asked to stop, and started again.
+    /// The container is stopped gracefully and started again.
     Stop { node: Pick },
     /// The node cannot reach the store.
     CutStore { node: Pick, millis: u64 },
-    /// The store answers the node and refuses it: its user, its token or its pod was removed.
+    /// The store rejects the node's requests, as if its user, token or pod had been removed.
     RefuseStore { node: Pick, millis: u64 },
-    /// The container stands still with everything in it.
+    /// The whole container freezes, including PostgreSQL and init.
     Halt { node: Pick, millis: u64 },
     /// Every container dies.
     Blackout { back: u64 },
-    /// Two nodes cannot reach each other; `one_way`: the second can open connections to the first.
+    /// Two nodes cannot reach each other. With `one_way`, `b` can still open connections to `a`.
     Cut {
         a: Pick,
         b: Pick,
         one_way: bool,
         millis: u64,
     },
-    /// A node cannot reach any other node, and they not it.
+    /// The node is cut off from all other nodes, in both directions.
     Isolate { node: Pick, millis: u64 },
-    /// The store hears the node, the node does not hear the store.
+    /// The node's requests reach the store, but the answers are lost.
     Unanswered { node: Pick, millis: u64 },
-    /// Its watch is cancelled without a word.
+    /// The node's watch is silently cancelled.
     Deaf { node: Pick, millis: u64 },
-    /// Its readings grow old.
+    /// The node reads stale data from its watch's cache.
     Stale { node: Pick, millis: u64 },
-    /// A member's session is gone at once; the leader's only where the store does not keep leases.
+    /// The member's session ends at once. The leader's session ends only if the store does not guarantee the full `ttl`.
     LoseSession { node: Pick },
-    /// Store operations end with errors of no meaning.
+    /// Store operations fail with errors that do not say whether they were applied.
     Errors { per_mille: u64, millis: u64 },
-    /// Store messages take long.
+    /// Store messages are delayed by up to `most` milliseconds.
     Delay { most: u64, millis: u64 },
-    /// The node runs and could not serve.
+    /// The node keeps running but could not serve as leader, for example for lack of disk space.
     Ail { node: Pick, millis: u64 },
-    /// Its disk takes nothing.
+    /// The node's disk hangs.
     HangDisk { node: Pick, millis: u64 },
-    /// Somebody removes its data directory.
+    /// The node's data directory is removed.
     LoseData { node: Pick },
-    /// There is no watchdog device.
+    /// The node's watchdog device is missing.
     LoseDevice { node: Pick },
-    /// It takes no keepalives.
+    /// The node's watchdog device rejects keepalives.
     BreakDevice { node: Pick, millis: u64 },
     /// A standby stays connected and receives nothing.
     Lag { node: Pick, millis: u64 },
-    /// Another synchronous mode.
+    /// The synchronous mode is changed.
     Mode(Synchronous),
-    /// Nobody can reach the store.
+    /// No node can reach the store. With `extends`, every session gets a fresh `ttl` afterwards.
     Outage { millis: u64, extends: bool },
     /// Store messages get lost.
     Loss { per_mille: u64, millis: u64 },
     /// Messages between agents get lost.
     PeerLoss { per_mille: u64, millis: u64 },
-    /// They take long.
+    /// Messages between agents are delayed by up to `most` milliseconds.
     PeerDelay { most: u64, millis: u64 },
     /// Failsafe mode is switched on or off.
     Failsafe(bool),
@@ -99,37 +99,38 @@ pub(crate) enum Fault {
     Switchover {
         candidate: Option<u64>,
         leader: bool,
-        /// At that time from now, by the wall clock.
+        /// Schedules the switchover this many milliseconds ahead, by the wall clock.
         scheduled: Option<u64>,
     },
-    /// Restart or reinitialize by REST.
+    /// A restart or reinitialization is requested through the REST API.
     Ask {
         node: Pick,
         reinitialize: bool,
         force: bool,
     },
-    /// `max_connections` is changed, and after so long each of these is asked to restart.
+    /// `max_connections` is changed. Each of the `restarts` is requested after its delay in milliseconds.
     Room {
         wanted: u32,
         restarts: Vec<(u64, Fault)>,
     },
-    /// The leader is asked for another major version.
+    /// The leader is asked to upgrade to another major version.
     Upgrade,
-    /// The cluster is paused.
+    /// The cluster is paused or resumed.
     Pause(bool),
-    /// It becomes the standby cluster of a site that was a standby of it, so many bytes behind; which has been promoted, or will be.
+    /// The cluster becomes a standby cluster of a remote site that was its standby and lags by `behind` bytes. That site is already `promoted`, or
+    /// will be promoted later.
     DemoteCluster { promoted: bool, behind: u64 },
-    /// That site is promoted.
+    /// The remote site is promoted.
     PromoteRemote,
-    /// It becomes a cluster of its own again.
+    /// The standby cluster becomes an independent cluster again.
     PromoteCluster,
     /// One earlier fault ends.
     Mend(Mend),
-    /// Everything is healed.
+    /// The faults are healed (see `World::heal`).
     Heal,
 }
 
-/// Which node: a number, or whoever leads at that time.
+/// Selects a node: by index, or the leader at the time of the fault.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Pick {
     Number(usize),
@@ -155,7 +156,7 @@ pub(crate) enum Mend {
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) faults: Vec<(u64, Fault)>,
-    /// The settings at the beginning.
+    /// The initial dynamic settings.
     pub(crate) dynamic: Dynamic,
 }
 
@@ -203,13 +204,13 @@ impl Plan {
         }
     }
 
-    /// Nobody looks after leases then, nor after what depends on them.
+    /// Whether the plan pauses the cluster. A paused cluster enforces neither leases nor the guarantees that depend on them.
     fn is_paused(&self) -> bool {
         let pauses = |(_, fault): &(u64, Fault)| matches!(fault, Fault::Pause(_));
         self.faults.iter().any(pauses)
     }
 
-    /// Some asynchronous clusters change sides with another site, and some of these change back.
+    /// Makes some asynchronous clusters swap roles with a remote site. Some of those become independent again later.
     fn convert(rng: &mut Rng, faults: &mut Vec<(u64, Fault)>) {
         if !rng.per_mille(300) {
             return;
@@ -245,7 +246,7 @@ impl Plan {
         }
     }
 
-    /// Without lost leases: what an operator may see while the cluster is paused.
+    /// Picks a fault for a paused cluster. None of these faults causes a lost lease.
     fn gentle(rng: &mut Rng, nodes: usize) -> Fault {
         let node = Self::pick(rng, nodes);
         match rng.below(5) {
@@ -346,7 +347,7 @@ impl Plan {
     }
 }
 
-/// Some synchronous mode.
+/// Picks a random synchronous mode other than `Off`.
 fn mode(rng: &mut Rng) -> Synchronous {
     let strict = rng.per_mille(250);
     let count = u32::from(rng.per_mille(300)) + 1;

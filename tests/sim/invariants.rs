@@ -1,4 +1,4 @@
-//! The rules that every run must keep: one file per rule, each called where it can first be seen broken.
+//! The invariants of every run, one per file. Each is checked at the earliest point where a violation can be seen.
 
 mod edition;
 mod election;
@@ -33,30 +33,30 @@ pub(crate) use serving::steps_down;
 pub(crate) use slots::slots_changed;
 pub(crate) use takeover::received;
 
-/// A broken rule.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Violation {
-    /// Its short name.
+    /// The invariant's short name.
     pub(crate) rule: &'static str,
-    /// What was seen.
+    /// What was observed.
     pub(crate) detail: String,
 }
 
-/// Clients were told that their commits are done.
+/// Runs the checks for a primary that has acknowledged commits.
 pub(crate) fn committed(world: &mut World, node: usize) {
     one_writer::committed(world, node);
     isolation::committed(world, node);
     watchdog::committed(world, node);
 }
 
-/// A server that was started accepts connections.
+/// Runs the checks for a started server that has begun to accept connections.
 pub(crate) fn opened(world: &mut World, node: usize) {
     history::opened(world, node);
     edition::writes(world, node);
     standby_cluster::opened(world, node);
 }
 
-/// A server has left recovery.
+/// Runs the checks for a server that has left recovery.
 pub(crate) fn promoted(world: &mut World, node: usize) {
     planned::promoted(world, node);
     edition::writes(world, node);
@@ -65,7 +65,7 @@ pub(crate) fn promoted(world: &mut World, node: usize) {
     standby_cluster::opened(world, node);
 }
 
-/// After a long quiet time.
+/// Runs the checks for the end of a run, after a long time without faults.
 pub(crate) fn at_the_end(world: &mut World) {
     progress::at_the_end(world);
     kept::at_the_end(world);
@@ -73,7 +73,7 @@ pub(crate) fn at_the_end(world: &mut World) {
     logical::at_the_end(world);
 }
 
-/// Cheap enough for every step.
+/// Runs the checks that are cheap enough for every event.
 pub(crate) fn after_every_step(world: &mut World) {
     one_writer::at_most_one(world);
     serving::watch_the_key(world);

@@ -1,8 +1,8 @@
-//! Whole clusters of the real decision core over a simulated store, network, clock and PostgreSQL.
+//! Simulates whole clusters: the real decision core runs against a simulated store, network, clock and PostgreSQL.
 //!
-//! A seed decides everything: the cluster, the faults, every delay. The first part of a run has faults, the second has none; the
-//! rules in `invariants` hold throughout, and at the end there is a leader that everybody follows. `HOWDAH_SIM_SEEDS` sets the
-//! number of seeds, `HOWDAH_SIM_SEED` runs one and prints its history.
+//! The seed determines the cluster, the faults and every delay. Faults are injected in the first part of a run only. The checks in `invariants` must
+//! hold throughout, and at the end every member must follow one leader. `HOWDAH_SIM_SEEDS` sets the number of seeds. `HOWDAH_SIM_SEED` runs one seed
+//! and prints its trace.
 
 #![allow(
     clippy::unwrap_used,
@@ -40,17 +40,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use invariants::Violation;
 use world::{Core, Twist, World};
 
-/// Seeds of a run without a number; `make test` asks for more, of the optimised build.
+/// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. `make test` runs more, in the optimised build.
 const SEEDS: u64 = 300;
 
-/// A worker that has found so many broken rules ends.
+/// A worker stops after this many failing seeds.
 const BROKEN_MAX: usize = 40;
 
 fn run(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> World {
     let mut world = World::new(seed, core);
     prepare(&mut world);
     world.run_until(faults::END);
-    // Messages take long now and then without any fault, and starts, too. What that has just upset gets its time.
+    // Messages and starts are occasionally slow even without a fault. If that has just disturbed the cluster, give it time to recover.
     if world.changed_within(faults::SETTLES) {
         world.run_until(faults::END + faults::SETTLES);
     }
@@ -60,7 +60,7 @@ fn run(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> World {
     world
 }
 
-/// The rule that this seed breaks; of what happened only that is kept.
+/// Runs a seed without recording a trace, and returns its violation, if any.
 fn broken(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> Option<Violation> {
     let quietly = |world: &mut World| {
         world.untold = true;
@@ -92,7 +92,7 @@ struct Seen {
     broken: BTreeMap<u64, String>,
 }
 
-/// Every seed, on all cores of the machine.
+/// Runs the seeds in parallel on all cores.
 #[test]
 fn all_seeds_keep_the_rules() {
     let seeds = number("HOWDAH_SIM_SEEDS").unwrap_or(SEEDS);
@@ -196,7 +196,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
         if seed >= end || seen.broken.len() >= BROKEN_MAX {
             return seen;
         }
-        // Told again in full if it has broken a rule.
+        // No trace is recorded here. The first failing seed is run again with one.
         let world = run(seed, howdah::ha::decide, |world| world.untold = true);
         if let Some(violation) = &world.violation {
             let what = format!("{}: {}", violation.rule, violation.detail);
@@ -206,7 +206,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
     }
 }
 
-/// One seed with its history, by hand.
+/// Runs the seed in `HOWDAH_SIM_SEED` and prints its trace, for debugging.
 #[test]
 fn one_seed() {
     let seed = number("HOWDAH_SIM_SEED").unwrap_or(1);
@@ -219,7 +219,7 @@ fn one_seed() {
     assert!(world.violation.is_none(), "{}", explain(seed, &world));
 }
 
-/// The same seed gives the same history.
+/// The same seed gives the same trace.
 #[test]
 fn a_seed_is_reproducible() {
     for seed in 0..5 {
@@ -231,7 +231,7 @@ fn a_seed_is_reproducible() {
     }
 }
 
-/// A planted fault is found when it breaks a rule in a history in which the real core, under the same conditions, keeps them all.
+/// Asserts that one of the first `within` seeds violates an invariant with `core`, but none with the real core under the same conditions.
 fn is_found(name: &str, within: u64, core: Core, prepare: fn(&mut World)) {
     let breaks = |seed, core| broken(seed, core, prepare).is_some();
     let found = (0..within).find(|seed| breaks(*seed, core) && !breaks(*seed, howdah::ha::decide));
@@ -306,7 +306,7 @@ fn planted_unconditional_writes_are_found() {
     assert!(found.is_some(), "not found");
 }
 
-/// Found as the loss of an acknowledged commit.
+/// Like `is_found`, but the name of the violated invariant must start with `rule`.
 fn is_found_as(rule: &str, within: u64, core: Core, prepare: fn(&mut World)) {
     let found = (0..within).find(|seed| {
         broken(*seed, core, prepare).is_some_and(|violation| violation.rule.starts_with(rule))
@@ -386,7 +386,7 @@ fn planted_release_of_held_commits_is_found() {
     is_found_as("isolation", 300, planted::lets_held_commits_go, |_| {});
 }
 
-/// Found in what is done with slots, while the core is the real one.
+/// Asserts that the `slots` invariant detects a fault planted in slot maintenance. The core is the real one.
 fn is_found_in_slots(twist: Twist) {
     let found = (0..300).find(|seed| {
         let violation = broken(*seed, howdah::ha::decide, |world| world.twist = Some(twist));

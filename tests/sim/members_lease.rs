@@ -1,4 +1,4 @@
-//! The members' lease in whole clusters: who is replaced, when, and who is not.
+//! Tests the members' lease in whole clusters: which leaders are replaced, how soon, and which are not.
 
 mod protocol;
 
@@ -19,12 +19,12 @@ fn switch_on(world: &mut World) {
     world.store.dynamic = Dynamic::PLAIN;
 }
 
-/// Clusters of three whose leader has listed both standbys, each with the number of that leader.
+/// Returns clusters of three whose leader has listed both standbys in its `tenure`, each with the leader's index.
 fn clusters() -> Vec<(World, usize)> {
     let start = |seed| {
         let mut world = World::calm(seed, 3, Dynamic::PLAIN);
         switch_on(&mut world);
-        // No message is late here, so that times can be compared.
+        // Rule out the occasional slow message, so that the tests can assert on times.
         world.network.delay = 4;
         world.run_until(BEGIN);
         let leader = world.leader()?;
@@ -81,7 +81,7 @@ fn a_leader_that_stands_still_for_less_than_the_timeout_stays() {
     }
 }
 
-/// The leader writes its next edition over a revoked one.
+/// Planted fault: the leader overwrites a revoked `tenure` with its next edition.
 fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let howdah::ha::observation::StoreView::Fresh(cluster) = &mut obs.store
@@ -97,7 +97,7 @@ fn disregards_the_revocation(obs: &Observation, memory: &Memory) -> Decision {
 fn planted_disregard_of_a_revocation_is_found() {
     is_found_as("S1", 3000, disregards_the_revocation, |world| {
         switch_on(world);
-        // The leader wakes while the members' writes are on their way.
+        // The leader resumes while the members' writes are in flight.
         let (most, millis) = (600, 8_000);
         world.later(12_000, Fault::Delay { most, millis });
         let (node, millis) = (Pick::Leader, 5_500);

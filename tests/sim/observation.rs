@@ -1,4 +1,4 @@
-//! What an agent of this world sees, apart from what changes: an observation of nothing in particular, to be filled in.
+//! Default observations and settings, which the simulated agents fill in with their current state.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::postgres::Pg;
 use crate::store::{Dynamic, system_id};
 use crate::world::{Allowed, DISK_TIMEOUT, LOOP_WAIT, RETRY, SILENCE, TTL, Watchdog};
 
-/// The store silent, no lease, no job, an empty directory.
+/// Returns an observation with a silent store, no lease, no job and an empty data directory.
 pub(crate) fn plain(
     me: MemberName,
     now: Moment,
@@ -54,7 +54,7 @@ pub(crate) fn plain(
     }
 }
 
-/// The local server as one reading of it shows it.
+/// Returns the core's view of the server `pg`, with defaults for everything that only the agent knows.
 pub(crate) fn server(pg: &Pg) -> Local {
     Local {
         directory: pg.directory(&system_id(pg.edition)),

@@ -1,4 +1,4 @@
-//! Faults planted into the core: the simulator is worth something only if it finds them.
+//! Variants of the core, each with one deliberate bug. The tests check that the simulator detects every one of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) fn endless_lease(obs: &Observation, memory: &Memory) -> Decision {
     decide(&obs, memory)
 }
 
-/// Uses its lease to the end, although the store may have ended it.
+/// Uses its lease for the full `ttl`, although the store may end it earlier.
 pub(crate) fn trusts_the_store(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let Some(lease) = obs.lease.as_mut() {
@@ -32,7 +32,7 @@ pub(crate) fn trusts_the_store(obs: &Observation, memory: &Memory) -> Decision {
     decide(&obs, memory)
 }
 
-/// Asks nobody before it takes the key.
+/// Ignores the other members' answers before it takes the leader key.
 pub(crate) fn asks_nobody(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let Some(peers) = obs.peers.as_mut() {
@@ -93,7 +93,7 @@ pub(crate) fn promotes_without_the_key(obs: &Observation, memory: &Memory) -> De
     decision
 }
 
-/// Takes whatever data it has for the cluster's, also from before an upgrade.
+/// Treats data from before an upgrade as the cluster's current data.
 pub(crate) fn forgets_the_upgrade(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let (StoreView::Fresh(cluster), Directory::Present { system_id, .. }) =
@@ -106,7 +106,7 @@ pub(crate) fn forgets_the_upgrade(obs: &Observation, memory: &Memory) -> Decisio
     decide(&obs, memory)
 }
 
-/// Gives the key away as soon as the stop has begun.
+/// Releases the leader key in a switchover as soon as PostgreSQL begins to stop.
 pub(crate) fn releases_early(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if decision.why == Why::StoppingForSwitchover && obs.tried.release.is_none() {
@@ -118,7 +118,7 @@ pub(crate) fn releases_early(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Takes every candidate for one that has received everything.
+/// Treats every switchover candidate as up to date.
 pub(crate) fn hands_over_to_anybody(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if obs.lease.is_some() {
@@ -130,7 +130,7 @@ pub(crate) fn hands_over_to_anybody(obs: &Observation, memory: &Memory) -> Decis
     decide(&obs, memory)
 }
 
-/// Hands over to whoever has most, whatever the operator prefers.
+/// Hands the key to the member with the most WAL, ignoring `failover_priority`.
 pub(crate) fn knows_no_priorities(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if obs.lease.is_some() {
@@ -142,21 +142,21 @@ pub(crate) fn knows_no_priorities(obs: &Observation, memory: &Memory) -> Decisio
     decide(&obs, memory)
 }
 
-/// Does not see that a standby has stopped replaying for want of room.
+/// Does not notice that a standby has paused replay because its `max_connections` is too low.
 pub(crate) fn makes_no_room(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.postgres.replay_paused = false;
     decide(&obs, memory)
 }
 
-/// Leads a standby cluster as if it were any other.
+/// Leads a standby cluster as if it were an independent cluster.
 pub(crate) fn knows_no_standby_cluster(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.settings.standby_cluster = None;
     decide(&obs, memory)
 }
 
-/// Goes on as a primary while somebody else leads.
+/// Keeps running as a primary while another member holds the leader key.
 pub(crate) fn ignores_the_other_leader(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = endless_lease(obs, memory);
     match decision.why {
@@ -169,7 +169,7 @@ pub(crate) fn ignores_the_other_leader(obs: &Observation, memory: &Memory) -> De
     decision
 }
 
-/// Starts a former primary in place whoever leads.
+/// Restarts a former primary as a primary, even if another member leads.
 pub(crate) fn restarts_in_place(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Step::Start(Job::CheckDivergence { .. } | Job::CrashRecovery | Job::StartStandby { .. }) =
@@ -186,7 +186,7 @@ pub(crate) fn restarts_in_place(obs: &Observation, memory: &Memory) -> Decision 
     decision
 }
 
-/// Lowers the quorum as soon as a voter is gone, before those who stay hold what it alone had confirmed (spec/ha.md §13.3).
+/// Lowers the quorum as soon as a voter is gone, before the remaining voters have the commits that only it had confirmed (spec/ha.md §13.3).
 pub(crate) fn lowers_the_quorum_early(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = decide(obs, memory);
     let (Synchronous::Quorum { count, .. }, Some(cluster), Some(replication)) = (
@@ -222,7 +222,7 @@ pub(crate) fn lowers_the_quorum_early(obs: &Observation, memory: &Memory) -> Dec
     decision
 }
 
-/// Lets commits through that wait while the store is silent, in order not to keep clients waiting.
+/// Releases the commits that wait for a standby while the store is silent.
 pub(crate) fn relaxes_without_the_store(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     let waits = obs
@@ -245,14 +245,14 @@ pub(crate) fn relaxes_without_the_store(obs: &Observation, memory: &Memory) -> D
     decision
 }
 
-/// Goes on acknowledging commits although it hears nobody.
+/// Keeps acknowledging commits while it is cut off from the store and from all members.
 pub(crate) fn holds_nothing(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.settings.isolation_hold = false;
     decide(&obs, memory)
 }
 
-/// Lets the commits that it has held go before it is demoted, so that clients are not left without an answer.
+/// Releases the held commits before it is demoted, so that their clients get an answer.
 pub(crate) fn lets_held_commits_go(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if matches!(decision.why, Why::LeaseEnds { .. }) && obs.tried.names.is_none() {
@@ -264,14 +264,14 @@ pub(crate) fn lets_held_commits_go(obs: &Observation, memory: &Memory) -> Decisi
     decision
 }
 
-/// Says nothing of what keeps it from serving.
+/// Does not report that it cannot serve.
 pub(crate) fn hides_its_ailment(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.serving_problem = None;
     decide(&obs, memory)
 }
 
-/// Steps down whenever it ails, however often.
+/// Demotes itself whenever it cannot serve, with no limit on how often.
 pub(crate) fn steps_down_again(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     let ails = obs.serving_problem.is_some() && matches!(decision.why, Why::Leading { .. });
@@ -300,7 +300,7 @@ pub(crate) fn ignores_the_watchdog(obs: &Observation, memory: &Memory) -> Decisi
     decide(&obs, memory)
 }
 
-/// Races without being synchronous, and without the votes.
+/// Races for the leader key although it is not a synchronous standby or lacks the votes.
 pub(crate) fn leads_without_votes(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if matches!(decision.why, Why::NotSynchronous | Why::TooFewVotes { .. })
@@ -314,7 +314,7 @@ pub(crate) fn leads_without_votes(obs: &Observation, memory: &Memory) -> Decisio
     decision
 }
 
-/// Replaces a directory that it may not replace.
+/// Replaces a diverged data directory although the settings forbid it.
 pub(crate) fn replaces_regardless(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.settings.may_replace_diverged = true;
@@ -340,7 +340,7 @@ pub(crate) fn ignores_the_pause(obs: &Observation, memory: &Memory) -> Decision 
     decide(&obs, memory)
 }
 
-/// Asks a majority of the members for their word instead of all.
+/// Asks only a majority of the members for a failsafe promise, instead of all.
 pub(crate) fn asks_a_majority(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = decide(obs, memory);
     if let Step::AskFailsafe { whom } = &mut decision.step {
@@ -350,21 +350,21 @@ pub(crate) fn asks_a_majority(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Races although it has given its word to a leader.
+/// Races for the leader key despite its failsafe promise to a leader.
 pub(crate) fn breaks_its_word(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.failsafe.promise = None;
     decide(&obs, memory)
 }
 
-/// Does not ask itself what it may have promised before it was restarted.
+/// Ignores that it may have made a failsafe promise before the agent restarted.
 pub(crate) fn forgets_its_word(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.agent_since = Moment(Duration::ZERO);
     decide(&obs, memory)
 }
 
-/// Takes failsafe mode for over as soon as the store says that it is off.
+/// Assumes that failsafe mode is over as soon as the store says that it is off, although the leader may not know yet.
 pub(crate) fn believes_that_all_have_heard(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let StoreView::Fresh(cluster) = &mut obs.store
@@ -375,7 +375,7 @@ pub(crate) fn believes_that_all_have_heard(obs: &Observation, memory: &Memory) -
     decide(&obs, memory)
 }
 
-/// Races although no leader would have asked it for its word.
+/// Races for the leader key although it is outside the failsafe topology, so that no leader would have asked it for a promise.
 pub(crate) fn races_unasked(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let StoreView::Fresh(cluster) = &mut obs.store
@@ -387,26 +387,26 @@ pub(crate) fn races_unasked(obs: &Observation, memory: &Memory) -> Decision {
     decide(&obs, memory)
 }
 
-/// Keeps no slot of a member that does not stream from this node.
+/// Drops the slots of members that do not stream from this node.
 pub(crate) fn forgets_the_absent(slots: &mut DesiredSlots, _end: Lsn) {
     slots.slots.retain(|_, slot| slot.expected_active);
 }
 
-/// Moves the slots of others along with its own WAL.
+/// Advances every slot to the end of its own WAL.
 pub(crate) fn keeps_no_wal(slots: &mut DesiredSlots, end: Lsn) {
     for slot in slots.slots.values_mut() {
         slot.advance_to = Some(end);
     }
 }
 
-/// Leaves its server without the leader's logical slots.
+/// Does not copy the leader's logical slots to its server.
 pub(crate) fn copies_no_slots(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     obs.postgres.missing_slots.clear();
     decide(&obs, memory)
 }
 
-/// Takes a server that waits for its disk for one that is down.
+/// Releases the leader key without killing a server that is blocked on its disk.
 pub(crate) fn gives_up_without_killing(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     match decision.step {

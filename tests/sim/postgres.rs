@@ -1,7 +1,7 @@
-//! A model of PostgreSQL: histories of timelines, positions, start, stop, promotion, streaming. No bytes, only what a decision can
-//! get wrong.
+//! A model of PostgreSQL: timeline histories, WAL positions, start, stop, promotion and streaming. It holds no data, only the state that a wrong
+//! decision can damage.
 //!
-//! Every opened timeline carries a *branch*, unique in the world. PostgreSQL and pg_rewind see only its number; the invariants
+//! Every timeline has a *branch*, an ID that is unique in the simulation. PostgreSQL and `pg_rewind` see only the timeline's number. The invariants
 //! see the branch.
 
 use std::collections::BTreeMap;
@@ -37,43 +37,43 @@ pub(crate) struct Pg {
     pub(crate) server: Server,
     pub(crate) recovery: bool,
     pub(crate) streaming: bool,
-    /// It was told to leave recovery: nothing but its end keeps it from opening a timeline.
+    /// The server was told to promote. It will open a new timeline unless it exits first.
     pub(crate) promoting: bool,
-    /// Clients may commit (a stop ends it before the process ends).
+    /// Clients may commit. A stop clears this before the process exits.
     pub(crate) open: bool,
-    /// Created by initdb and never led yet: no client knows it.
+    /// The server was created by initdb and has never led, so no client knows it.
     pub(crate) newborn: bool,
-    /// It was a primary, and has neither been copied or rewound since nor received as a prefix of its source.
+    /// The server was a primary, and has not been cloned, rewound or streamed from a matching upstream since.
     pub(crate) was_primary: bool,
-    /// The mark of a former primary that was started for reads.
+    /// The marker of a former primary that was started read-only: the timeline on which it was a primary.
     pub(crate) mark: Option<u32>,
     /// `synchronous_standby_names` in the files.
     pub(crate) names_on_disk: String,
-    /// Like `names_on_disk`, but as the running server has it.
+    /// `synchronous_standby_names` in the running server.
     pub(crate) names: String,
-    /// The value before, by which some of its processes may still go until then.
+    /// The previous value of `names`, and until when some server processes may still use it.
     pub(crate) names_before: Option<(String, Moment)>,
-    /// Up to where clients were told that their commits are done.
+    /// The position up to which commits have been acknowledged.
     pub(crate) told: u64,
-    /// Its replication slots: from where on each keeps WAL. A copy of the directory is without them.
+    /// The physical replication slots, each with the position from which it retains WAL. A base backup does not include them.
     pub(crate) slots: BTreeMap<String, u64>,
-    /// From where on its logical slot decodes.
+    /// The position of the logical slot, if the server has it.
     pub(crate) decoder: Option<u64>,
-    /// For how many connections it has room (`max_connections` and its like).
+    /// The server's `max_connections`, which stands for all settings that a standby needs at least as high as its primary.
     pub(crate) room: u32,
-    /// For how many its control file says that a standby needs it.
+    /// The `max_connections` in the control file, which is the minimum for a standby.
     pub(crate) asked: u32,
-    /// Up to where its WAL has been looked through for that.
+    /// The position up to which the WAL has been scanned for changes of `max_connections`.
     pub(crate) replayed: u64,
-    /// It has stopped there for want of room.
+    /// Replay has paused at `replayed` because `max_connections` is too low.
     pub(crate) cramped: bool,
-    /// Of which upgrade its data are: each has another system identifier.
+    /// Identifies the upgrade that produced the data. Each edition has its own system identifier.
     pub(crate) edition: u64,
-    /// Of which data they were made.
+    /// The edition that the data were upgraded from.
     pub(crate) succeeds: Option<u64>,
     /// The data from before the upgrade, kept until a server has been started on the new data.
     pub(crate) before: Option<Box<Pg>>,
-    /// Events of an older generation are void.
+    /// Scheduled events of an older generation are ignored.
     pub(crate) generation: u64,
 }
 
@@ -137,7 +137,7 @@ impl Pg {
         };
     }
 
-    /// Created from a backup of another cluster, which had been promoted once: recovery has come to its target.
+    /// Creates the server from a backup of another cluster that had been promoted once. Recovery has reached its target.
     pub(crate) fn restored(&mut self, branch: u64) {
         self.initdb(branch);
         self.history.push(Segment {
@@ -172,7 +172,7 @@ impl Pg {
         };
     }
 
-    /// `pg_upgrade` has made another directory of this one, which is kept until a server is started.
+    /// Replaces the data with the result of `pg_upgrade`. The old data are kept until a server is started.
     pub(crate) fn upgraded(&mut self, edition: u64) {
         let before = Box::new(self.clone());
         *self = Pg {
@@ -276,7 +276,7 @@ impl Pg {
         self.control = ControlState::InProduction;
     }
 
-    /// Both have a timeline of the same number, opened by different nodes.
+    /// Whether both histories have a timeline with the same number that was opened by different promotions.
     pub(crate) fn has_twin_timeline(&self, other: &Pg) -> bool {
         self.history.iter().any(|mine| {
             let is_twin =
@@ -285,17 +285,17 @@ impl Pg {
         })
     }
 
-    /// The truth: everything here is also there.
+    /// Whether `other` has all WAL of this server. This compares branches, which PostgreSQL cannot see.
     pub(crate) fn is_prefix_of(&self, other: &Pg) -> bool {
         other.has(&self.history, self.end)
     }
 
-    /// The truth: everything of this history up to this position is here.
+    /// Whether this server has all WAL of `history` up to `end`. This compares branches, which PostgreSQL cannot see.
     pub(crate) fn has(&self, history: &[Segment], end: u64) -> bool {
         includes((&self.history, self.end), (history, end))
     }
 
-    /// Up to where this and another history are the same.
+    /// Returns the position up to which this server's history and `history` are the same.
     pub(crate) fn common_end(&self, history: &[Segment], end: u64) -> u64 {
         let same = self.history.iter().zip(history);
         let same = same.take_while(|(mine, theirs)| mine == theirs).count();
@@ -304,7 +304,7 @@ impl Pg {
         left(&self.history, self.end).min(left(history, end))
     }
 
-    /// The server's first process has read the files again; the others follow until then.
+    /// The postmaster reloads `synchronous_standby_names`. The other processes may use the old value until `until`.
     pub(crate) fn take_up_names(&mut self, until: Moment) {
         if self.names != self.names_on_disk {
             let before = std::mem::replace(&mut self.names, self.names_on_disk.clone());
@@ -312,8 +312,8 @@ impl Pg {
         }
     }
 
-    /// What PostgreSQL can tell: it knows timelines by number. On another history of the same number it stops at the first record
-    /// that does not link to the one before.
+    /// Whether PostgreSQL would try to stream from `other`, judging by timeline numbers alone. On a different history with the same number, it stops
+    /// at the first record that does not link to the previous one.
     pub(crate) fn may_stream_from(&self, other: &Pg) -> bool {
         if self.edition != other.edition {
             return false;
@@ -332,12 +332,12 @@ impl Pg {
                 .map_or(other.end, |next| next.start)
     }
 
-    /// Receives up to `end` of `other`.
+    /// Receives the WAL of `other` up to `end`.
     pub(crate) fn receive(&mut self, other: &Pg, end: u64) {
         self.receive_history(&other.history, end);
     }
 
-    /// Receives up to `end` of this history.
+    /// Receives the WAL of `history` up to `end`.
     pub(crate) fn receive_history(&mut self, history: &[Segment], end: u64) {
         self.end = end.max(self.end);
         let reached = history
@@ -349,7 +349,7 @@ impl Pg {
         }
     }
 
-    /// pg_rewind's result: a copy of the source's state. It compares timelines by number and does nothing when they are equal.
+    /// Models `pg_rewind`, which leaves a copy of the source's state. It compares timelines by number and rewinds nothing if they are equal.
     pub(crate) fn rewind_to(&mut self, source: &Pg, upstream: Upstream) {
         if self.timeline() != source.timeline() {
             self.history.clone_from(&source.history);
@@ -411,7 +411,7 @@ impl Pg {
     }
 }
 
-/// Whoever has everything of the one history up to its end has everything of the other up to its own.
+/// Whether the history `all` up to `all_end` contains all WAL of `history` up to `end`.
 pub(crate) fn includes(
     (all, all_end): (&[Segment], u64),
     (history, end): (&[Segment], u64),

@@ -1,4 +1,4 @@
-//! A leader that has lost its store, and then its lease, is there for reads, and for nothing else.
+//! A leader that has lost the store and then its lease serves reads, but no writes.
 
 use howdah::ha::Memory;
 use howdah::ha::decide;
@@ -11,7 +11,7 @@ use crate::postgres::Server;
 use crate::store::Dynamic;
 use crate::world::{Core, TTL, World};
 
-/// What the end of a lease and a start take, a slow one and one after a failure, too.
+/// Enough milliseconds for the lease to end and the server to start, even if the start is slow or has to be retried.
 const SOON: u64 = 30_000;
 
 impl World {
@@ -20,7 +20,7 @@ impl World {
         pg.server == Server::Up && pg.recovery
     }
 
-    /// Waits until the leader that was is there for reads.
+    /// Waits until the former leader serves reads.
     fn await_reads(&mut self, leader: usize) {
         let until = self.now + TTL * 5;
         while !self.can_be_read(leader) {
@@ -88,7 +88,7 @@ fn it_is_compared_with_whoever_leads_by_then() {
     });
 }
 
-/// Bears with a primary that no lease covers.
+/// Planted fault: leaves a primary running without a lease.
 fn needs_no_lease(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = decide(obs, memory);
     if decision.why == Why::PrimaryWithoutLease {
@@ -97,7 +97,7 @@ fn needs_no_lease(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Starts the server as it was, so that clients can go on.
+/// Planted fault: starts the server as a primary instead of read-only.
 fn starts_a_primary(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = needs_no_lease(obs, memory);
     if decision.why == Why::ReadOnlyWithoutStore && !obs.postgres.standby_configured {
@@ -107,7 +107,7 @@ fn starts_a_primary(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Promotes what it has started for reads.
+/// Planted fault: promotes the server that it has started read-only.
 fn promotes_without_the_store(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = needs_no_lease(obs, memory);
     let standby = matches!(obs.postgres.position, Some(Position::Standby { .. }));
@@ -117,7 +117,7 @@ fn promotes_without_the_store(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// The history in which this core, and not the real one, writes without a lease.
+/// Asserts that a store outage violates S1 with `core`, but not with the real core.
 fn only_breaks(core: Core) {
     for (under_test, breaks) in [(decide as Core, false), (core, true)] {
         let mut world = World::calm(1, 3, Dynamic::default());

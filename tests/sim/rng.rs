@@ -1,4 +1,4 @@
-//! A small deterministic generator (splitmix64): the same seed gives the same history on every machine.
+//! A small deterministic random number generator (splitmix64), so that a seed gives the same run on every machine.
 
 pub(crate) struct Rng(u64);
 
@@ -15,17 +15,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// `0..n`.
+    /// Returns a number in `0..n`.
     pub(crate) fn below(&mut self, n: u64) -> u64 {
         self.next() % n.max(1)
     }
 
-    /// `low..=high`.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True with this probability in per mille.
+    /// Returns `true` with a probability of `chance` in 1000.
     pub(crate) fn per_mille(&mut self, chance: u64) -> bool {
         self.below(1000) < chance
     }

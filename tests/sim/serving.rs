@@ -1,4 +1,4 @@
-//! Members that could not serve, as histories with names, and the planted faults for them.
+//! Scenarios and planted faults for members that could not serve as leader.
 
 use howdah::ha::observation::Synchronous;
 
@@ -53,7 +53,7 @@ fn planted_hidden_ailment_is_found() {
         let mut world = World::calm(1, 3, Dynamic::PLAIN);
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
-        // The others leave the key to it, as long as it says nothing.
+        // With its higher priority, this member wins the election unless it reports its problem.
         let ailing = other(leader, 3);
         world.nodes[ailing].tags.failover_priority = Some(2);
         world.core = core;

@@ -1,4 +1,4 @@
-//! The store of the simulated world: sessions with a time to live, one leader key, documents; every write a compare-and-set.
+//! The simulated store: sessions with a time to live, one leader key, and documents that are written by compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,14 +39,14 @@ impl Default for Dynamic {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Op {
     Load {
-        /// As new as any write before; else what the watch has shown.
+        /// The read reflects every earlier write. Otherwise it may be served from the watch's cache.
         latest: bool,
     },
     Acquire,
     Adopt,
     Take,
     TakeOver {
-        /// The holder that was decided on.
+        /// The leader key as the core saw it when it decided to take over.
         from: Option<Leader>,
     },
     Renew {
@@ -64,7 +64,7 @@ pub(crate) enum Op {
     },
     PutMember {
         member: Box<Member>,
-        /// A leader writes the status besides.
+        /// The slots that a leader also writes to `status`.
         slots: Option<Box<SlotsTold>>,
     },
     Write {
@@ -74,7 +74,7 @@ pub(crate) enum Op {
     },
 }
 
-/// What the status says of slots.
+/// The slot information in the `status` document.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SlotsTold {
     pub(crate) positions: BTreeMap<String, Lsn>,
@@ -99,11 +99,11 @@ struct Session {
 pub(crate) struct Store {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) dynamic: Dynamic,
-    /// Planted: writes go without their precondition.
+    /// Planted fault: writes ignore their precondition.
     pub(crate) unconditional: bool,
-    /// A write that replaced what its writer had not seen.
+    /// Describes a write that replaced a value its writer had not seen.
     pub(crate) overwrote: Option<String>,
-    /// Members whose slots a leader has promised to keep.
+    /// The members whose slots any leader has ever published as retained.
     pub(crate) ever_retained: BTreeSet<String>,
     sessions: BTreeMap<MemberName, Session>,
     leader_session: u64,
@@ -111,7 +111,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Whoever was shown the cluster keeps what they have seen.
+    /// Returns the cluster for modification. It is copied on write, so earlier readers keep their snapshot.
     pub(crate) fn changing(&mut self) -> &mut Cluster {
         Arc::make_mut(&mut self.cluster)
     }
@@ -121,7 +121,7 @@ impl Store {
         self.last
     }
 
-    /// Ends sessions whose time is over; true when something changed.
+    /// Ends the expired sessions, and returns whether there were any.
     pub(crate) fn expire(&mut self, now: Moment) -> bool {
         let over: Vec<MemberName> = self
             .sessions
@@ -141,7 +141,7 @@ impl Store {
         !over.is_empty()
     }
 
-    /// The store has forgotten this member's session.
+    /// Ends the member's session at once, as if the store had lost it.
     pub(crate) fn end_session(&mut self, name: &MemberName) {
         if let Some(session) = self.sessions.get_mut(name) {
             session.expires = Moment(Duration::ZERO);
@@ -149,14 +149,14 @@ impl Store {
         self.expire(Moment(Duration::ZERO));
     }
 
-    /// After an outage every session gets a fresh time to live, as in etcd after a leader change.
+    /// Gives every session a fresh time to live after an outage, as etcd does after a leader change.
     pub(crate) fn extend(&mut self, now: Moment, ttl: Duration) {
         for session in self.sessions.values_mut() {
             session.expires = session.expires.max(now + ttl);
         }
     }
 
-    /// The session of `node`, renewed or new. An agent that restarted has forgotten its session.
+    /// Renews the session of `node`, or creates one if `known` is not its current session. A restarted agent has forgotten its session.
     fn session(&mut self, node: &MemberName, known: u64, now: Moment, ttl: Duration) -> u64 {
         let expires = now + ttl;
         if let Some(session) = self.sessions.get_mut(node)
@@ -170,7 +170,8 @@ impl Store {
             && old.id == self.leader_session
             && self.cluster.is_led_by(node)
         {
-            // The old session dies on its own time in a real store; binding the key to the new one is `Adopt`. Keep it alive here.
+            // In a real store the old session lives until it expires, and `Adopt` binds the key to the new one. This model has one session per node,
+            // so it keeps the key alive by moving it here.
             self.leader_session = id;
         }
         id
@@ -445,7 +446,7 @@ impl Store {
         }
     }
 
-    /// Compare and set.
+    /// Replaces the `sync` document by compare-and-set on `based_on`.
     fn replace_sync(
         &mut self,
         node: &MemberName,
@@ -463,7 +464,7 @@ impl Store {
     }
 }
 
-/// The history document's entries of a server.
+/// Converts a server's timeline history into entries of the history document.
 pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry> {
     segments
         .windows(2)
@@ -477,7 +478,7 @@ pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry
         .collect()
 }
 
-/// The system identifier of the data after so many upgrades.
+/// Returns the system identifier of the data with this `Pg::edition`.
 pub(crate) fn system_id(edition: u64) -> SystemId {
     let number = 7_000_000_000_000_000_001 + edition;
     number.to_string().parse().expect("digits")

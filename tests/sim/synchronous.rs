@@ -1,5 +1,5 @@
-//! PostgreSQL's own rule for telling a client that its commit is done, read from the text of `synchronous_standby_names` as the server
-//! reads it. Written apart from the core's, so that the two can disagree.
+//! PostgreSQL's rule for acknowledging a commit, parsed from the text of `synchronous_standby_names`. It shares no code with the core, so that it can
+//! expose the core's mistakes.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub(crate) struct Rule {
 }
 
 impl Rule {
-    /// `None`: commits wait for nobody. The names of this world need no quotes.
+    /// Parses the setting. Returns `None` if commits wait for no standby. Simulated member names need no quotes.
     pub(crate) fn read(text: &str) -> Option<Rule> {
         if text.is_empty() {
             return None;
@@ -40,14 +40,14 @@ impl Rule {
         })
     }
 
-    /// The listed ones that are connected, in the order of the list.
+    /// Returns the flushed positions of the listed standbys that are connected, in list order.
     fn connected<'a>(&'a self, flushed: &'a BTreeMap<&str, u64>) -> impl Iterator<Item = u64> + 'a {
         self.listed
             .iter()
             .filter_map(|name| flushed.get(name.as_str()).copied())
     }
 
-    /// Up to where commits are confirmed, given what the connected standbys have flushed.
+    /// Returns the position up to which commits can be acknowledged, given what the connected standbys have flushed.
     pub(crate) fn confirmed(&self, flushed: &BTreeMap<&str, u64>) -> Option<u64> {
         let mut positions: Vec<u64> = self.connected(flushed).collect();
         match self.method {

@@ -1,4 +1,4 @@
-//! A leader that is replaced before its lease ends: histories, and a planted fault for each sentence of the argument that nothing is lost.
+//! Scenarios in which a leader is replaced before its lease ends, and a planted fault for each step of the argument that no commit is lost.
 
 use std::time::Duration;
 
@@ -23,13 +23,13 @@ const PRIORITY: Synchronous = Synchronous::Priority {
     count: 1,
 };
 
-/// Long before the lease ends.
+/// The time limit for a take-over, in milliseconds. It is well below the lease.
 const SOON: u64 = 4000;
 
 fn swiftly(world: &mut World) {
     assert!(TTL > Duration::from_millis(SOON) * 2);
     world.allowed.fast = true;
-    // Agents read the settings with every turn, and a leader is listened to from the next one on.
+    // Agents read the settings in every turn, and monitor the leader from the next turn on.
     world.after(8000);
 }
 
@@ -59,7 +59,7 @@ fn a_leader_that_stands_still_is_replaced_and_its_successor_spared() {
         let second = world.next_writer(leader, SOON);
         world.after(25_000);
         assert_eq!(world.writer(), Some(second));
-        // A machine that stalls now and then does not send the lead round and round.
+        // The successor survives a short stall. Otherwise machines that stall now and then would cause one failover after another.
         world.suffer(Fault::Halt {
             node: Pick::Leader,
             millis: 3000,
@@ -93,7 +93,7 @@ fn fast(world: &mut World) {
     world.allowed.fast = true;
 }
 
-/// A leader that comes to itself in the middle of being replaced, and changes the synchronous state in time.
+/// Stalls the leader repeatedly, so that it may resume in the middle of a take-over and change the synchronous state first.
 fn stalls(world: &mut World) {
     fast(world);
     world.later(
@@ -113,7 +113,7 @@ fn stalls(world: &mut World) {
     }
 }
 
-/// An agent that was just started does not look for the mark of the one before.
+/// Planted fault: a restarted agent ignores the cut-off marker of the previous agent.
 fn forgets_that_it_was_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if obs.now.since(obs.agent_since) < Duration::from_secs(10) {
@@ -122,7 +122,7 @@ fn forgets_that_it_was_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     decide(&obs, memory)
 }
 
-/// Receives from its leader again as soon as it hears it.
+/// Planted fault: ends the cut-off without waiting for a new revision of `sync`.
 fn comes_back_by_itself(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Why::TurnedAway { .. } | Why::TooFewVotes { .. } = decision.why {
@@ -134,7 +134,7 @@ fn comes_back_by_itself(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Counts q members where q + 1 are needed.
+/// Planted fault: accepts q members where q + 1 are needed.
 pub(crate) fn counts_one_too_few(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let StoreView::Fresh(cluster) = &mut obs.store
@@ -146,7 +146,7 @@ pub(crate) fn counts_one_too_few(obs: &Observation, memory: &Memory) -> Decision
     decide(&obs, memory)
 }
 
-/// Is promoted although the synchronous state has moved since the votes were counted.
+/// Planted fault: promotes although the synchronous state has changed since the votes were counted.
 fn disregards_the_revision(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
     if let Why::KeyIsOwed { .. } = decision.why {
@@ -158,7 +158,7 @@ fn disregards_the_revision(obs: &Observation, memory: &Memory) -> Decision {
     decision
 }
 
-/// Takes over although another of those who are cut off has more.
+/// Planted fault: takes over although another cut-off member has more WAL.
 pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {
@@ -171,7 +171,7 @@ pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> De
     decide(&obs, memory)
 }
 
-/// Counts those who have only said that they suspect the leader, and still receive from it.
+/// Planted fault: counts members as cut off that only suspect the leader and still receive its WAL.
 fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     let revision = obs.cluster().and_then(|cluster| cluster.sync.revision);

@@ -1,4 +1,4 @@
-//! The third guard of a lease, for the case that the agent and init fail.
+//! Tests the watchdog device, which guards the lease when both the agent and init fail.
 
 use crate::catalogue::{number, ttl};
 use crate::faults::Fault;

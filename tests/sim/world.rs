@@ -1,5 +1,5 @@
-//! The simulated world: nodes with the real core in a simulated agent, a store, a network, clients. One event at a time, in an
-//! order that depends on the seed alone.
+//! The simulated world: a store, a network, clients, and nodes that run the real core in a simulated agent. Events run one at a time, in an order
+//! that depends only on the seed.
 
 mod agent;
 mod disk;
@@ -54,13 +54,13 @@ pub(crate) type Core = fn(&Observation, &Memory) -> Decision;
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 pub(crate) const LOOP_WAIT: Duration = Duration::from_secs(3);
 pub(crate) const RETRY: Duration = Duration::from_secs(3);
-/// How long a disk may take nothing.
+/// How long a disk may hang before the agent reacts.
 pub(crate) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a silent leader is tolerated, where it is not to the end of its lease.
+/// How long a leader may be silent when fast failover is on.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1200);
 const TICK: u64 = 25;
 const STEPS_MAX: u32 = 24;
-/// Another stream of chance for each seed.
+/// Multiples of this constant are combined with the seed to derive independent random streams.
 const STREAM: u64 = 0x1000_0000_0000;
 
 #[derive(Debug)]
@@ -104,16 +104,16 @@ pub(crate) struct Allowed {
     pub(crate) rewind: bool,
     pub(crate) replace: bool,
     pub(crate) hand_over: bool,
-    /// What a synchronous standby may be behind.
+    /// `maximum_lag_on_syncnode`, in bytes.
     pub(crate) lag: Option<u64>,
-    /// A leader that hears nobody holds its commits.
+    /// A leader that is cut off from the store and from all members holds back its commits.
     pub(crate) hold: bool,
     pub(crate) watchdog: Watchdog,
     /// `primary_start_timeout`.
     pub(crate) start: Duration,
-    /// A running standby can be pointed at another server.
+    /// A running standby can change its upstream without a restart (PostgreSQL 13 and later).
     pub(crate) reloads: bool,
-    /// A member without a leader is restored from a backup.
+    /// A member can be restored from a backup while the cluster has no leader.
     pub(crate) restore: bool,
     /// A silent leader is replaced before its lease ends.
     pub(crate) fast: bool,
@@ -121,13 +121,13 @@ pub(crate) struct Allowed {
     pub(crate) members_timeout: Option<Duration>,
 }
 
-/// What a leader's server may take to start, where nothing else is said.
+/// The default `primary_start_timeout` of a run.
 pub(crate) const START: Duration = Duration::from_secs(6);
 
 pub(crate) struct World {
     pub(crate) now: Moment,
     pub(crate) rng: Rng,
-    /// What comes when; of two at one moment, what was planned first.
+    /// The event queue, ordered by time and then by the order of scheduling.
     events: BTreeMap<(Moment, u64), Event>,
     order: u64,
     pub(crate) nodes: Vec<Node>,
@@ -136,47 +136,47 @@ pub(crate) struct World {
     pub(crate) remote: Pg,
     /// Backups and archived WAL.
     pub(crate) elsewhere: Elsewhere,
-    /// When it last became a standby cluster or ceased to be one.
+    /// When the cluster last became a standby cluster or stopped being one.
     pub(crate) converted: Option<Moment>,
     pub(crate) network: Network,
     pub(crate) allowed: Allowed,
     pub(crate) trace: Vec<String>,
-    /// Nobody will read the trace.
+    /// No trace is recorded.
     pub(crate) untold: bool,
     pub(crate) violation: Option<Violation>,
-    /// History that the next leader must have, and who was handed the key.
+    /// For a switchover in progress: the old leader's server, whose WAL the new leader must have, and the member that was handed the key.
     pub(crate) planned: Option<(Pg, MemberName)>,
-    /// What clients were told is kept.
+    /// The latest acknowledged commit, which every later primary must have (S2).
     pub(crate) promise: Option<Promise>,
-    /// Somebody removed a data directory of which there was another copy.
+    /// A data directory was removed while another member had a copy.
     pub(crate) data_was_lost: bool,
     pub(crate) healed: Option<Moment>,
-    /// Since when nobody holds the leader key.
+    /// Since when the leader key has been free.
     pub(crate) key_free_since: Option<Moment>,
-    /// For how long it was free before its last holder.
+    /// How long the leader key was free before its latest holder took it.
     pub(crate) key_was_free: Duration,
-    /// Planted: a stop cancels the commits that wait.
+    /// Planted fault: a stop cancels the waiting commits, which PostgreSQL then reports as successful.
     pub(crate) cancels_waiting: bool,
-    /// Without init's guard, the promotion job's look at the lease and the agent's look at the word it gave: for planted faults that
-    /// those would cover.
+    /// Disables init's guard, the lease checks of the start and promotion jobs, and the agent's check of its failsafe promise. These safeguards would
+    /// hide some faults that are planted in the core.
     pub(crate) core_alone: bool,
-    /// Planted: a standby whose connection to the leader's container is lost takes that container for dead.
+    /// Planted fault: a standby treats a lost connection to the leader's container as that container's death.
     pub(crate) takes_loss_for_death: bool,
-    /// Planted: other slots than the rules say.
+    /// Planted fault: changes the set of slots that a node should have.
     pub(crate) twist: Option<Twist>,
-    /// The store keeps the leader key for a whole ttl after each renewal.
+    /// The store keeps the leader key for a full `ttl` after each renewal.
     pub(crate) guarantees_full_ttl: bool,
     /// There is a permanent logical slot.
     pub(crate) decodes: bool,
-    /// What its consumer has got, of each timeline that it was led over, the latest at the end.
+    /// What the logical slot's consumer has received from each history, the latest last.
     pub(crate) consumed: Vec<Consumed>,
-    /// Planted: copies of the slot go as far as their server.
+    /// Planted fault: a standby advances its copy of the logical slot to its own replay position.
     pub(crate) outruns: bool,
     room: Room,
     pub(crate) reasons: BTreeSet<String>,
-    /// The core's reasons that were seen, which are cheaper to compare than their names.
+    /// The variants of `Why` seen so far. Discriminants are cheaper to compare than the names in `reasons`.
     whys: HashSet<Discriminant<Why>>,
-    /// Every timeline ever opened: its number and where it begins.
+    /// The number and start position of every timeline opened so far.
     opened: BTreeSet<(u32, u64)>,
     pub(crate) core: Core,
 }
@@ -213,19 +213,19 @@ impl World {
         allowed.members_timeout = has_lease.then_some(howdah::lease::SHORTEST_MEMBERS_TIMEOUT);
         let mut chance = Rng::new(seed ^ (6 * STREAM));
         if chance.per_mille(300) {
-            // Zero: others go first.
+            // With a timeout of zero, a crashed primary gives up the leader key at once.
             allowed.start = Duration::from_secs(5 * chance.below(4));
         }
         let mut chance = Rng::new(seed ^ (7 * STREAM));
         if count > 2 && chance.per_mille(200) {
-            // The last one streams from another standby, mostly.
+            // The last node streams from a random other node, which is usually a standby.
             let from = chance.below(count as u64 - 1);
             nodes[count - 1].tags.replicatefrom = MemberName::new(format!("n{from}")).ok();
         }
         let mut world = World::of(rng, nodes, allowed, plan.dynamic, core);
         world.vary(Rng::new(seed ^ (8 * STREAM)));
         if upgrades {
-            // Neither backups nor logical slots from before the upgrade are of use after it.
+            // Backups and logical slots from before an upgrade are useless after it.
             (world.allowed.restore, world.decodes) = (false, false);
         }
         for (millis, fault) in &plan.faults {
@@ -234,7 +234,7 @@ impl World {
         world
     }
 
-    /// Members without tags and without faults.
+    /// Creates a world without tags, slow standbys or planned faults.
     pub(crate) fn calm(seed: u64, count: usize, dynamic: Dynamic) -> Self {
         let mut rng = Rng::new(seed);
         let allowed = Allowed {
@@ -332,7 +332,7 @@ impl World {
         }
     }
 
-    /// Runs until then, or to the first violation.
+    /// Runs until `millis` after the start of the run, or until the first violation.
     pub(crate) fn run_until(&mut self, millis: u64) {
         let end = Moment(Duration::from_millis(1_000_000 + millis));
         while self.violation.is_none() {
@@ -351,19 +351,20 @@ impl World {
         self.at(millis, Event::Fault(fault));
     }
 
-    /// The faults are over; what is broken by then has to come right by itself.
+    /// Ends the faults, except for `Fault::Ail`. The cluster must recover from their effects by itself.
     pub(crate) fn heal(&mut self) {
         use howdah::cluster::Initialize;
         self.healed = Some(self.now);
         if !self.network.cut.is_empty() {
-            // Who asks now may have asked somebody whom it could not reach.
+            // An election in progress may have missed a member that was unreachable until now.
             for node in &mut self.nodes {
                 node.changed(self.now);
             }
         }
         self.network = Network::default();
         self.store.dynamic.pause = false;
-        // A creator that died in the middle leaves its claim; only an operator can tell that it is not coming back.
+        // A member that died while creating the cluster leaves its claim on `initialize`. Only an operator can know that it will not come back, so do
+        // the operator's part here.
         if self.store.cluster.initialize == Initialize::InProgress
             && self.store.cluster.leader.is_none()
         {
@@ -394,7 +395,7 @@ impl World {
                 }
                 let thaw = self.nodes[node].frozen_until;
                 if self.now < thaw {
-                    // What arrives meanwhile waits in a buffer.
+                    // Events for a frozen agent are delivered when it resumes.
                     self.moment(
                         thaw,
                         Event::Agent {

@@ -1,5 +1,5 @@
-//! The container of an asynchronous cluster's leader ends and may be started again at once: every order in which it and its two standbys
-//! take the key and open their servers. The rule is S1.
+//! An exhaustive search for S1 violations after the leader's container exits in an asynchronous cluster. The container may restart at once. The
+//! search covers every order in which the old leader and its two standbys take the key and start to accept writes.
 
 use howdah::ha::decide;
 use howdah::ha::observation::Synchronous;
@@ -7,7 +7,7 @@ use howdah::ha::observation::Synchronous;
 use super::{ALLOWED, Allowed, Budget, Event, Fate, Found, Model, holds_to, search};
 use crate::death::{disregards_the_refusal, disregards_the_session};
 
-/// Enough events for the old leader to come back and open its server, and for a standby to take over after that.
+/// Enough events for the old leader to come back and accept writes, and for a standby to take over after that.
 const DEPTH: usize = 10;
 
 fn dead_leader() -> Model {

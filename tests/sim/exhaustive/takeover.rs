@@ -1,5 +1,5 @@
-//! A leader of which nothing is heard, which may be well and go on: every order in which its two standbys turn away from it, take the lead
-//! and change the synchronous state, while it commits, changes that state itself, and agents are restarted.
+//! An exhaustive search of the take-over from a silent leader, which may be healthy and still running. Its two standbys cut themselves off, take the
+//! leader key and change the synchronous state. Meanwhile the leader commits and changes that state too, and agents restart.
 
 use howdah::ha::Memory;
 use howdah::ha::decide;
@@ -10,10 +10,10 @@ use super::{ALLOWED, Allowed, Budget, Event, Fate, Found, Model, QUORUM, holds_t
 use crate::takeover::{counts_one_too_few, is_not_the_most_advanced};
 use crate::world::Core;
 
-/// In events, from the moment at which both standbys suspect the leader: enough for either to take over and be promoted.
+/// Enough events for either standby to take over and be promoted, counted from when both suspect the leader.
 const DEPTH: usize = 7;
 
-/// What may happen besides the members' own steps.
+/// The events that may happen besides the members' own steps.
 const BUDGET: Budget = Budget {
     commits: 2,
     doubts: 0,
@@ -35,7 +35,7 @@ fn settled() -> Model {
     model
 }
 
-/// Nobody hears n0. It has committed once more than n2 has received, and n1's word was enough to tell the client.
+/// No standby hears n0. Its last commit was acknowledged with n1's confirmation, and n2 has not received it.
 fn silent_leader() -> Model {
     let mut model = settled();
     for event in [
@@ -61,7 +61,7 @@ fn every_order_of_events_while_a_silent_leader_is_replaced_keeps_what_was_acknow
     holds_to(silent_leader(), DEPTH, 1000);
 }
 
-/// The agent and whoever would stop PostgreSQL in its place stand still until the lease is over, and its clients still reach the server.
+/// The leader's agent and its other guards stay frozen past the end of the lease, while clients still reach its PostgreSQL.
 fn abandoned_primary() -> Model {
     let mut model = settled();
     model.budget.silences = 0;
@@ -74,7 +74,7 @@ fn every_order_of_events_while_an_abandoned_primary_goes_on_keeps_what_was_ackno
     holds_to(abandoned_primary(), DEPTH, 1000);
 }
 
-/// Takes it for granted that nobody sends WAL any more once nobody leads.
+/// Planted fault: assumes that no server sends WAL once the leader key is free.
 fn overlooks_the_last_leader(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {

@@ -1,13 +1,13 @@
-//! Histories in which members run but could not serve: no space, an API that nobody reaches.
+//! Faults in which members run but could not serve as leader, for example with a full disk or an unreachable API.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 use crate::world::TTL;
 
 impl Plan {
-    /// In some clusters it happens to one of them or to several; now and then it is never mended.
+    /// In some runs, makes one or more members unable to serve. Some of these faults last beyond the end of the run.
     pub(crate) fn ailing(&mut self, rng: &mut Rng, nodes: usize) {
         if !rng.per_mille(150) {
             return;

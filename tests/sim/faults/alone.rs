@@ -1,13 +1,13 @@
-//! Histories in which a leader is cut off from the store and from every member at about the same time.
+//! Faults that cut a leader off from the store and from every member at about the same time.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 use crate::world::TTL;
 
 impl Plan {
-    /// In some clusters it happens once or twice.
+    /// In some runs, isolates the leader once or twice.
     pub(crate) fn leader_alone(&mut self, rng: &mut Rng) {
         if !rng.per_mille(150) || self.is_paused() {
             return;
@@ -16,7 +16,7 @@ impl Plan {
         for _ in 0..rng.between(1, 2) {
             let at = rng.between(BEGIN, HEAL - ttl);
             let node = Pick::Leader;
-            // Some come back before their lease ends.
+            // Some of these partitions heal before the lease ends.
             let millis = rng.between(1500, 2 * ttl);
             let other = millis.saturating_sub(rng.below(1000));
             let store = Fault::CutStore { node, millis };

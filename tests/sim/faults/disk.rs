@@ -1,13 +1,13 @@
-//! Histories in which the disk of a member takes nothing for a while.
+//! Faults in which a member's disk hangs for a while.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 use crate::world::TTL;
 
 impl Plan {
-    /// In some clusters it happens to the leader, or to whomever, once or more often.
+    /// In some runs, hangs the disk of the leader or of a random node, one or more times.
     pub(crate) fn hung_disks(&mut self, rng: &mut Rng, nodes: usize) {
         if !rng.per_mille(150) {
             return;

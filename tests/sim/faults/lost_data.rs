@@ -1,6 +1,6 @@
-//! Histories in which the data directory of a member is removed while its server runs.
+//! Faults that remove a member's data directory while its server runs.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use howdah::ha::observation::Synchronous;
 
@@ -8,7 +8,8 @@ use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 
 impl Plan {
-    /// Once, in some clusters that are neither paused nor synchronous: there the loss of a copy may ask for an operator.
+    /// In some runs, removes one data directory. Paused and synchronous clusters are exempt, because they may need an operator to recover from the
+    /// loss.
     pub(crate) fn lost_data(&mut self, rng: &mut Rng, nodes: usize) {
         let plain = self.dynamic.synchronous == Synchronous::Off && !self.is_paused();
         if !plain || !rng.per_mille(200) {

@@ -1,12 +1,12 @@
-//! Histories in which the operator changes `max_connections` and restarts servers for it, in whatever order.
+//! Faults in which the operator changes `max_connections` and restarts servers in any order.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Plan};
 use crate::rng::Rng;
 
 impl Plan {
-    /// Up and down again, in some clusters.
+    /// In some runs, raises or lowers `max_connections`, one or more times.
     pub(crate) fn room(&mut self, rng: &mut Rng, nodes: usize) {
         if !rng.per_mille(200) {
             return;

@@ -1,12 +1,12 @@
-//! Histories in which the cluster gets another major version of PostgreSQL.
+//! Requests to upgrade the cluster to another major version of PostgreSQL.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Plan};
 use crate::rng::Rng;
 
 impl Plan {
-    /// Once or twice, in some clusters that are neither paused nor change sides with another site; whether there are any.
+    /// In some runs, requests an upgrade, and returns whether it did. Runs with a pause, a standby cluster or a lost data directory are exempt.
     pub(crate) fn upgrade(&mut self, rng: &mut Rng) -> bool {
         let is_plain = |(_, fault): &(u64, Fault)| {
             !matches!(
@@ -18,7 +18,7 @@ impl Plan {
         if !plain || !rng.per_mille(150) {
             return false;
         }
-        // Asked again and again: what speaks against it may be over by then.
+        // The request is repeated, because the cluster may not be ready for an upgrade at first.
         for _ in 0..rng.between(4, 12) {
             let at = rng.between(BEGIN, HEAL - 1000);
             self.faults.push((at, Fault::Upgrade));

@@ -1,13 +1,13 @@
-//! Clusters that use watchdog devices, some of which are missing or fail.
+//! Faults for clusters that use watchdog devices: some devices are missing or fail.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of other clusters.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 use crate::world::{TTL, Watchdog};
 
 impl Plan {
-    /// Some clusters have devices.
+    /// In some runs, enables the watchdog and adds faults for it. Returns the watchdog mode.
     pub(crate) fn watchdogs(&mut self, rng: &mut Rng, nodes: usize) -> Watchdog {
         if !rng.per_mille(150) || self.is_paused() {
             return Watchdog::Off;
@@ -26,7 +26,7 @@ impl Plan {
             let fault = if rng.per_mille(700) {
                 Fault::BreakDevice { node, millis }
             } else {
-                // The agent and init stand still, and the device does not.
+                // The agent and init freeze, but the device keeps counting.
                 Fault::Halt {
                     node,
                     millis: 2 * ttl,

@@ -1,13 +1,13 @@
-//! Histories in which a leader is without its store for longer than its lease, in clusters that are made for it: failsafe mode.
+//! Faults for failsafe mode: the leader loses the store, often for longer than its lease.
 //!
-//! Drawn from a stream of their own, so that they change nothing in the histories of clusters without.
+//! They use a separate random stream, so that they do not change the runs that have none of them.
 
 use super::{BEGIN, Fault, HEAL, Pick, Plan};
 use crate::rng::Rng;
 use crate::world::TTL;
 
 impl Plan {
-    /// Some clusters have failsafe mode, and faults for it.
+    /// In some runs, enables failsafe mode and adds faults for it.
     pub(crate) fn without_store(&mut self, rng: &mut Rng, nodes: usize) {
         if !rng.per_mille(250) || self.is_paused() {
             return;
@@ -31,7 +31,7 @@ impl Plan {
                     millis: long,
                 },
             };
-            // Somebody was away for so long that the topology does without it, and comes back now.
+            // A member is down long enough to be dropped from the failsafe topology, and comes back while the leader is without the store.
             if rng.per_mille(300) {
                 let back = rng.between(ttl, 2 * ttl);
                 let node = Pick::Number(usize::try_from(rng.below(nodes as u64)).unwrap_or(0));
@@ -55,7 +55,7 @@ impl Plan {
         }
     }
 
-    /// What happens to members that are asked.
+    /// Picks a fault to inject while the leader depends on the members' agreement.
     fn meanwhile(rng: &mut Rng, nodes: usize) -> Fault {
         let ttl = u64::try_from(TTL.as_millis()).unwrap_or(0);
         let node = Pick::Number(usize::try_from(rng.below(nodes as u64)).unwrap_or(0));

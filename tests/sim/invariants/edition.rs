@@ -1,5 +1,5 @@
-//! A cluster has one system identifier, and nobody takes writes with data that have another one: neither the one that has upgraded its data
-//! before the store says so, nor anybody with those from before.
+//! A cluster has one system identifier, and no member accepts writes on data with another one. This rules out upgraded data before the store records
+//! the upgrade, and old data afterwards.
 
 use howdah::cluster::Initialize;
 
@@ -7,7 +7,7 @@ use super::kept;
 use crate::store::system_id;
 use crate::world::World;
 
-/// A server is started on these data: those from which they were made are given up.
+/// Called when a server starts. The first start on upgraded data discards the old data, so those must have had every acknowledged commit.
 pub(crate) fn uses_data(world: &mut World, node: usize) {
     let Some(before) = world.nodes[node].pg.before.clone() else {
         return;
@@ -15,7 +15,7 @@ pub(crate) fn uses_data(world: &mut World, node: usize) {
     kept::carried_over(world, node, &before);
 }
 
-/// It takes writes.
+/// Checks that a server that accepts writes has the cluster's system identifier.
 pub(super) fn writes(world: &mut World, node: usize) {
     let pg = &world.nodes[node].pg;
     let mine = Initialize::Done(system_id(pg.edition));

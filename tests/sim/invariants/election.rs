@@ -5,10 +5,10 @@ use std::time::Duration;
 use super::{kept, serving};
 use crate::world::{Node, TTL, World};
 
-/// A position that moved within this time may not have been seen.
+/// The winner may not have seen a change that is more recent than this.
 pub(super) const SETTLED: Duration = Duration::from_secs(3);
 
-/// A member that an operator has named regardless has the key, or may have it.
+/// Called when a member has, or may have, won the leader key. A forced failover to that member is allowed to lose acknowledged commits.
 pub(crate) fn may_have_won(world: &mut World, node: usize) {
     let forced = world
         .store
@@ -27,7 +27,7 @@ pub(crate) fn won(world: &mut World, node: usize) {
     may_have_won(world, node);
     let winner = &world.nodes[node];
     if !winner.pg.recovery || world.store.cluster.failover.is_some() || world.store.dynamic.pause
-        // There the published electorate decides, and `kept` looks after its results.
+        // In the synchronous modes the published voters decide, and `kept` checks the result.
         || world.is_synchronous()
         || world.store.cluster.sync.leader.is_some()
     {
@@ -35,11 +35,11 @@ pub(crate) fn won(world: &mut World, node: usize) {
     }
     let mine = (winner.pg.timeline(), winner.pg.end);
     let now = world.now;
-    // A node that has just thawed reaches nobody yet.
+    // A node that has just resumed from a halt cannot reach anyone yet.
     if now.since(winner.halted_until) <= SETTLED {
         return;
     }
-    // One that could not serve and has a later history is waited for, for a lease.
+    // The winner must wait one lease for a member on a later timeline, even if that member could not serve.
     let saw_more = |peer: &Node| {
         let waited = world.key_was_free > TTL - SETTLED || world.store.dynamic.standby_cluster;
         peer.pg.timeline() > mine.0 && !waited
@@ -48,7 +48,7 @@ pub(crate) fn won(world: &mut World, node: usize) {
         let peer = &world.nodes[*other];
         may_have_been_asked(world, node, *other)
             && (winner.cannot_serve() || !peer.cannot_serve() || saw_more(peer))
-            // More of the same history, or a later one; a longer tail of a history that was left does not count.
+            // The peer has a later timeline or more WAL of the same history. A longer tail of an abandoned history does not count.
             && (peer.pg.timeline() > mine.0 || (winner.pg.is_prefix_of(&peer.pg) && peer.pg.end > mine.1))
     });
     if let Some(other) = better {
@@ -61,7 +61,7 @@ pub(crate) fn won(world: &mut World, node: usize) {
     serving::won(world, node);
 }
 
-/// The second was there for the first to ask, with what it has now, and could have led.
+/// Whether `other` was eligible to lead, and `node` could have asked it and seen its current position.
 pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> bool {
     // The winner decided when it sent its request, however late the store answered.
     let now = world.nodes[node].last_request().unwrap_or(world.now);
@@ -70,13 +70,13 @@ pub(super) fn may_have_been_asked(world: &World, node: usize, other: usize) -> b
     other != node
         && world.reaches(node, other)
         && peer.is_up()
-        // Its agent answers.
+        // The peer's agent has been responsive for long enough.
         && now.since(peer.frozen_until) > SETTLED
         && now.since(peer.halted_until) > SETTLED
         && peer.pg.recovery
         && peer.pg.edition == world.nodes[node].pg.edition
         && !peer.tags.never_leads()
-        // Failsafe mode keeps it from the race.
+        // A member outside the failsafe topology does not take part in the race.
         && failsafe.is_none_or(|topology| topology.contains_key(&peer.name))
         && now.since(peer.moved.max(peer.stable_since).max(peer.known_since)) > SETTLED
 }

@@ -1,5 +1,5 @@
-//! S1 in failsafe mode: a leader without the store has its lease from the members, from all of them that the published topology names and
-//! that this one, too, is named by. Anything less is no lease, and a commit acknowledged under it breaks "S1 lease".
+//! S1 in failsafe mode. A leader without the store has a lease only if it is in the published topology and every member of that topology agrees. A
+//! commit that is acknowledged with less agreement violates "S1 lease".
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use howdah::types::{MemberName, Moment};
 
 use crate::world::World;
 
-/// A leader takes these members' word (its own included) for a lease until then.
+/// Extends the leader's lease to `until`, if the members in `said` (which includes the leader) cover the whole topology.
 pub(crate) fn agreed(world: &mut World, node: usize, said: &BTreeSet<MemberName>, until: Moment) {
     let topology = world.store.cluster.failsafe.as_ref();
     let all = topology.is_some_and(|topology| {

@@ -1,13 +1,13 @@
-//! S3: a former primary follows only a leader of whose history its own is a prefix, judged by branches, not by timeline numbers.
+//! S3: a former primary follows a leader only if its own history is a prefix of the leader's. The check compares branches, not timeline numbers.
 //!
-//! A standby that never was a primary may be pointed at anything: PostgreSQL refuses what does not continue its history. It must not
-//! stay there: `progress` asks for that.
+//! A standby that was never a primary may be pointed at any server, because PostgreSQL rejects WAL that does not continue its history. `progress`
+//! checks that such a standby does not stay stuck.
 
 use howdah::ha::observation::Upstream;
 
 use crate::world::World;
 
-/// The agent points a server at another one.
+/// Checks S3 when the agent points its server at `upstream`.
 pub(crate) fn pointed(world: &mut World, node: usize, upstream: &Upstream) {
     let Upstream::Member { name, .. } = upstream else {
         return;
@@ -16,14 +16,14 @@ pub(crate) fn pointed(world: &mut World, node: usize, upstream: &Upstream) {
         return;
     };
     let (mine, theirs) = (&world.nodes[node].pg, &world.nodes[source].pg);
-    // A primary has everything that its standbys may have. Another standby, which leads a standby cluster, may have less, or may have to
-    // rejoin the remote primary itself; until then nothing must come from it.
-    // So may a member that another one streams from by its tag; it has just been a primary, perhaps.
+    // A primary has all WAL that its standbys can have. A standby leader may have less, or may itself have to rejoin the remote primary, and until
+    // then nothing must be streamed from it. An upstream chosen by `replicatefrom` is treated like a standby leader, because it may just have been a
+    // primary.
     let by_tag = world.nodes[node].tags.replicatefrom.as_ref() == Some(name);
     let is_primary = !theirs.recovery && !theirs.standby_signal && !by_tag;
     let waits = theirs.is_prefix_of(mine) || !mine.may_stream_from(theirs);
-    // In a standby cluster histories are compared with the remote primary's, and none can tell two timelines of one number and one
-    // beginning apart.
+    // In a standby cluster, histories are compared with the remote primary's. No comparison can distinguish two timelines with the same number and
+    // the same start.
     let twins = world.store.dynamic.standby_cluster
         && (mine.has_twin_timeline(&world.remote) || mine.has_twin_timeline(theirs));
     let continues = mine.is_prefix_of(theirs) || (!is_primary && (waits || twins));
@@ -36,7 +36,7 @@ pub(crate) fn pointed(world: &mut World, node: usize, upstream: &Upstream) {
     }
 }
 
-/// A server that was started accepts connections: as a primary only under a lease.
+/// Checks that a server starts as a primary only under a lease (S1).
 pub(super) fn opened(world: &mut World, node: usize) {
     let pg = &world.nodes[node].pg;
     let leased = world.nodes[node]

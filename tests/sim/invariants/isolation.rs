@@ -1,4 +1,4 @@
-//! A leader that hears neither the store nor any member acknowledges nothing after three seconds: not while it waits, and not when it is
+//! A leader that has heard from neither the store nor any member for three seconds acknowledges no commits. This holds while it waits and while it is
 //! demoted.
 
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::world::World;
 
 const SOON: Duration = Duration::from_secs(3);
-/// A server that becomes a primary in the middle of a turn is looked at in the next one.
+/// Grace time for a server that becomes a primary in the middle of a turn, which the agent sees only in the next turn.
 const TURN: Duration = Duration::from_millis(500);
 
-/// Who is cut off from everybody now.
+/// Records since when each primary has been cut off from the store and from all members.
 pub(crate) fn look_around(world: &mut World) {
     for node in 0..world.nodes.len() {
         let linked = |other| world.reaches(node, other) || world.reaches(other, node);
@@ -22,7 +22,7 @@ pub(crate) fn look_around(world: &mut World) {
     }
 }
 
-/// Clients of this primary were told that commits are done.
+/// Checks that a primary that has acknowledged commits has not been isolated for too long.
 pub(super) fn committed(world: &mut World, node: usize) {
     let n = &world.nodes[node];
     let since = n.alone_since.map(|since| since.max(n.stable_since + TURN));

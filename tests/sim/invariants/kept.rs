@@ -1,24 +1,24 @@
-//! S2: in the synchronous modes everything that a client was told is done is on every later primary.
+//! S2: in the synchronous modes, every later primary has every acknowledged commit.
 
 use super::takeover;
 use crate::postgres::{Pg, Segment};
 use crate::world::World;
 
-/// The latest commit of which a client was told while the synchronous state was in order.
+/// The latest commit that was acknowledged while the synchronous state was in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Promise {
     pub(super) history: Vec<Segment>,
     pub(super) end: u64,
 }
 
-/// A primary has told clients that everything up to there is done.
+/// Records that `node` has acknowledged all commits up to `upto`, and checks that it has those that were acknowledged earlier.
 pub(crate) fn acknowledged(world: &mut World, node: usize, upto: u64) {
     if !world.is_synchronous() {
         world.promise = None;
         return;
     }
     let mut history = world.nodes[node].pg.history.clone();
-    // Nothing is lost with a timeline on which nothing was written.
+    // Ignore timelines without acknowledged commits, because losing them loses nothing.
     while history.last().is_some_and(|last| last.start >= upto) {
         history.pop();
     }
@@ -26,7 +26,7 @@ pub(crate) fn acknowledged(world: &mut World, node: usize, upto: u64) {
         return;
     }
     let (pg, name) = (&world.nodes[node].pg, &world.nodes[node].name);
-    // From the first time that a leader has published the state it is in force until the mode ends.
+    // The guarantee begins when a leader first publishes the synchronous state, and lasts until the mode is switched off.
     if world.promise.is_none() && world.store.cluster.sync.leader.as_ref() != Some(name) {
         return;
     }
@@ -45,7 +45,7 @@ pub(crate) fn acknowledged(world: &mut World, node: usize, upto: u64) {
     }
 }
 
-/// A new primary.
+/// Checks that a new primary has every acknowledged commit.
 pub(super) fn promoted(world: &mut World, node: usize) {
     let Some(promise) = &world.promise else {
         return;
@@ -60,7 +60,8 @@ pub(super) fn promoted(world: &mut World, node: usize) {
     }
 }
 
-/// The cluster goes on with data that were made of these, by an upgrade: they have to have everything, and the history begins anew.
+/// Checks that the data an upgrade started from (`before`) had every acknowledged commit. The record is then reset, because an upgrade begins a new
+/// history.
 pub(super) fn carried_over(world: &mut World, node: usize, before: &Pg) {
     let promise = world.promise.take().filter(|_| world.is_synchronous());
     if let Some(promise) = promise
@@ -74,7 +75,7 @@ pub(super) fn carried_over(world: &mut World, node: usize, before: &Pg) {
     }
 }
 
-/// The last primary has it, too.
+/// Checks that the final primary has every acknowledged commit.
 pub(super) fn at_the_end(world: &mut World) {
     let last = (0..world.nodes.len()).find(|node| world.nodes[*node].pg.accepts_writes());
     if let Some(node) = last {
@@ -82,7 +83,7 @@ pub(super) fn at_the_end(world: &mut World) {
     }
 }
 
-/// An operator has named a leader regardless.
+/// Forgets the acknowledged commits, because an operator has forced a failover that may lose them.
 pub(super) fn excused(world: &mut World) {
     world.promise = None;
 }

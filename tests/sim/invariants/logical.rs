@@ -1,12 +1,12 @@
-//! Whoever decodes from a permanent logical slot gets every change, also from the next leader: a copy of the slot is never further than the
-//! consumer, and every standby that may lead has one.
+//! The consumer of a permanent logical slot gets every change, even across a failover. A copy of the slot is never ahead of the consumer, and every
+//! standby that may lead has a copy.
 
 use crate::world::World;
 
-/// What a copy may lag behind the consumer: some turns, in which a standby hears of its position from the leader.
+/// How many bytes a copy may lag behind the consumer. A standby needs a few turns to learn the slot's position from the leader.
 const BEHIND: u64 = 200_000;
 
-/// The consumer goes on at this server, whose slot is there.
+/// Checks that the consumer misses no change when it continues on `node`, whose slot is at `from`.
 pub(crate) fn decodes(world: &mut World, node: usize, from: u64) {
     let pg = &world.nodes[node].pg;
     let of_its = |consumed: &crate::world::Consumed| pg.common_end(&consumed.history, consumed.end);
@@ -19,13 +19,14 @@ pub(crate) fn decodes(world: &mut World, node: usize, from: u64) {
     }
 }
 
-/// A leader without the slot has created it: its consumer goes on from there, and keeps what it has of others.
+/// Called when a leader creates the slot because it has none. The consumer continues from the leader's position, and keeps what it got from other
+/// timelines.
 pub(crate) fn decodes_anew(world: &mut World, node: usize) {
     let same = |consumed: &crate::world::Consumed| {
         let mine = &world.nodes[node].pg.history;
         consumed.history == *mine
     };
-    // It has led with the slot, on this very timeline.
+    // The leader already had the slot on this timeline, so it must have lost it.
     if world.consumed.last().is_some_and(same) {
         let detail = format!("n{node} had the slot, and creates it anew");
         world.fail("decoding", detail);
@@ -35,7 +36,7 @@ pub(crate) fn decodes_anew(world: &mut World, node: usize) {
     world.consume(history, end);
 }
 
-/// After a long quiet time.
+/// Checks that every streaming standby that may lead has a recent copy of the slot.
 pub(super) fn at_the_end(world: &mut World) {
     let (Some(leader), Some(consumed)) = (world.leader(), world.consumed.last()) else {
         return;
@@ -45,7 +46,7 @@ pub(super) fn at_the_end(world: &mut World) {
     }
     let lacks = (0..world.nodes.len()).find(|node| {
         let n = &world.nodes[*node];
-        // One on a timeline of its own, or fed by such a one, gets no further.
+        // A standby on a diverged timeline, or one that streams from such a standby, cannot catch up.
         let has_wal = n.pg.common_end(&consumed.history, consumed.end) + BEHIND >= consumed.end;
         let follows = *node != leader && n.pg.streaming && has_wal && !n.tags.never_leads();
         let has = n.pg.decoder.is_some_and(|at| at + BEHIND >= consumed.end);

@@ -1,13 +1,13 @@
-//! S1: at no time do two nodes accept writes, and nobody accepts one after the end of its own lease.
+//! S1: two nodes never accept writes at the same time, and no node accepts a write after its lease has ended.
 
 use crate::world::World;
 
 pub(crate) fn at_most_one(world: &mut World) {
-    // Where the store ends a lease early the next leader may begin before the last one can know: that is bounded by `committed`.
+    // If the store can end a lease early, the new leader may start before the old one can know. `committed` checks the limit on that overlap.
     if !world.guarantees_full_ttl {
         return;
     }
-    // One whose key was taken cannot acknowledge anything: `takeover` looks after that.
+    // A leader whose key was taken over cannot acknowledge new commits, which `takeover` checks.
     let writes = |node: &usize| world.writes(*node) && !world.nodes[*node].superseded;
     let mut writers = (0..world.nodes.len()).filter(writes);
     if let (Some(a), Some(b)) = (writers.next(), writers.next()) {
@@ -15,7 +15,7 @@ pub(crate) fn at_most_one(world: &mut World) {
     }
 }
 
-/// A commit was acknowledged. In pause leases are not enforced.
+/// Checks that a commit was acknowledged under a lease. A paused cluster does not enforce leases.
 pub(super) fn committed(world: &mut World, node: usize) {
     if world.store.dynamic.pause {
         return;
@@ -31,7 +31,7 @@ pub(super) fn committed(world: &mut World, node: usize) {
     }
 }
 
-/// The key leaves the node: nothing may be acknowledged there any more.
+/// Checks that a node accepts no writes when it gives up the leader key.
 pub(crate) fn gives_away(world: &mut World, node: usize) {
     if world.nodes[node].pg.accepts_writes() {
         world.fail(

@@ -1,11 +1,10 @@
-//! While the cluster is paused nothing is touched: PostgreSQL is neither started nor stopped nor promoted, beyond what an operator asked
-//! for (spec/ha.md §11).
+//! While the cluster is paused, PostgreSQL is not started, stopped or promoted unless an operator asks for it (spec/ha.md §11).
 
 use howdah::ha::decision::{Job, StopPurpose};
 
 use crate::world::World;
 
-/// A node that has read that the cluster is paused begins this.
+/// Checks that `job` is allowed on a node that knows that the cluster is paused.
 pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
     let name = &world.nodes[node].name;
     let named = world.nodes[node].is_named(name);
@@ -15,17 +14,17 @@ pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
         Job::Stop { purpose, .. } => {
             matches!(purpose, StopPurpose::Switchover | StopPurpose::Maintenance)
         }
-        // One that an earlier agent has begun is only waited for.
+        // If an earlier agent began the promotion, this job only waits for it.
         Job::Promote => named || world.nodes[node].pg.promoting,
-        // Comparing reads; a leader that a switchover has stopped, and whatever an operator asks for, comes back by the ordinary way.
+        // A comparison only reads. A server that a switchover has stopped, or that an operator has asked for, is brought back by the usual jobs.
         Job::CheckDivergence { .. } => true,
         Job::Rewind { .. } | Job::StartStandby { .. } | Job::StartPrimary { .. } => {
             world.nodes[node].comes_back
         }
         Job::CrashRecovery => world.nodes[node].comes_back || world.nodes[node].is_asked_to_start(),
-        // Standbys go on following the leader (spec/ha.md §11); before PostgreSQL 13 that takes a restart.
+        // Standbys keep following the leader (spec/ha.md §11). Before PostgreSQL 13, that takes a restart.
         Job::RestartToFollow { .. } => true,
-        // The copy that was asked for has failed and is made again.
+        // A requested reinitialization has failed and is retried.
         Job::Clone { .. } => world.nodes[node].comes_back,
         Job::Bootstrap | Job::CopySlots { .. } => false,
     };

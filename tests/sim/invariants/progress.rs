@@ -1,14 +1,14 @@
-//! S6: once the faults are over there is a leader again, everybody follows it, and commits are done.
+//! S6: once the faults are over, the cluster has a leader, every member follows it, and commits are acknowledged.
 
 use howdah::ha::observation::{Synchronous, Upstream};
 
 use crate::postgres::Server;
 use crate::world::World;
 
-/// What is written in a moment; more than this is not waiting because of the last moment.
+/// How many bytes of recent WAL may still be in flight. A larger backlog means that something is stuck.
 const IN_FLIGHT: u64 = 50_000;
 
-/// After a long quiet time.
+/// Checks that the cluster has recovered by the end of the run.
 pub(super) fn at_the_end(world: &mut World) {
     let leader = if world.store.dynamic.standby_cluster {
         standby_leader(world)
@@ -16,17 +16,18 @@ pub(super) fn at_the_end(world: &mut World) {
         only_writer(world)
     };
     let Some(leader) = leader else {
-        // Its members have what the other site left behind, and nothing is allowed that could mend it: somebody leads all the same.
+        // After the change to a standby cluster, the members may have diverged from the remote site. If the settings allow no repair, it is enough
+        // that a member holds the leader key.
         let converted = world.store.dynamic.standby_cluster && world.converted.is_some();
         let cannot_mend = |leader: usize| {
-            // pg_rewind takes two timelines of one number for the same.
+            // `pg_rewind` treats two timelines with the same number as identical.
             let twins = world.nodes[leader].pg.has_twin_timeline(&world.remote);
             !world.allowed.replace && (!world.allowed.rewind || twins)
         };
         if converted && world.leader().is_some_and(cannot_mend) {
             return;
         }
-        // One directory was removed, and an operator had the others made anew: a new cluster is his to create.
+        // One data directory was removed and an operator reinitialized the others. Only the operator can create a new cluster then.
         if world.data_was_lost && !world.nodes.iter().any(|node| node.pg.present) {
             return;
         }
@@ -48,8 +49,8 @@ pub(super) fn at_the_end(world: &mut World) {
     commits_are_done(world, leader);
 }
 
-/// A forced failover has opened a second timeline with one number, and a voter is further along on the first. Its WAL looks like commits
-/// that the last leader has lost, and voters without data cannot settle that. S2 comes before S6.
+/// Whether a forced failover has opened a second timeline with the same number while a voter is further ahead on the first. That voter's WAL looks
+/// like commits that the last leader has lost, and voters without data cannot resolve the doubt. S2 takes precedence over S6.
 fn only_an_operator_can_choose(world: &World) -> bool {
     let sync = &world.store.cluster.sync;
     let pg = |name| world.index(name).map(|node| &world.nodes[node].pg);
@@ -66,7 +67,7 @@ fn only_writer(world: &World) -> Option<usize> {
     writers.next().filter(|_| writers.next().is_none())
 }
 
-/// The holder of the key follows the other cluster.
+/// Returns the holder of the leader key, if it streams from the remote cluster.
 fn standby_leader(world: &World) -> Option<usize> {
     let follows =
         |node: &usize| matches!(world.nodes[*node].pg.follows, Some(Upstream::Remote { .. }));
@@ -86,7 +87,7 @@ fn everybody_follows(world: &mut World, leader: usize) {
         if node == leader || streams(world, node) || restores(world, node, leader) {
             continue;
         }
-        // Whom it is told to stream from cannot come back itself, and is still a member (spec/ha.md §5.10).
+        // The upstream in its `replicatefrom` tag cannot rejoin, but is still a member (spec/ha.md §5.10).
         let by_tag = world.nodes[node].tags.replicatefrom.as_ref();
         let above = by_tag.and_then(|name| world.index(name));
         if above.is_some_and(|above| above != leader && !streams(world, above)) {
@@ -94,12 +95,12 @@ fn everybody_follows(world: &mut World, leader: usize) {
         }
         let pg = &world.nodes[node].pg;
         let diverged = pg.present && !pg.is_prefix_of(&world.nodes[leader].pg);
-        // A rewind that failed is tried again. None can tell two timelines of the same number apart.
+        // A failed rewind is retried, but no rewind can distinguish two timelines with the same number.
         let twins = pg.has_twin_timeline(&world.nodes[leader].pg);
         let is_older = pg.edition != world.nodes[leader].pg.edition;
         let may = world.allowed.replace || (world.allowed.rewind && !twins) || is_older;
         if diverged && !may {
-            // Nothing is allowed that could bring it back; it must say so and stay down.
+            // The settings allow no way to bring this member back. It must report that and stay down.
             continue;
         }
         let down = matches!(pg.server, Server::Down { .. });
@@ -114,7 +115,7 @@ fn streams(world: &World, node: usize) -> bool {
     pg.server == Server::Up && pg.streaming
 }
 
-/// It gets what the leader archives.
+/// Whether `node` keeps up with the leader by restoring WAL from the archive.
 fn restores(world: &World, node: usize, leader: usize) -> bool {
     let (n, pg) = (&world.nodes[node], &world.nodes[leader].pg);
     n.tags.nostream && n.is_up() && n.pg.is_prefix_of(pg) && n.pg.end + IN_FLIGHT > pg.end

@@ -1,15 +1,15 @@
-//! A member that could not serve leaves the lead to one that can, for one lease at least; and no leader steps down for that again and
-//! again.
+//! A member that could not serve leaves the leader key to one that can, for at least one lease. A leader does not repeatedly demote itself because it
+//! cannot serve.
 
 use std::time::Duration;
 
 use super::election::{SETTLED, may_have_been_asked};
 use crate::world::{LOOP_WAIT, TTL, World};
 
-/// A leader that has stepped down for its ailment does not do so again for that long.
+/// The minimum time between two demotions of the same leader for being unable to serve.
 const ONCE_IN: Duration = Duration::from_secs(100);
 
-/// How long the leader key was free, the last time that it was.
+/// Records how long the leader key was free before its current holder took it.
 pub(super) fn watch_the_key(world: &mut World) {
     let free = world.store.cluster.is_unlocked();
     match world.key_free_since {
@@ -22,7 +22,7 @@ pub(super) fn watch_the_key(world: &mut World) {
     }
 }
 
-/// A member has got the key in an asynchronous cluster, and nobody had named it.
+/// Checks that the winner of an asynchronous election without a named candidate can serve, or had no healthy rival, or has waited long enough.
 pub(super) fn won(world: &mut World, node: usize) {
     let (now, winner) = (world.now, &world.nodes[node]);
     let known = 3 * LOOP_WAIT;
@@ -47,7 +47,7 @@ pub(super) fn won(world: &mut World, node: usize) {
     }
 }
 
-/// A leader gives the lead up because it ails.
+/// Checks that a leader that demotes itself because it cannot serve has not done so recently.
 pub(crate) fn steps_down(world: &mut World, node: usize) {
     let now = world.now;
     let before = world.nodes[node].stepped_down.replace(now);

@@ -1,5 +1,5 @@
-//! A slot that keeps the WAL which an absent member still needs stays, and stays where it is: the member goes on when it is back. A slot
-//! that nobody needs any more does not keep WAL for ever.
+//! A slot that retains WAL for an absent member is neither dropped nor advanced, so that the member can resume when it returns. A slot does not
+//! retain WAL forever once no member needs it.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use howdah::types::Lsn;
 
 use crate::world::World;
 
-/// What a slot may lag behind its member: some turns, in which a standby hears of the position from the leader.
+/// How many bytes a slot may lag behind its member. A standby needs a few turns to learn the position from the leader.
 const BEHIND: u64 = 200_000;
 
-/// An agent has tended the slots of its server, which were these before. It knew those positions of the leader's slots, and those of the
-/// members.
+/// Checks that an agent's slot maintenance gave up no WAL that a member needs. `before` holds the server's previous slots. `published` and `said`
+/// hold the positions of the leader's slots and of the members, as the agent knew them.
 pub(crate) fn slots_changed(
     world: &mut World,
     node: usize,
@@ -19,22 +19,22 @@ pub(crate) fn slots_changed(
     published: &BTreeMap<String, Lsn>,
     said: &BTreeMap<String, Lsn>,
 ) {
-    // Nobody will ever follow it.
+    // No member will ever follow a node that cannot lead.
     if world.nodes[node].tags.never_leads() {
         return;
     }
     let pg = &world.nodes[node].pg;
     let taken = before.iter().find_map(|(slot, was)| {
         let owner = world.nodes.iter().find(|n| n.name.as_str() == slot)?;
-        // Who is copied anew or rewound gets what it needs with that.
+        // A member that must be cloned or rewound gets the WAL it needs from that.
         let goes_on = owner.pg.present && owner.pg.is_prefix_of(pg) && *was <= owner.pg.end;
         let now = pg.slots.get(slot).copied();
         let is_kept = now.is_some_and(|now| now <= owner.pg.end);
-        // A member that was gone before any leader had heard of it is unknown to the next one.
+        // A member that left before any leader had retained its slot is unknown to the next leader.
         let known = world.store.ever_retained.contains(slot);
-        // Where the leader keeps less, having come by its slot after the member had gone, nobody keeps more.
+        // The leader may retain less WAL, if it got the slot after the member had left. No standby retains more than the leader.
         let led = published.get(slot).is_none_or(|at| at.0 <= owner.pg.end);
-        // Nor can anybody know that it has been made anew since, with less.
+        // The agent cannot know that the member has been recreated with less WAL than it last published.
         let lost = said.get(slot).is_some_and(|at| at.0 > owner.pg.end);
         (goes_on && known && led && !lost && !is_kept)
             .then(|| (slot.clone(), *was, now, owner.pg.end))
@@ -47,7 +47,7 @@ pub(crate) fn slots_changed(
     }
 }
 
-/// After a long quiet time.
+/// Checks that the leader and its eligible standbys have a recent slot for every other member that streams from the leader.
 pub(super) fn at_the_end(world: &mut World) {
     let Some(leader) = world.leader() else {
         return;

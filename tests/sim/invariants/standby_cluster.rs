@@ -1,13 +1,13 @@
-//! The members of a standby cluster are never primaries, once every agent has had time to learn what it is and to stop what it was.
+//! No member of a standby cluster is a primary, once every agent has had time to see the change and stop its primary.
 
 use std::time::Duration;
 
 use crate::world::{TTL, World};
 
-/// A start under way when the cluster became one may still take so long.
+/// How long a start may still take that was in progress when the cluster became a standby cluster.
 const STARTING: Duration = Duration::from_secs(25);
 
-/// A server accepts writes.
+/// Checks that a server that was started or promoted accepts no writes in a standby cluster.
 pub(super) fn opened(world: &mut World, node: usize) {
     let known = world
         .converted

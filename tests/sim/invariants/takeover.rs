@@ -1,11 +1,11 @@
-//! A leader that was replaced before the end of its lease acknowledges nothing that its successor has not got; and whoever has turned away
-//! from it receives nothing.
+//! A leader that was replaced before its lease ended acknowledges no commit that its successor lacks. A standby that has cut itself off from that
+//! leader receives no WAL.
 
 use crate::postgres::{Segment, includes};
 use crate::world::World;
 
-/// Such a leader tells a client late that a commit is done, which its standbys had confirmed before they turned away. `true`: there is a
-/// successor, and that has it.
+/// Checks a late acknowledgement by a replaced leader, for a commit that its standbys confirmed before they cut themselves off. Returns `true` if the
+/// acknowledgement is dealt with here, so that the caller must not record it.
 pub(super) fn confirmed_late(
     world: &mut World,
     node: usize,
@@ -18,7 +18,8 @@ pub(super) fn confirmed_late(
     let successor = (0..world.nodes.len())
         .find(|other| world.nodes[*other].pg.accepts_writes() && !world.nodes[*other].superseded);
     let Some(successor) = successor else {
-        // It has died in its turn. What clients were told there binds the next one, and what it began with is part of that.
+        // No successor accepts writes, for example because it has died too. Its acknowledged commits bind the next leader, and they include all WAL
+        // that it was promoted with.
         let promise = world.promise.as_ref();
         return promise.is_some_and(|it| includes((&it.history, it.end), (history, upto)));
     };
@@ -31,7 +32,7 @@ pub(super) fn confirmed_late(
     true
 }
 
-/// A standby has received WAL.
+/// Checks that a standby that receives WAL has not cut itself off under the current revision of `sync`.
 pub(crate) fn received(world: &mut World, node: usize) {
     let cut = world.nodes[node].turned_away;
     if cut.is_some() && cut == world.store.cluster.sync.revision {

@@ -1,5 +1,5 @@
-//! Where a watchdog is required, nobody is promoted without an armed one, and a primary whose device fails acknowledges nothing after the
-//! lease that it had.
+//! If a watchdog is required, no member is promoted without an armed device. A primary whose device fails acknowledges no commits after its current
+//! lease ends.
 
 use crate::world::{TTL, Watchdog, World};
 
@@ -7,7 +7,7 @@ fn is_required(world: &World) -> bool {
     world.allowed.watchdog == Watchdog::Required && !world.store.dynamic.pause
 }
 
-/// A server has left recovery.
+/// Checks that a promoted server has an armed device, if one is required.
 pub(super) fn promoted(world: &mut World, node: usize) {
     if is_required(world) && !world.nodes[node].device.guards() {
         let detail = format!("n{node} was promoted without the watchdog that is required");
@@ -15,7 +15,7 @@ pub(super) fn promoted(world: &mut World, node: usize) {
     }
 }
 
-/// Clients of this primary were told that commits are done.
+/// Checks that a primary that has acknowledged commits has not been without a required device for longer than `TTL`.
 pub(super) fn committed(world: &mut World, node: usize) {
     let device = &world.nodes[node].device;
     let late = world.now > device.guarded.max(world.nodes[node].stable_since) + TTL;

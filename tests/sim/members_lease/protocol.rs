@@ -1,7 +1,7 @@
-//! The members' lease alone, under far worse conditions than whole clusters meet: the leader lists any members at any time, messages take
-//! many seconds, and agents restart often. The members run the real core, and both sides keep the real records.
+//! Tests the protocol of the members' lease in isolation, under far worse conditions than the cluster simulation creates. The leader lists any
+//! members at any time, messages take many seconds, and agents restart often. The members run the real core, and both sides keep the real records.
 //!
-//! The rule is that a leader whose `tenure` is revoked has been frozen, even by an init that ran late, and stays frozen.
+//! The invariant: a leader whose `tenure` is revoked has been frozen, even if its init ran late, and stays frozen.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,11 +68,11 @@ struct Model {
     planted: Option<Planted>,
     rng: Rng,
     now: Moment,
-    /// What every member observes, but for the store, the time and the grants.
+    /// The template for each member's observation. The name, the store, the time and the grants are filled in for each decision.
     standby: Observation,
     cluster: Arc<Cluster>,
     holder: Holder,
-    /// When the leader's agent started, and when it sent the write that it waits for.
+    /// When the leader's agent started. `awaited` is when it sent the write that it is waiting for.
     started: Moment,
     awaited: Option<Moment>,
     freeze_at: Option<Moment>,
@@ -137,7 +137,7 @@ impl Model {
         self.cluster.tenure.iter().any(|it| it.revoked.is_some())
     }
 
-    /// `None` if nobody has revoked the lease, else whether the rule was kept.
+    /// Runs the model. Returns `None` if the lease was never revoked, and otherwise whether the invariant held.
     fn run(mut self) -> Option<bool> {
         for _ in 0..TICKS {
             self.now = self.now + TICK;

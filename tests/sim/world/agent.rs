@@ -1,4 +1,4 @@
-//! The agent's loop: what wakes it, the turn's beginning and its end.
+//! The simulated agent's loop: the events that wake it, and the start and end of a turn.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,45 +46,45 @@ pub(super) enum AgentEvent {
         id: u64,
         peers: Vec<Peer>,
     },
-    /// A member is asked for its word, for the first time or again.
+    /// The leader sends, or retries, a failsafe request to a member.
     Question {
         id: u64,
         whom: MemberName,
         attempt: u8,
     },
-    /// A leader asks for this agent's word.
+    /// A leader's failsafe request arrives.
     Asked {
         request: FailsafeRequest,
         id: u64,
     },
-    /// A former primary needs this agent's word no more.
+    /// A former primary releases this agent from its failsafe promise.
     Released {
         by: MemberName,
         leadership: u64,
     },
-    /// A member has answered.
+    /// A member's answer to a failsafe request arrives.
     Word {
         id: u64,
         whom: MemberName,
         yes: bool,
     },
-    /// The silent store is asked once more meanwhile.
+    /// The leader retries the silent store during a failsafe round.
     Probe {
         id: u64,
     },
-    /// It asks whether anybody is there.
+    /// The leader sends its next heartbeat to the other members.
     Listen {
         round: u64,
     },
-    /// Nobody has answered.
+    /// No member has answered the heartbeat.
     Silence {
         round: u64,
     },
-    /// The members that are being asked have been silent for so long that nothing is to be expected of them.
+    /// The agent stops waiting for the members that it has asked, because none of them answers its heartbeat.
     Alone {
         id: u64,
     },
-    /// It looks whether its change of `synchronous_standby_names` is in force.
+    /// The agent checks whether its change of `synchronous_standby_names` is in force.
     Names {
         id: u64,
         wanted: String,
@@ -105,7 +105,7 @@ pub(super) enum Phase {
     LookingAgain,
     SettingNames,
     Asking,
-    /// Waiting for the members' word.
+    /// Waiting for the members' failsafe promises.
     Agreeing,
     Publishing,
     Deciding,
@@ -122,9 +122,9 @@ pub(super) struct Held {
 pub(super) struct Agent {
     pub(super) phase: Phase,
     pub(super) waiting: u64,
-    /// Whom it has asked for their position.
+    /// The members that the agent has asked for their position.
     pub(super) asked: Vec<MemberName>,
-    /// When its last message was sent: in truth, and by its own clock.
+    /// When the agent sent its last request: in true time, and by its own clock.
     pub(super) sent: (Moment, Moment),
     pub(super) session: u64,
     pub(super) memory: Memory,
@@ -138,7 +138,7 @@ pub(super) struct Agent {
     pub(super) requests: Vec<Request>,
     pub(super) stopping: bool,
     pub(super) dynamic: Dynamic,
-    /// What it has decided about `synchronous_standby_names`.
+    /// The core's last decision about `synchronous_standby_names`.
     pub(super) names: Option<StandbyNames>,
     pub(super) pledge: Pledge,
     pub(super) agreement: Agreement,
@@ -146,13 +146,13 @@ pub(super) struct Agent {
     pub(super) leader_monitor: LeaderMonitor,
     pub(super) lifeline: Lifeline,
     pub(super) members_lease: MembersLease,
-    /// Whose slots it keeps, while it leads.
+    /// The members whose slots this agent retains while it leads.
     pub(super) retention: Retention,
-    /// Logical slots that the leader has and its own server has not.
+    /// The leader's logical slots that the local server lacks.
     pub(super) missing_slots: Vec<String>,
-    /// Its last message to the store may be answered from a copy.
+    /// The last request to the store may be answered from the watch's cache.
     pub(super) recent: bool,
-    /// When it was started.
+    /// When the agent started, by its own clock.
     pub(super) since: Moment,
     pub(super) dirty: bool,
     pub(super) timer: u64,
@@ -197,7 +197,7 @@ impl Agent {
         }
     }
 
-    /// After a restart of the agent: what a running server has in force stays until the core decides otherwise.
+    /// Adopts the `synchronous_standby_names` of a running server after an agent restart. The value stays until the core changes it.
     pub(super) fn adopt_names(&mut self, running: &str) {
         if self.names.is_none() {
             let asynchronous = self.dynamic.synchronous == Synchronous::Off;
@@ -331,7 +331,7 @@ impl World {
             .is_some_and(|agent| agent.waiting == id)
     }
 
-    /// An event: a turn now, or right after the present one.
+    /// Starts a turn now, or right after the current one. A frozen agent starts it when it resumes.
     pub(crate) fn wake(&mut self, node: usize) {
         if self.frozen(node) {
             let incarnation = self.nodes[node].incarnation;
@@ -384,14 +384,14 @@ impl World {
         self.send(node, Op::Load { latest });
     }
 
-    /// When the stop of PostgreSQL begins if the lease is not renewed, by the node's clock.
+    /// Returns when the agent must begin to stop PostgreSQL unless the lease is renewed, by the node's clock.
     pub(super) fn act_by(&self, node: usize) -> Option<Moment> {
         let held = self.nodes[node].agent.as_ref()?.held.as_ref()?;
         let margin = self.stop_margin(node);
         Some(Moment(held.expires.0.saturating_sub(margin)))
     }
 
-    /// End of the turn: publish the member document, then sleep.
+    /// Ends the turn: maintains the slots, publishes the member document, and then sleeps.
     pub(super) fn publish(&mut self, node: usize) {
         self.keep_slots(node);
         let slots = self.slots_to_tell(node);

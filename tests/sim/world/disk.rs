@@ -1,4 +1,4 @@
-//! A disk that takes nothing: what needs it waits, and everything else goes on.
+//! A hung disk. Operations that need the disk block, and everything else continues.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use super::node::Node;
 use crate::postgres::Server;
 
 impl Node {
-    /// Until when its disk takes nothing.
+    /// Returns until when the disk hangs, if it hangs now.
     pub(super) fn disk_hangs(&self, now: Moment) -> Option<Moment> {
         let (_, until) = self.disk?;
         (now < until).then_some(until)
     }
 
-    /// Since when, as its agent sees it.
+    /// Returns since when the disk has hung, by the node's clock.
     pub(super) fn disk_hangs_since(&self, now: Moment) -> Option<Moment> {
         self.disk_hangs(now)?;
         self.disk.map(|(since, _)| self.clock.read(since))
@@ -34,13 +34,13 @@ impl World {
         self.planned = None;
     }
 
-    /// Its job stops the server, which needs no disk once it comes to signals.
+    /// Whether the running job is a stop. A stop only sends signals, so a hung disk does not block it.
     pub(super) fn is_stopping(&mut self, node: usize) -> bool {
         let job = self.running(node).map(|running| &running.job);
         matches!(job, Some(Job::Stop { .. }))
     }
 
-    /// Every process of PostgreSQL gets SIGKILL: from then on none of them does anything of its own, however long it takes until they are gone.
+    /// Sends SIGKILL to every PostgreSQL process. None of them does any more work, however long it takes to exit.
     pub(super) fn kill_postgres(&mut self, node: usize) {
         if let Some(job) = self.running(node) {
             job.cancelled = true;

@@ -1,4 +1,4 @@
-//! Failsafe mode between agents: a leader asks, a member gives its word, over the same network as everything else.
+//! The failsafe protocol between agents, over the simulated network. A leader asks, and each member promises not to take the leader key.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,20 @@ use super::{TTL, World};
 use crate::invariants;
 use crate::store::{Op, Reply};
 
-/// Between attempts to read the silent store while the members are asked, in milliseconds.
+/// The pause between attempts to read the silent store during a failsafe round, in milliseconds.
 const STORE_AGAIN: u64 = 200;
 
-/// The word this agent has given, and its own attempts to get the key: they exclude each other.
+/// This agent's failsafe promise, and its own attempts to get the leader key. The two exclude each other.
 #[derive(Debug, Default)]
 pub(super) struct Pledge {
     word: Option<Promise>,
-    /// For which leadership it was given.
+    /// The term of leadership for which the promise was made.
     leadership: u64,
     races: bool,
 }
 
 impl Pledge {
-    /// Whether it may try to get the key now; if so it gives no word until it has lost.
+    /// Whether this agent may try to get the key now. If so, it makes no promise until `lost` is called.
     pub(super) fn may_try(&mut self, now: Moment) -> bool {
         let bound = self.word(now).is_some();
         self.races |= !bound;
@@ -41,18 +41,18 @@ impl Pledge {
     }
 }
 
-/// What the members' word means to this leader.
+/// The leader's record of the members' promises.
 #[derive(Debug, Default)]
 pub(super) struct Agreement {
     pub(super) until: Option<Moment>,
     bound_until: Option<Moment>,
     round: Option<Round>,
-    /// The leadership for which the members were asked, and whom; another one after every release.
+    /// Identifies the term of leadership for which the members in `asked` were asked. A new term begins after every release.
     leadership: Option<u64>,
     asked: BTreeSet<MemberName>,
 }
 
-/// What a leader says when it asks.
+/// A leader's request for a promise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FailsafeRequest {
     by: usize,
@@ -60,18 +60,18 @@ pub(super) struct FailsafeRequest {
     leadership: u64,
 }
 
-/// Questions to all members.
+/// One round of failsafe requests to all members.
 #[derive(Debug)]
 struct Round {
-    /// When they were sent: in truth, and by the leader's clock.
+    /// When the requests were sent: in true time, and by the leader's clock.
     sent: (Moment, Moment),
     attempt: u64,
     open: BTreeSet<MemberName>,
     yes: BTreeSet<MemberName>,
     refused: bool,
-    /// The store is asked meanwhile.
+    /// The leader also retries the store during this round.
     probes: bool,
-    /// It says that the store refuses it.
+    /// The leader tells the members that the store rejects its requests.
     refused_by_store: bool,
     leadership: u64,
 }
@@ -89,7 +89,7 @@ impl World {
         }
     }
 
-    /// A leader that may have to ask the members keeps time for that when it calls the store.
+    /// Whether this leader may have to ask the members. If so, its store requests must leave time for that.
     pub(super) fn may_need_failsafe(&self, node: usize) -> bool {
         let n = &self.nodes[node];
         n.agent.as_ref().is_some_and(|agent| {
@@ -148,7 +148,7 @@ impl World {
         self.round_goes_on(node);
     }
 
-    /// Asks one member, and notes that it did not answer after the last attempt.
+    /// Sends a failsafe request to one member. No answer after the last attempt counts as a refusal.
     pub(super) fn question(&mut self, node: usize, id: u64, whom: &MemberName, attempt: u8) {
         let round = self.nodes[node]
             .agent
@@ -185,13 +185,13 @@ impl World {
         }
     }
 
-    /// How long a message between agents takes; `None`: it is lost.
+    /// Returns the delay of a message between agents in milliseconds, or `None` if the message is lost.
     fn between_agents(&mut self) -> Option<u64> {
         let (loss, most) = (self.network.peer_loss, self.network.peer_delay);
         (!self.rng.per_mille(loss)).then(|| self.rng.between(1, most.max(4)))
     }
 
-    /// A member hears a leader that asks for its word, whatever its loop is waiting for.
+    /// Answers a leader's failsafe request, even while the member's loop is waiting for something else.
     pub(super) fn asked(&mut self, node: usize, request: FailsafeRequest, id: u64) {
         let by = request.by;
         let leader = &self.nodes[by].name;
@@ -256,7 +256,7 @@ impl World {
         true
     }
 
-    /// PostgreSQL is down here: the members may try to get the key, as soon as they hear of it.
+    /// Releases the members from their promises, because this node takes no more writes. Each may race for the key once the release reaches it.
     pub(super) fn free_members(&mut self, node: usize) {
         let name = self.nodes[node].name.clone();
         let Some(agent) = self.nodes[node].agent.as_mut() else {
@@ -279,7 +279,7 @@ impl World {
         }
     }
 
-    /// Its leader writes no more.
+    /// Ends this member's promise if it was made to the leader `by` for this term of leadership.
     pub(super) fn released(&mut self, node: usize, by: &MemberName, leadership: u64) {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// An answer, or none in the end.
+    /// Records a member's answer. The caller passes `yes = false` for a member that never answered.
     pub(super) fn hear_word(&mut self, node: usize, whom: &MemberName, yes: bool) {
         let round = self.nodes[node]
             .agent
@@ -311,7 +311,7 @@ impl World {
         }
     }
 
-    /// Everybody has been heard: the lease holds for another ttl from when they were asked, if all said yes.
+    /// Ends the round once no answer is outstanding. If all members agreed, the lease lasts for one `ttl` from when the requests were sent.
     fn round_goes_on(&mut self, node: usize) {
         let name = self.nodes[node].name.clone();
         let local = self.local(node);
@@ -350,7 +350,7 @@ impl World {
         self.decide(node);
     }
 
-    /// Members that have not answered never will.
+    /// Ends the round as refused, without waiting for the outstanding answers.
     pub(super) fn nobody_agrees(&mut self, node: usize) {
         let agent = self.nodes[node].agent.as_mut();
         if let Some(round) = agent.and_then(|agent| agent.agreement.round.as_mut()) {
@@ -360,13 +360,13 @@ impl World {
         }
     }
 
-    /// Asks the silent store once more, while the members are asked.
+    /// Retries the silent store during a failsafe round.
     pub(super) fn probe(&mut self, node: usize, id: u64) {
         self.agent_at(node, STORE_AGAIN, AgentEvent::Probe { id });
         self.post(node, id, Op::Load { latest: true }, false);
     }
 
-    /// The store has answered before all members have.
+    /// Abandons the round, because the store has answered before all members have.
     pub(super) fn store_came_back(&mut self, node: usize, reply: Option<Box<Reply>>) {
         let now = self.local(node);
         let Some(agent) = self.nodes[node].agent.as_mut() else {

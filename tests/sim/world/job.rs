@@ -1,4 +1,4 @@
-//! The agent's one long job, in stages.
+//! The simulated agent's jobs. One job runs at a time, as a series of timed stages.
 
 use howdah::ha::decision::{Data, Job, ReplaceReason};
 use howdah::ha::observation::{Divergence, JobEnd, Upstream};
@@ -17,11 +17,11 @@ pub(super) struct Running {
     pub(super) since: Moment,
     pub(super) shut_down_at: Option<Lsn>,
     pub(super) cancelled: bool,
-    /// It was begun under a lease.
+    /// The job began under a lease.
     pub(super) leased: bool,
-    /// It has started the server: if that is down again, the start has failed.
+    /// The job has started the server. If the server is down after that, the start has failed.
     pub(super) started: bool,
-    /// Where the logical slot is that it has read from the leader.
+    /// The position of the logical slot that the job has read from the leader.
     pub(super) slot: Option<u64>,
     pub(super) end: Option<JobEnd>,
 }
@@ -89,7 +89,7 @@ impl World {
                 pg.follows = Some(of);
                 self.start_under_lease(node);
             }
-            // An earlier agent has told it to: this one waits for the end.
+            // An earlier agent has requested the promotion, so this job only waits for it to finish.
             Job::Promote if self.nodes[node].pg.promoting => {}
             Job::Promote => self.stage(node, id, 1, 5, 20),
             Job::Stop {
@@ -99,7 +99,7 @@ impl World {
                 ..
             } => self.stop_postgres(node, id, mode, bound, purpose),
             Job::Restart { .. } => {
-                // It goes down also when nobody waits for that any more.
+                // The server shuts down even if the job is cancelled or the agent dies.
                 self.nodes[node].pg.generation += 1;
                 self.nodes[node].pg.open = false;
                 let millis = self.rng.between(30, 500);
@@ -166,7 +166,7 @@ impl World {
         self.wake(node);
     }
 
-    /// A node that can be copied from or compared with.
+    /// Returns the node behind `upstream`, if it is reachable and running, so that it can be cloned or compared with.
     pub(super) fn source(&self, node: usize, upstream: &Upstream) -> Option<usize> {
         let Upstream::Member { name, .. } = upstream else {
             return None;
@@ -233,7 +233,7 @@ impl World {
                     self.finish(node, JobEnd::Done);
                 }
                 Some(_) | None => {
-                    // The copy of upgraded data grows beside the old ones.
+                    // Upgraded data are cloned beside the old data, which therefore survive a failure.
                     if !is_beside {
                         self.nodes[node].pg = Pg::empty();
                     }
@@ -270,7 +270,7 @@ impl World {
         }
     }
 
-    /// The start that a job has come to. A primary is started only under the lease with which the job began.
+    /// Starts PostgreSQL for the running job. If the job began under a lease, it starts a primary only while the lease is still valid.
     pub(super) fn start_under_lease(&mut self, node: usize) {
         if !self.nodes[node].pg.present {
             self.finish(node, JobEnd::Failed("no data directory".to_owned()));
@@ -315,14 +315,14 @@ impl World {
             self.finish(node, JobEnd::Failed("no authority to promote".to_owned()));
         } else {
             let millis = self.rng.between(10, 150);
-            // One that has died since the agent looked is told nothing.
+            // A server that has died since the agent's last observation does not get the request to promote.
             let pg = &mut self.nodes[node].pg;
             pg.promoting = pg.server == Server::Up;
             self.pg_at(node, millis, PgEvent::Opened);
         }
     }
 
-    /// The server there, if it answers and is a primary.
+    /// Returns a snapshot of the upstream server, if it answers and is a primary.
     fn primary_at(&mut self, node: usize, upstream: &Upstream) -> Option<Pg> {
         let pg = match upstream {
             Upstream::Remote { .. } if self.rng.per_mille(50) => return None,
@@ -334,7 +334,7 @@ impl World {
         (!pg.recovery).then(|| pg.clone())
     }
 
-    /// What pg_controldata, IDENTIFY_SYSTEM and TIMELINE_HISTORY can tell: numbers.
+    /// Compares histories by timeline numbers and positions only, which is all that `pg_controldata`, `IDENTIFY_SYSTEM` and `TIMELINE_HISTORY` show.
     pub(super) fn compare(&mut self, node: usize, with: &Upstream) {
         let Some(theirs) = self.primary_at(node, with) else {
             self.finish(

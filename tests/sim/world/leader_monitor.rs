@@ -1,5 +1,5 @@
-//! A standby listens for its leader, as the agent's own task does: the leader's agent says all the time that it is there, and its
-//! PostgreSQL can be asked.
+//! Models the agent's task with which a standby monitors its leader. The leader counts as alive while its agent sends heartbeats or its PostgreSQL
+//! answers.
 
 use howdah::ha::observation::{Cut, Outcome, Silence};
 use howdah::types::{MemberName, Moment, Revision};
@@ -7,10 +7,10 @@ use howdah::types::{MemberName, Moment, Revision};
 use super::World;
 use crate::postgres::Server;
 
-/// So many ticks without a word are silence.
+/// The leader counts as silent after this many ticks without a sign of life.
 const MISSED: u32 = 4;
 
-/// What an agent has heard of its leader, by its own clock.
+/// What an agent has heard from its leader. Times are by the agent's own clock.
 #[derive(Debug, Default)]
 pub(super) struct LeaderMonitor {
     of: Option<MemberName>,
@@ -31,7 +31,7 @@ impl LeaderMonitor {
 }
 
 impl World {
-    /// To whom this agent listens from now on.
+    /// Sets the leader that this agent monitors.
     pub(super) fn watch_leader(&mut self, node: usize, of: Option<MemberName>) {
         let now = self.local(node);
         let Some(agent) = self.nodes[node].agent.as_mut() else {
@@ -93,7 +93,7 @@ impl World {
         })
     }
 
-    /// The mark is written before anything else; the server may take its time.
+    /// Cuts the standby off from its leader. The marker is written first, and the server occasionally does not stop receiving in time.
     pub(super) fn cut_off(&mut self, node: usize, from: Revision) {
         let slow = self.rng.per_mille(30);
         let n = &mut self.nodes[node];
@@ -121,7 +121,7 @@ impl World {
         self.look_at_server(node);
     }
 
-    /// The observation shows the server as it is after a step.
+    /// Refreshes the local server's state in the current observation, after a step has changed it.
     pub(super) fn look_at_server(&mut self, node: usize) {
         let agent = self.nodes[node].agent.as_ref();
         let server = agent.map(|agent| self.server_of(node, agent));
@@ -131,13 +131,14 @@ impl World {
         }
     }
 
-    /// The leader key as the agent has decided on it.
+    /// Returns the leader key as the core saw it when it decided to take over.
     pub(super) fn taken_from(&self, node: usize) -> Option<howdah::cluster::Leader> {
         let agent = self.nodes[node].agent.as_ref()?;
         agent.obs.as_ref()?.cluster()?.leader.clone()
     }
 
-    /// The key has changed hands before the end of a lease. Without synchronous commits it may only do so when nobody can write there.
+    /// Marks the previous leader as superseded when its key is taken before its lease ends. An asynchronous cluster gets no such exemption from S1:
+    /// there the old leader must already be unable to write.
     pub(super) fn supersede(&mut self, before: Option<MemberName>) {
         if self.store.cluster.sync.leader.is_none() {
             return;

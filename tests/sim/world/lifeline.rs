@@ -1,4 +1,5 @@
-//! A standby's connection to the leader's container: it ends when every process there has ended, and belongs to one session of the leader key.
+//! A standby's connection to the leader's container. It belongs to one session of the leader key, and closes when every process in the container has
+//! exited.
 
 use howdah::cluster::Leader;
 use howdah::ha::observation::Death;
@@ -6,17 +7,17 @@ use howdah::types::MemberName;
 
 use super::World;
 
-/// What an agent watches and has learned.
+/// The leader and session that an agent watches, and the death that it has observed.
 #[derive(Debug, Default)]
 pub(super) struct Lifeline {
     of: Option<(MemberName, String)>,
-    /// The life of the leader's container with which it ends; `None`: it has yet to be opened.
+    /// The `Node::life` of the leader's container when the connection was opened, or `None` if it is not open.
     life: Option<u32>,
     pub(super) death: Option<Death>,
 }
 
 impl World {
-    /// Whose container this agent watches from now on.
+    /// Sets the leader whose container this agent watches.
     pub(super) fn watch_container(&mut self, node: usize, leader: Option<Leader>) {
         let of = leader.and_then(|leader| Some((leader.name, leader.session?)));
         if let Some(agent) = self.nodes[node].agent.as_mut()
@@ -43,7 +44,7 @@ impl World {
                 .iter()
                 .any(|way| self.network.cut.contains(way));
             let l = &self.nodes[leader];
-            // Planted: a connection that was lost counts like one that has ended.
+            // A lost connection proves nothing. Only the planted fault treats it like one that was closed.
             let ended = life.is_some_and(|life| life != l.life) && !is_cut;
             let ended = ended || (life.is_some() && is_cut && self.takes_loss_for_death);
             let holds = |held: &super::agent::Held| held.session.to_string() == session;
@@ -67,7 +68,7 @@ impl World {
         }
     }
 
-    /// The whole host is gone at once: nothing ends a connection to it.
+    /// Drops the connections to `leader` without reporting a death. A host that is reset does not close its connections.
     pub(super) fn lose_lifelines_to(&mut self, leader: usize) {
         let name = self.nodes[leader].name.clone();
         let agents = self.nodes.iter_mut().filter_map(|node| node.agent.as_mut());

@@ -1,5 +1,5 @@
-//! A permanent logical slot and its one consumer, which goes from leader to leader: the real rules for copies on standbys
-//! (`howdah::slots`) over simulated ones.
+//! A permanent logical slot and its single consumer, which follows the leader. The real rules for copies on standbys (`howdah::slots`) run against
+//! simulated slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use crate::invariants;
 use crate::postgres::{Segment, Server};
 use crate::store::Dynamic;
 
-/// Its name.
+/// The name of the logical slot.
 pub(crate) const SLOT: &str = "decoder";
 
-/// How long a standby waits for the WAL, in milliseconds.
+/// How long a standby that copies the slot waits for the WAL up to the slot's position, in milliseconds.
 const COPY_LIMIT: u64 = 5_000;
 
-/// What the consumer has got from one server's history.
+/// What the consumer has received from one server's history.
 #[derive(Debug, Clone)]
 pub(crate) struct Consumed {
     pub(crate) history: Vec<Segment>,
@@ -33,7 +33,7 @@ fn configured() -> LogicalSlot {
 }
 
 impl World {
-    /// The configuration's logical slots; a standby cluster has none.
+    /// Returns the configured logical slots. A standby cluster has none.
     pub(super) fn logical_slots(&self, dynamic: Dynamic) -> BTreeMap<String, LogicalSlot> {
         let wanted = self.decodes && !dynamic.standby_cluster;
         wanted
@@ -42,7 +42,7 @@ impl World {
             .collect()
     }
 
-    /// The slot as a query shows it.
+    /// Returns the logical slot as a query on the server would show it.
     pub(super) fn logical_slot(&self, node: usize) -> Option<PresentSlot> {
         let pg = &self.nodes[node].pg;
         let LogicalSlot { database, plugin } = configured();
@@ -57,7 +57,7 @@ impl World {
         })
     }
 
-    /// What a standby does for its copies at the end of a turn.
+    /// Advances a standby's copy of the logical slot at the end of a turn, and records whether the copy is missing.
     pub(super) fn tend_copies(
         &mut self,
         node: usize,
@@ -79,7 +79,8 @@ impl World {
         agent.dirty |= is_new;
     }
 
-    /// The slot is read from the leader, and put in place once this server has got everything up to there, for which it is stopped.
+    /// Runs one stage of copying the slot. The job reads the slot from the leader and waits until the local server has the WAL up to that position.
+    /// It then stops the server, installs the copy and starts the server again.
     pub(super) fn copy_slot(&mut self, node: usize, id: u64, stage: u8, from: &Upstream) {
         if stage == 1 {
             let source = self.source(node, from).map(|source| &self.nodes[source].pg);
@@ -113,7 +114,7 @@ impl World {
         }
     }
 
-    /// The consumer is connected to whoever writes, and gets some more.
+    /// Lets the consumer read a random amount of changes from the primary `node`.
     pub(super) fn decode(&mut self, node: usize) {
         let pg = &self.nodes[node].pg;
         let Some(at) = pg.decoder else { return };
@@ -124,7 +125,7 @@ impl World {
         self.consume(history, end);
     }
 
-    /// The consumer has got everything of this history up to there, or will never get what it lacks.
+    /// Records that the consumer is at `end` of `history`. It has received all earlier changes, or will never get the missing ones.
     pub(crate) fn consume(&mut self, history: Vec<Segment>, end: u64) {
         match self.consumed.last_mut() {
             Some(last) if last.history == history => last.end = end.max(last.end),

@@ -1,4 +1,4 @@
-//! The members' lease as the agent's task and init keep it: requests, answers, and a primary that is frozen without them.
+//! Models how the agent's task and init maintain the members' lease. The leader requests extensions, and init freezes a primary that gets none.
 
 use howdah::cluster::{Grant, Tenure};
 use howdah::ha::ledger::{Grantor, Holder, HolderView, Limit};

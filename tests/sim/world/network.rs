@@ -1,4 +1,4 @@
-//! Messages between agents, the store and each other: delayed, lost, answered or not, answered with an error, out of date.
+//! Messages between agents, and between an agent and the store. A message can be delayed or lost, and its answer can be missing, an error, or stale.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,40 +19,40 @@ use crate::store::{Dynamic, Op, Reply};
 pub(crate) struct Network {
     /// Nobody reaches the store.
     pub(crate) store_down: bool,
-    /// They do not reach the store.
+    /// The nodes that cannot reach the store.
     pub(crate) cut_from_store: BTreeSet<usize>,
-    /// The store answers them, and lets them read and write nothing.
+    /// The nodes whose reads and writes the store rejects.
     pub(crate) refused: BTreeSet<usize>,
-    /// The store hears them and they do not hear the store.
+    /// The nodes whose requests reach the store, but whose answers are lost.
     pub(crate) unanswered: BTreeSet<usize>,
-    /// Their watch says nothing any more.
+    /// The nodes whose watch delivers no notifications.
     pub(crate) watch_stalled: BTreeSet<usize>,
-    /// The first cannot open a connection to the second.
+    /// Pairs `(from, to)` where `from` cannot open a connection to `to`.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// Per mille of store messages lost.
     pub(crate) loss: u64,
-    /// Per mille of store operations that end with an error that says nothing of what happened.
+    /// Per mille of store operations that fail with an error that does not say whether they were applied.
     pub(crate) errors: u64,
-    /// The longest delay of a store message, in milliseconds, when it is more than usual.
+    /// The maximum delay of a store message, in milliseconds. Zero means the usual delays.
     pub(crate) delay: u64,
     /// Per mille of messages between agents lost.
     pub(crate) peer_loss: u64,
-    /// The longest delay of such a message, in milliseconds, when it is more than usual.
+    /// The maximum delay of a message between agents, in milliseconds. Zero means the usual delays.
     pub(crate) peer_delay: u64,
 }
 
-/// The copy that a watch has fed, since it stopped.
+/// The stale cache of a watch that has stopped.
 #[derive(Debug, Clone)]
 pub(crate) struct Copy {
     cluster: Arc<Cluster>,
     dynamic: Dynamic,
     since: Moment,
-    /// The store client notices then.
+    /// When the store client notices that the watch has stopped.
     until: Moment,
 }
 
 impl World {
-    /// What the store answers to this node arrives there.
+    /// Whether this node can use the store and gets its answers.
     pub(crate) fn hears_store(&self, node: usize) -> bool {
         let network = &self.network;
         !network.store_down
@@ -61,7 +61,7 @@ impl World {
             && !network.refused.contains(&node)
     }
 
-    /// The store answers it, and refuses whatever it asks.
+    /// Whether the store answers this node but rejects all its requests.
     pub(crate) fn is_refused(&self, node: usize) -> bool {
         let network = &self.network;
         let hears = !network.store_down
@@ -70,7 +70,7 @@ impl World {
         hears && network.refused.contains(&node)
     }
 
-    /// The first can open a connection to the second.
+    /// Whether `from` can open a connection to `to`.
     pub(crate) fn reaches(&self, from: usize, to: usize) -> bool {
         self.nodes[from].up
             && self.nodes[to].up
@@ -107,7 +107,7 @@ impl World {
         );
     }
 
-    /// The watch of a node stops; what it shows grows old until the store's client notices.
+    /// Stops a node's watch. Its cache stays stale until the store client notices, after `millis` milliseconds.
     pub(crate) fn stop_watch(&mut self, node: usize, millis: u64) {
         self.nodes[node].copy = Some(Box::new(Copy {
             cluster: self.store.cluster.clone(),
@@ -117,7 +117,7 @@ impl World {
         }));
     }
 
-    /// A reading that may be out of date, never older than what this node wrote itself.
+    /// Returns the stale cache of a stopped watch, if there is one. The cache is discarded if it is older than this node's last write.
     fn recent(&mut self, node: usize) -> Option<Reply> {
         let n = &mut self.nodes[node];
         n.copy
@@ -132,7 +132,7 @@ impl World {
         })
     }
 
-    /// How long something may take: less when PostgreSQL must be stopped earlier.
+    /// Returns the timeout for an operation: `wanted`, or less if PostgreSQL must be stopped sooner.
     pub(super) fn budget(&self, node: usize, wanted: Duration) -> Duration {
         let now = self.local(node);
         self.act_by(node).map_or(wanted, |act_by| {
@@ -144,7 +144,7 @@ impl World {
         })
     }
 
-    /// Like `budget`, but for a call of the store. A leader that may have to ask the members instead keeps two thirds of its time for that.
+    /// Like `budget`, but for a store request. A leader that may have to ask the members instead keeps two thirds of its time for that.
     fn store_budget(&self, node: usize) -> Duration {
         match self.act_by(node) {
             Some(act_by) if self.may_need_failsafe(node) => {
@@ -182,7 +182,7 @@ impl World {
             return;
         }
         if self.is_refused(node) {
-            // At once, and nothing has happened.
+            // The request fails at once and has no effect.
             self.agent_at(node, 3, AgentEvent::Timeout { id });
             return;
         }
@@ -196,7 +196,7 @@ impl World {
         self.post(node, id, op, failed);
     }
 
-    /// The message to the store; `failed`: it ends with an error, whether it arrives or not.
+    /// Schedules the arrival of a request at the store, unless it is lost. With `failed`, the sender gets an error whether or not it arrives.
     pub(super) fn post(&mut self, node: usize, id: u64, op: Op, failed: bool) {
         let network = &self.network;
         let cut = network.cut_from_store.contains(&node)
@@ -241,7 +241,7 @@ impl World {
             .as_ref()
             .map_or(0, |agent| agent.session);
         let name = self.nodes[node].name.clone();
-        // Positions and heartbeats wake nobody.
+        // Changes of position and lease renewals do not trigger the watches.
         let told = |m: &Member| (m.state, m.role, m.timeline, m.tags.clone(), m.tie);
         let watched = match &op {
             Op::Load { .. } | Op::Renew { .. } => false,
@@ -304,7 +304,7 @@ impl World {
         self.agent_at(node, took, AgentEvent::PeersAt { id, whom, took });
     }
 
-    /// The moment at which the questions arrive.
+    /// Collects the peers' answers at the moment the requests reach them.
     pub(super) fn poll(&mut self, node: usize, id: u64, whom: &[Asked], took: u64) {
         let mut peers = Vec::new();
         let mut wait = took;

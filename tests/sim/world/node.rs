@@ -1,4 +1,4 @@
-//! Nodes: a container with an agent, PostgreSQL and init's guard.
+//! A simulated node: a container with an agent, PostgreSQL and init's guard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::postgres::{Pg, Server};
 use crate::rng::Rng;
 use crate::store::{Dynamic, system_id};
 
-/// What init needs to run again after its container stood still.
+/// How long init needs to act after its container resumes from a halt.
 const INIT_WAKES: Duration = Duration::from_millis(50);
 
 pub(crate) struct Node {
@@ -29,7 +29,7 @@ pub(crate) struct Node {
     /// The container runs.
     pub(crate) up: bool,
     pub(super) incarnation: u32,
-    /// How often its container has ended.
+    /// How many times the container has exited.
     pub(super) life: u32,
     pub(super) agent: Option<Box<Agent>>,
     pub(crate) clock: Clock,
@@ -37,49 +37,50 @@ pub(crate) struct Node {
     pub(crate) frozen_until: Moment,
     /// The whole container is frozen until then.
     pub(crate) halted_until: Moment,
-    /// What its watch showed last, while the watch has stopped unnoticed.
+    /// The stale cache of the node's watch, while the watch has stopped unnoticed.
     pub(super) copy: Option<Box<Copy>>,
-    /// When its last write was answered.
+    /// When the node's last write to the store was answered.
     pub(super) wrote: Moment,
-    /// Its server's connections to standbys.
+    /// The server's connections to its standbys, by node index.
     pub(super) senders: BTreeMap<usize, Sender>,
     pub(super) promise: Option<(Moment, u64)>,
     /// When init freezes PostgreSQL, in true time.
     pub(super) freeze_at: Option<Moment>,
-    /// Until when this node could know that it leads; survives its agent.
+    /// When the node's last confirmed lease ends, in true time. The invariants use it, so it survives a restart of the agent.
     pub(crate) leads_until: Option<Moment>,
     pub(crate) slow: bool,
-    /// The settings that the data directory remembers.
+    /// The dynamic settings that are cached in the data directory.
     pub(super) cached: Dynamic,
-    /// It is connected and receives nothing until then.
+    /// The standby stays connected but receives no WAL until then.
     pub(crate) lags_until: Moment,
-    /// A switchover stopped its server, or an operator asked for it, and it has not run since.
+    /// The server may be brought back even in a paused cluster. A switchover stopped it or an operator asked for it, and it has not run since.
     pub(crate) comes_back: bool,
-    /// When its position changed last.
+    /// When the standby last received new WAL.
     pub(crate) moved: Moment,
-    /// When its server, its agent or its network changed last.
+    /// When the node's server, agent or network last changed.
     pub(crate) stable_since: Moment,
-    /// Since when the store names it and it answers as it does now about being fit to lead: who has asked before may not know.
+    /// Since when the node has been listed in the store and has given its current answer about being able to serve. A member that asked earlier may
+    /// have outdated information.
     pub(crate) known_since: Moment,
     pub(crate) device: Device,
-    /// It could not serve, since then and until then.
+    /// The start and end of the period in which the node could not serve as leader.
     pub(crate) ails: Option<(Moment, Moment)>,
-    /// When this agent gave the lead up because of that.
+    /// When the current agent last gave up the leader key because it could not serve.
     pub(crate) stepped_down: Option<Moment>,
-    /// Its disk takes nothing, since then and until then.
+    /// The start and end of the period in which the disk hangs.
     pub(super) disk: Option<(Moment, Moment)>,
-    /// Its primary is cut off from the store and from every member.
+    /// Since when the node has been a primary that is cut off from the store and from every member.
     pub(crate) alone_since: Option<Moment>,
-    /// The mark beside its data: it receives nothing until `sync` has another revision.
+    /// The cut-off marker beside the data directory. The node must receive no WAL until `sync` has a revision other than this one.
     pub(crate) cut: Option<Revision>,
-    /// Like `cut`, but once its server has followed.
+    /// Like `cut`, but set only once the server has stopped receiving.
     pub(crate) turned_away: Option<Revision>,
-    /// Its key was taken before its lease had ended: until then its primary may start again, and it may run on.
+    /// The node's leader key was taken before its lease had ended. Its primary may keep running, and may be restarted until the lease ends.
     pub(crate) superseded: bool,
 }
 
 impl Node {
-    /// It counts on a lease, or its primary takes writes.
+    /// Whether the node's lease is still running, or its server accepts writes.
     pub(super) fn may_write(&self, now: Moment) -> bool {
         self.pg.accepts_writes() || self.leads_until.is_some_and(|until| now < until)
     }
@@ -152,30 +153,30 @@ impl Node {
         })
     }
 
-    /// Something about it has changed; if it stands still, it will only notice later.
+    /// Records a change to the node at `now`. For a node that is frozen or blocked, callers pass the time at which it resumes.
     pub(crate) fn changed(&mut self, now: Moment) {
         self.stable_since = self.stable_since.max(now);
     }
 
-    /// It knows of something for which others go first: an ailment, or a history that has left the others'.
+    /// Whether the agent knows a reason to let other members lead first: a serving problem, or a history that has diverged from theirs.
     pub(crate) fn cannot_serve(&self) -> bool {
         let agent = self.agent.as_ref();
         agent.is_some_and(|agent| agent.memory.cannot_serve().is_some())
     }
 
-    /// When its agent last sent something to the store.
+    /// When the agent last sent a request to the store, in true time.
     pub(crate) fn last_request(&self) -> Option<Moment> {
         self.agent.as_ref().map(|agent| agent.sent.0)
     }
 
-    /// What its agent said last.
+    /// The reason for the agent's last decision.
     pub(crate) fn reason(&self) -> String {
         self.agent
             .as_ref()
             .map_or_else(|| "no agent".to_owned(), |agent| agent.why.to_string())
     }
 
-    /// The request for a change of the leader names it, as far as its agent knows.
+    /// Whether the failover or switchover request that this agent has seen names `name` as the candidate.
     pub(crate) fn is_named(&self, name: &MemberName) -> bool {
         let cluster = self
             .agent
@@ -186,11 +187,11 @@ impl Node {
         request.is_some_and(|request| request.candidate.as_ref() == Some(name))
     }
 
-    /// A member that has everything up to `at` like `to`, by its own word, and a higher priority.
+    /// Returns a member with a higher priority than `to` that has reported all WAL up to `at`, on the same timeline as `to`.
     pub(crate) fn preferred_to(&self, to: &MemberName, at: Lsn) -> Option<MemberName> {
         let obs = self.agent.as_ref()?.obs.as_ref()?;
         let sync = obs.cluster()?.sync.leader.is_some();
-        // Others have a say there, or the timeline is not this leader's.
+        // In the synchronous modes, priority is not the only criterion. In a standby cluster, the timeline is not this leader's.
         if sync
             || obs.settings.synchronous != Synchronous::Off
             || obs.settings.standby_cluster.is_some()
@@ -215,13 +216,13 @@ impl Node {
         Some(better.clone())
     }
 
-    /// An operator has asked for its server, which is down.
+    /// Whether an operator has requested a restart while the server is not up.
     pub(crate) fn is_asked_to_start(&self) -> bool {
         let asked = self.agent.as_ref().and_then(|agent| agent.requests.first());
         matches!(asked, Some(Request::Restart { .. })) && !self.is_up()
     }
 
-    /// What its agent says that the server is doing.
+    /// The server state that the agent reports.
     pub(super) fn state(&self) -> PgState {
         let job = self.agent.as_ref().and_then(|agent| agent.job.as_ref());
         match (self.pg.server, job.map(|running| &running.job)) {
@@ -282,8 +283,8 @@ impl World {
         self.nodes[node].changed(until);
     }
 
-    /// The container stands still, with everything in it. For the moment that init needs to look at its clock afterwards nothing can be
-    /// promised of a primary; its first clients come later than that.
+    /// Freezes the whole container. The server resumes `INIT_WAKES` after the agent, so that init can check its clock before the first client
+    /// commits. Howdah guarantees nothing for a primary in that short window.
     pub(crate) fn halt(&mut self, node: usize, millis: u64) {
         let until = self.now + Duration::from_millis(millis);
         let n = &mut self.nodes[node];
@@ -292,7 +293,7 @@ impl World {
         n.changed(until);
     }
 
-    /// What keeps it from serving lasts until then; it goes on where it was not over yet.
+    /// Makes the node unable to serve for `millis` milliseconds. A problem that is still present is extended.
     pub(crate) fn ail(&mut self, node: usize, millis: u64) {
         let (now, until) = (self.now, self.now + Duration::from_millis(millis));
         let before = self.nodes[node].ails.filter(|(_, until)| now < *until);
@@ -300,7 +301,7 @@ impl World {
         self.nodes[node].ails = Some((since, end.max(until)));
     }
 
-    /// Ends what makes it stand still.
+    /// Ends any freeze, halt, replication lag or stale watch on the node.
     pub(super) fn thaw(&mut self, node: usize) {
         let now = self.now;
         let n = &mut self.nodes[node];
@@ -320,12 +321,12 @@ impl World {
         }
     }
 
-    /// What the node's clock shows.
+    /// Returns the current time by the node's clock.
     pub(super) fn local(&self, node: usize) -> Moment {
         self.nodes[node].clock.read(self.now)
     }
 
-    /// An event at a time by the node's clock.
+    /// Schedules `event` for when the node's clock reads `shown`.
     pub(super) fn local_moment(&mut self, node: usize, shown: Moment, event: Event) {
         let when = self.nodes[node].clock.when(shown);
         self.moment(when, event);
@@ -345,7 +346,7 @@ impl World {
         self.wake(node);
     }
 
-    /// Its data directory is removed, and a server that runs goes on. Not if nobody else has what the cluster has.
+    /// Removes the node's data directory, while a running server keeps running. Does nothing unless a connected member that may lead has a copy.
     pub(crate) fn lose_data(&mut self, node: usize) {
         let has_a_copy = |other: usize| {
             let member = &self.nodes[other];
@@ -372,7 +373,7 @@ impl World {
         }
     }
 
-    /// A server, an agent or the network has changed in the last so many milliseconds, or is about to.
+    /// Whether any node runs a job, or its server, agent or network has changed in the last `millis` milliseconds or is about to.
     pub(crate) fn changed_within(&self, millis: u64) -> bool {
         let since = Duration::from_millis(millis);
         let changes = |node: &Node| {
@@ -405,7 +406,7 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_ref() else {
             return;
         };
-        // A server that is only read needs no guard, whatever is left of the lease.
+        // A read-only server needs no guard, however little of the lease is left.
         let pg = &self.nodes[node].pg;
         let promotes = matches!(&agent.job, Some(job) if job.job == Job::Promote);
         let is_read = pg.standby_signal && !pg.promoting && !promotes;
@@ -415,7 +416,7 @@ impl World {
             .filter(|_| !agent.dynamic.pause && !is_read)
             .map(|held| Moment(held.expires.0.saturating_sub(margin)));
         let Some(until) = until else {
-            // An agent that has just been restarted keeps the promise of the one before while a primary runs or a promotion is under way.
+            // A restarted agent keeps the previous agent's deadline while a primary runs or a promotion is in progress.
             let pg = &self.nodes[node].pg;
             if agent.dynamic.pause || !(pg.accepts_writes() || pg.promoting) {
                 self.nodes[node].promise = None;

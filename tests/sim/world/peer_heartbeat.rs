@@ -1,4 +1,5 @@
-//! A leader listens for the other members, as the agent's own task does: one question a second, to which anybody may answer.
+//! Models the agent's task with which a leader checks that it is not isolated. It sends one heartbeat per second, and an answer from any member is
+//! enough.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +9,24 @@ use howdah::types::{MemberName, Moment};
 use super::World;
 use super::agent::{AgentEvent, Phase};
 
-/// Between two questions, in milliseconds.
+/// The interval between heartbeats, in milliseconds.
 const BEAT: u64 = 1024;
-/// Nobody has answered within this time: silence.
+/// The members count as silent if none answers within this many milliseconds.
 const ANSWER: u64 = 800;
-/// What the store is given to answer in once there is silence.
+/// The timeout for requests to the store and to members while the members are silent, in milliseconds.
 pub(super) const WHEN_ALONE: u64 = 500;
 
-/// What an agent has heard, by its own clock.
+/// When an agent last heard from the store, the members and its standbys, by its own clock.
 #[derive(Debug, Default)]
 pub(super) struct PeerHeartbeat {
     whom: Vec<MemberName>,
     round: u64,
     members: Option<Moment>,
     pub(super) silent: bool,
-    /// The store itself, not a copy of it.
+    /// When the last request that the store itself answered was sent. Reads from the watch's cache do not count.
     pub(super) store: Option<Moment>,
     standbys: Option<Moment>,
-    /// How far each standby was when its connection was looked at last, and when that was.
+    /// When the standbys' connections were last checked, and each standby's flushed position at that time.
     looked: Option<(Moment, BTreeMap<usize, u64>)>,
 }
 
@@ -40,7 +41,7 @@ impl PeerHeartbeat {
 }
 
 impl World {
-    /// Whom this agent listens to from now on.
+    /// Sets the members to which this agent sends heartbeats.
     pub(super) fn listen_to(&mut self, node: usize, whom: Vec<MemberName>) {
         self.order += 1;
         let round = self.order;
@@ -56,7 +57,7 @@ impl World {
         self.agent_at(node, 1, AgentEvent::Listen { round });
     }
 
-    /// The next question.
+    /// Sends the next heartbeat.
     pub(super) fn listen(&mut self, node: usize, round: u64) {
         let now = self.local(node);
         let answers = |whom: &[MemberName]| {
@@ -89,7 +90,7 @@ impl World {
         }
     }
 
-    /// The last question was not answered. A call of the store that is under way gets a moment longer.
+    /// Handles an unanswered heartbeat. When the silence begins, a request in flight gets only `WHEN_ALONE` more milliseconds.
     pub(super) fn silence(&mut self, node: usize, round: u64) {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
@@ -115,7 +116,7 @@ impl World {
         }
     }
 
-    /// Members are asked, and there may have been silence before.
+    /// Shortens the timeout of a new request to the members, if they are already silent.
     pub(super) fn expect_silence(&mut self, node: usize) {
         let agent = self.nodes[node].agent.as_ref();
         if let Some(agent) = agent.filter(|agent| agent.peer_heartbeat.silent) {
@@ -124,7 +125,7 @@ impl World {
         }
     }
 
-    /// Nobody has answered what this agent asked, nor will.
+    /// Stops waiting for the members that were asked, and treats them all as silent.
     pub(super) fn alone(&mut self, node: usize) {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
@@ -141,7 +142,7 @@ impl World {
         self.decide(node);
     }
 
-    /// A standby that has confirmed more since the last look was heard after that.
+    /// Updates when a standby was last heard. A standby whose flushed position has advanced since the last check was alive after that check.
     pub(super) fn hear_standbys(&mut self, node: usize) {
         let now = self.local(node);
         let n = &mut self.nodes[node];
@@ -165,7 +166,7 @@ impl World {
         agent.peer_heartbeat.looked = Some((now, flushed));
     }
 
-    /// It leads, and by all that its agent can know its commits are to be held once it hears nobody.
+    /// Whether this leader must hold back its commits once it is isolated, judging by what its agent can know.
     pub(crate) fn is_to_hold(&self, node: usize) -> bool {
         let n = &self.nodes[node];
         let Some(agent) = n.agent.as_ref() else {
@@ -183,7 +184,7 @@ impl World {
             && !agreed
             && !agent.dynamic.pause
             && !agent.dynamic.standby_cluster
-            // It has done what it can: the server is slow to take it up.
+            // If the setting is already on disk, the agent has done its part and the server is only slow to apply it.
             && !n.pg.names_on_disk.contains("isolated")
     }
 }

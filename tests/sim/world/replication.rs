@@ -1,4 +1,4 @@
-//! Time passes: sessions end, clients commit and are told, standbys receive.
+//! The periodic tick: sessions expire, clients commit, standbys receive WAL, and commits are acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use crate::invariants;
 use crate::postgres::{Pg, Server};
 use crate::synchronous::Rule;
 
-/// A connection as the sending server has it: it may outlive the receiver.
+/// A replication connection as the sending server sees it. It may outlive the receiver.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sender {
     pub(super) flushed: u64,
-    /// The receiver is gone; the server notices it then.
+    /// If the receiver is gone, when the sending server will notice.
     noticed: Option<Moment>,
 }
 
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    /// It accepts writes from clients now.
+    /// Whether clients can write to this node now.
     pub(crate) fn writes(&self, node: usize) -> bool {
         let n = &self.nodes[node];
         let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
@@ -120,7 +120,7 @@ impl World {
         self.receive(node, source, part);
     }
 
-    /// The other cluster: its primary writes; one that is still a standby of ours receives.
+    /// Advances the remote cluster. It writes WAL if it is a primary, and otherwise receives WAL from this cluster's leader.
     fn tend_remote(&mut self) {
         if !self.remote.recovery {
             self.remote.end += 50;
@@ -137,7 +137,8 @@ impl World {
         }
     }
 
-    /// The cluster becomes a standby cluster of one that has been its own standby, up to here, or of one that still is.
+    /// Turns the cluster into a standby cluster. The remote site starts as a standby of this cluster that lags by `behind` bytes, and is promoted at
+    /// once if `promoted` is set.
     pub(crate) fn demote_cluster(&mut self, promoted: bool, behind: u64) {
         let Some(leader) = self.leader() else {
             return;
@@ -161,7 +162,8 @@ impl World {
         self.notify_all();
     }
 
-    /// The other site takes over. Its timeline has a number that none of this cluster's gets: two of one number cannot be told apart.
+    /// Promotes the remote site. Its timeline gets a number that this cluster never reaches, because two timelines with the same number cannot be
+    /// distinguished.
     pub(crate) fn promote_remote(&mut self) {
         if self.remote.recovery {
             self.order += 1;
@@ -173,7 +175,7 @@ impl World {
         }
     }
 
-    /// The cluster becomes one of its own.
+    /// Turns the standby cluster into an independent cluster.
     pub(crate) fn promote_cluster(&mut self) {
         self.planned = None;
         self.store.dynamic.standby_cluster = false;
@@ -193,7 +195,7 @@ impl World {
         }
     }
 
-    /// Receives up to this position of the source's.
+    /// Lets `node` receive the WAL of `source` up to `upto`.
     pub(super) fn receive(&mut self, node: usize, source: usize, upto: u64) {
         if self.nodes[node].pg.end < upto {
             self.nodes[node].moved = self.now;
@@ -224,7 +226,7 @@ impl World {
                 continue;
             };
             let reset = o.up && self.reaches(other, node);
-            // A closed connection is seen at once; a silent one after wal_sender_timeout, at the latest.
+            // A closed connection is noticed at once, and a silent one within `wal_sender_timeout`.
             let noticed = match sender.noticed {
                 Some(noticed) => noticed,
                 None => self.now + std::time::Duration::from_millis(self.rng.between(0, 6000)),
@@ -240,7 +242,7 @@ impl World {
         }
     }
 
-    /// Tells clients of what is confirmed.
+    /// Acknowledges to clients the commits that satisfy `synchronous_standby_names`.
     pub(super) fn acknowledge(&mut self, node: usize) {
         let n = &self.nodes[node];
         let confirmed = |names: &str| match Rule::read(names) {
@@ -248,7 +250,7 @@ impl World {
             Some(rule) => rule.confirmed(&self.flushed(node)),
         };
         let mut upto = confirmed(&n.pg.names);
-        // A server process that has not read the new value yet goes by the one before.
+        // A server process that has not yet read the new value still uses the previous one.
         if let Some((names, until)) = &n.pg.names_before
             && self.now < *until
         {
@@ -270,7 +272,7 @@ impl World {
             .collect()
     }
 
-    /// What a query of `pg_stat_replication` and of the setting shows.
+    /// Returns what a query of `pg_stat_replication` and `synchronous_standby_names` would show.
     pub(super) fn replication(&self, node: usize) -> Option<Replication> {
         let pg = &self.nodes[node].pg;
         if pg.server != Server::Up {
@@ -299,13 +301,13 @@ impl World {
         })
     }
 
-    /// The first sends to the second.
+    /// Whether `from` has a live replication connection to the standby `to`.
     pub(crate) fn sends_to(&self, from: usize, to: usize) -> bool {
         let sender = self.nodes[from].senders.get(&to);
         sender.is_some_and(|sender| sender.noticed.is_none())
     }
 
-    /// The cluster is synchronous, by the operator's word.
+    /// Whether the configuration in the store has a synchronous mode on.
     pub(crate) fn is_synchronous(&self) -> bool {
         self.store.dynamic.synchronous != Synchronous::Off
     }

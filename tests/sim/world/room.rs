@@ -1,6 +1,6 @@
-//! `max_connections` and its like: a standby that has room for fewer than its primary stops replaying where the WAL says so, and
-//! ends when its replay is resumed or it is promoted (PostgreSQL documentation, "Administrator's Overview" of hot standby; before release 14
-//! it ends at once).
+//! Models `max_connections` and similar settings. A standby with a lower value than its primary pauses replay at the WAL record of the change. It
+//! exits when replay is resumed or it is promoted; before PostgreSQL 14 it exits at once. See "Administrator's Overview" in the hot standby chapter
+//! of the PostgreSQL documentation.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use super::{Event, World};
 use crate::faults::Fault;
 use crate::postgres::{Pg, Server};
 
-/// The configuration, and what servers have written of it.
+/// The configured `max_connections`, and the changes of it that primaries have written to WAL.
 #[derive(Debug)]
 pub(crate) struct Room {
-    /// For how many connections a server is started.
+    /// The configured `max_connections`, which a server gets at its next start.
     pub(crate) wanted: u32,
-    /// Every change of a primary's: in which branch, where, and to what.
+    /// Every change in the WAL: maps the branch and position to the new value.
     records: BTreeMap<(u64, u64), u32>,
 }
 
@@ -27,7 +27,7 @@ impl Default for Room {
 }
 
 impl Room {
-    /// The first change in the WAL of this server that it has not replayed.
+    /// Returns the position and value of the first change that this server has received but not replayed.
     fn next(&self, pg: &Pg) -> Option<(u64, u32)> {
         let ends = pg.history.iter().skip(1).map(|next| next.start);
         pg.history
@@ -45,7 +45,7 @@ impl Room {
 }
 
 impl World {
-    /// The operator changes the setting, and has some servers restarted for it.
+    /// Changes the setting and schedules the restarts, as an operator would.
     pub(crate) fn make_room(&mut self, wanted: u32, restarts: &[(u64, Fault)]) {
         self.room.wanted = wanted;
         for (after, restart) in restarts {
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// What a server is started with: a standby gets at least what its control file asks for.
+    /// Sets `max_connections` for a starting server. A standby gets at least the value in its control file.
     pub(super) fn take_room(&mut self, node: usize) {
         let wanted = self.room.wanted;
         let pg = &mut self.nodes[node].pg;
@@ -64,7 +64,7 @@ impl World {
         };
     }
 
-    /// A server that accepts writes says in its WAL for how many it has room, if that is new.
+    /// Writes a primary's `max_connections` to its WAL, if the value has changed.
     pub(super) fn announce_room(&mut self, node: usize) {
         let pg = &mut self.nodes[node].pg;
         if pg.room != pg.asked
@@ -77,7 +77,7 @@ impl World {
         pg.replayed = pg.end;
     }
 
-    /// A standby replays what it has, or up to where it has too little room.
+    /// Replays a standby's received WAL, up to the first change that exceeds its `max_connections`.
     pub(super) fn replay(&mut self, node: usize) {
         loop {
             let pg = &self.nodes[node].pg;
@@ -102,14 +102,15 @@ impl World {
         }
     }
 
-    /// What a promotion begins with: everything received is replayed. Where there is too little room for that, the server ends instead.
+    /// Replays all received WAL, as a promotion does first. The server exits if its `max_connections` is too low for that. Returns whether it is
+    /// still up.
     pub(super) fn replays_all(&mut self, node: usize) -> bool {
         self.replay(node);
         self.abort_recovery(node);
         self.nodes[node].pg.server == Server::Up
     }
 
-    /// One that has too little room ends ("recovery aborted because of insufficient parameter settings").
+    /// Kills a standby whose `max_connections` is too low ("recovery aborted because of insufficient parameter settings").
     pub(super) fn abort_recovery(&mut self, node: usize) {
         if self.nodes[node].pg.cramped {
             self.nodes[node].pg.kill(true);

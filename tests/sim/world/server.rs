@@ -1,4 +1,4 @@
-//! PostgreSQL as processes: what a start, a stop, a promotion and a crash lead to, and when.
+//! The timing and the effects of PostgreSQL's starts, stops, promotions and crashes.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) enum PgEvent {
     NamesTaken,
 }
 
-/// The value that a decision about `synchronous_standby_names` writes; the user of this world has configured none.
+/// Returns the text of `synchronous_standby_names` for a decision. The simulated user has configured no value.
 fn text(names: Option<&StandbyNames>) -> String {
     match names {
         Some(StandbyNames::Managed(Some(names))) => names.clone(),
@@ -108,14 +108,14 @@ impl World {
         }
     }
 
-    /// Planted: every waiting COMMIT is cancelled, and PostgreSQL reports success.
+    /// Planted fault: cancels every waiting COMMIT, for which PostgreSQL then reports success.
     fn cancel_waiting(&mut self, node: usize) {
         let end = self.nodes[node].pg.end;
         self.nodes[node].pg.told = end;
         invariants::acknowledged(self, node, end);
     }
 
-    /// Writes `synchronous_standby_names` and has a running server read it.
+    /// Writes `synchronous_standby_names` and makes a running server reload it.
     pub(super) fn set_names(&mut self, node: usize, names: StandbyNames) {
         let wanted = text(Some(&names));
         self.order += 1;
@@ -141,7 +141,7 @@ impl World {
         self.agent_at(node, seen, AgentEvent::Names { id, wanted });
     }
 
-    /// The agent has looked whether the value is in force.
+    /// Tells the core whether the new `synchronous_standby_names` is in force.
     pub(super) fn names_seen(&mut self, node: usize, wanted: &str) {
         let pg = &self.nodes[node].pg;
         let outcome = if pg.server != Server::Up || pg.names == wanted {
@@ -184,13 +184,13 @@ impl World {
                 return;
             }
             PgEvent::StartFailed => self.nodes[node].pg.kill(false),
-            // It had died before, or does so for want of room: the promotion ends with it.
+            // The promotion fails if the server is already dead, or exits because its `max_connections` is too low.
             PgEvent::Opened if !self.replays_all(node) => {}
             PgEvent::Opened => {
                 self.order += 1;
                 let branch = self.order;
-                // Two members that open a timeline of one number at one position cannot be told apart by anything PostgreSQL shows, once
-                // their agents have restarted. The stories cover what the core can do; here positions differ by a byte.
+                // If two members open a timeline with the same number at the same position, nothing in PostgreSQL distinguishes them once their
+                // agents have restarted. `tests/stories` covers what the core can do about that. Here the positions are made to differ by a byte.
                 let number = self.nodes[node].pg.timeline() + 1;
                 while !self.opened.insert((number, self.nodes[node].pg.end)) {
                     self.nodes[node].pg.end += 1;
@@ -220,7 +220,7 @@ impl World {
                 return;
             }
             PgEvent::Exited => {
-                // Walsenders have sent everything to those who are connected.
+                // Before they exit, the WAL senders send all remaining WAL to the connected standbys.
                 for other in 0..self.nodes.len() {
                     let o = &self.nodes[other];
                     let name = &self.nodes[node].name;
@@ -237,7 +237,7 @@ impl World {
         self.postgres_changed(node);
     }
 
-    /// A job may be done with it; the agent wakes.
+    /// Handles a change of the server's state: ends or advances the job that waits for it, and wakes the agent.
     pub(super) fn postgres_changed(&mut self, node: usize) {
         let Node { agent, pg, .. } = &mut self.nodes[node];
         let Some(agent) = agent.as_mut() else { return };

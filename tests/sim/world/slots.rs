@@ -1,4 +1,4 @@
-//! Replication slots: the real rules (`howdah::slots`) over simulated ones.
+//! Runs the real rules for replication slots (`howdah::slots`) against simulated slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::invariants;
 use crate::postgres::Server;
 use crate::store::SlotsTold;
 
-/// `member_slots_ttl`: longer than any history here.
+/// `member_slots_ttl`, which is longer than any run.
 const KEPT_FOR: Duration = Duration::from_secs(1800);
 const VERSION: PgVersion = PgVersion(170_000);
 
-/// What a planted fault makes of the slots that a node should have; its own WAL ends at the second.
+/// A planted fault that changes the slots a node should have. The second argument is the end of the node's own WAL.
 pub(crate) type Twist = fn(&mut DesiredSlots, Lsn);
 
 fn members(cluster: &Cluster, mine: Option<Timeline>) -> Vec<SlotMember> {
@@ -38,7 +38,7 @@ fn members(cluster: &Cluster, mine: Option<Timeline>) -> Vec<SlotMember> {
 }
 
 impl World {
-    /// What an agent does for slots at the end of a turn.
+    /// Maintains the server's slots, as the agent does at the end of a turn.
     pub(super) fn keep_slots(&mut self, node: usize) {
         let n = &self.nodes[node];
         let Some(agent) = n.agent.as_ref().filter(|_| n.pg.server == Server::Up) else {
@@ -106,7 +106,7 @@ impl World {
                 SlotAction::Drop { name, .. } if name == SLOT => {
                     pg.decoder = None;
                     if logical.is_empty() {
-                        // Nobody is to decode any more.
+                        // No logical slot is configured any more, so the consumer's record is dropped too.
                         self.consumed.clear();
                     }
                 }
@@ -131,7 +131,7 @@ impl World {
         owner.is_some_and(|owner| self.sends_to(node, owner))
     }
 
-    /// What a leader publishes of its slots.
+    /// Returns the slot information that a leader publishes in `status`.
     pub(super) fn slots_to_tell(&mut self, node: usize) -> Option<Box<SlotsTold>> {
         let now = self.local(node);
         let n = &mut self.nodes[node];

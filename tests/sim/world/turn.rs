@@ -1,4 +1,4 @@
-//! A turn: decide, act, take the outcome into the observation, decide again.
+//! A turn of the simulated agent: decide, act, add the outcome to the observation, and decide again.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ impl World {
             if !agent.recent {
                 agent.peer_heartbeat.store = agent.peer_heartbeat.store.max(Some(agent.sent.1));
             }
-            // What it publishes at the end of a turn tells it nothing.
+            // The agent learns nothing about the cluster from the write that ends a turn.
             if !matches!(agent.phase, Phase::Publishing) {
                 agent.last = Some(Arc::clone(&reply.cluster));
             }
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// Takes the outcome of a store operation into the observation.
+    /// Adds the outcome of a store operation to the observation.
     pub(super) fn acted(
         &mut self,
         node: usize,
@@ -173,7 +173,7 @@ impl World {
                             expires: shown + lease_term(&obs.settings, guarantees_full_ttl),
                         });
                         obs.tried.renew = Some(outcome);
-                        // The answer may be late, and the key another's by now.
+                        // The answer may be late, and another member may hold the key by now.
                         let leads = self.store.cluster.is_led_by(&self.nodes[node].name);
                         self.nodes[node].superseded &= !leads;
                         self.nodes[node].leads_until = Some(sent + relied_on);
@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    /// Asks the core until it rests or something has to be waited for.
+    /// Calls the core repeatedly, until it rests or a step has to wait for an event.
     pub(super) fn decide(&mut self, node: usize) {
         loop {
             let now = self.local(node);
@@ -323,7 +323,7 @@ impl World {
             let changed = agent.why != decision.why;
             agent.why = decision.why.clone();
             if turned {
-                // Who has asked before does not know.
+                // Members that asked earlier do not know about this change.
                 self.nodes[node].known_since = self.now;
             }
             if changed || decision.step != Step::Rest {
@@ -354,7 +354,7 @@ impl World {
         }
     }
 
-    /// Carries a step out; `true` = ask again at once.
+    /// Carries out a step. Returns `true` if the core should be called again at once.
     pub(super) fn act(&mut self, node: usize, step: Step) -> bool {
         let session = self.nodes[node]
             .agent
@@ -462,7 +462,7 @@ impl World {
                 if let Some(agent) = agent.as_mut() {
                     if let Some(job) = agent.job.as_mut() {
                         job.cancelled = true;
-                        // PostgreSQL does not take a promotion back.
+                        // A promotion cannot be cancelled once PostgreSQL has been told.
                         let told = job.job == Job::Promote && pg.promoting;
                         if !told {
                             job.end = Some(JobEnd::Cancelled);
@@ -524,7 +524,7 @@ impl World {
         false
     }
 
-    /// The agent's own look at the word it gave, after the core's.
+    /// Whether the agent may try for the leader key. The agent checks its failsafe promise again, independently of the core.
     fn may_try(&mut self, node: usize) -> bool {
         let now = self.local(node);
         let alone = self.core_alone;

@@ -1,4 +1,4 @@
-//! The leader's data get another major version, and with it another system identifier.
+//! A major-version upgrade of the leader's data, which also gives them a new system identifier.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::postgres::Server;
 use crate::store::system_id;
 
 impl World {
-    /// As an operator does, and as the leader's agent takes it: only while every member is there and follows.
+    /// Requests an upgrade, as an operator would. Like the real agent, it accepts the request only while every member streams from the leader.
     pub(crate) fn ask_for_upgrade(&mut self) {
         let Some(leader) = self.leader() else { return };
         let follows = |node: usize| node == leader || self.sends_to(leader, node);
@@ -25,14 +25,14 @@ impl World {
         }
     }
 
-    /// The stopped server's directory is replaced; it is started once the cluster knows.
+    /// Upgrades the stopped server's data directory. The server is started later, once the store records the upgrade.
     pub(super) fn upgrade(&mut self, node: usize) {
         let over = self
             .act_by(node)
             .is_none_or(|until| self.local(node) >= until);
         let is_down = matches!(self.nodes[node].pg.server, Server::Down { .. });
         if over || !is_down || self.rng.per_mille(100) {
-            // With the data that it has.
+            // The upgrade has failed, so start the server on its old data.
             self.start_under_lease(node);
             return;
         }
@@ -43,7 +43,7 @@ impl World {
         self.finish(node, JobEnd::Done);
     }
 
-    /// An upgrade that did not become the cluster's is undone before the core looks.
+    /// Undoes an upgrade that the store never recorded, before the core observes the data directory.
     pub(super) fn undo_upgrade(&mut self, node: usize, store: &StoreView) {
         let n = &mut self.nodes[node];
         let (Some(agent), StoreView::Fresh(cluster), Some(before)) =

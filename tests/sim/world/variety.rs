@@ -1,4 +1,4 @@
-//! What differs from cluster to cluster besides faults: versions, tags, backups, how the cluster is created.
+//! Random variation between runs, apart from faults: versions, tags, backups, and how the cluster is created.
 
 use std::collections::BTreeMap;
 
@@ -6,22 +6,22 @@ use super::World;
 use crate::postgres::{Pg, Segment};
 use crate::rng::Rng;
 
-/// The WAL archive has whole segments only, of this many bytes here.
+/// The size of a simulated WAL segment, in bytes. The archive holds only complete segments.
 const SEGMENT: u64 = 4_000;
 
 /// Copies of the data outside the members.
 #[derive(Debug, Default)]
 pub(crate) struct Elsewhere {
-    /// The cluster is created from the backup of another one.
+    /// The cluster is created from a backup of another cluster.
     pub(crate) creates: bool,
-    /// There is a backup of this one at times, which members are restored from.
+    /// The latest backup of this cluster, from which members can be restored.
     pub(crate) backup: Option<Pg>,
     archive: Archive,
-    /// The archive of the cluster that this one is a standby of.
+    /// The archive of the remote cluster that a standby cluster follows.
     remote_archive: Archive,
 }
 
-/// An archive of WAL: of each history, by its last timeline, up to where it is there.
+/// A WAL archive. Maps the branch of a history's last timeline to that history and the position up to which it is archived.
 #[derive(Debug, Default)]
 struct Archive(BTreeMap<u64, (Vec<Segment>, u64)>);
 
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// A primary archives its WAL, and somebody makes a backup now and then.
+    /// Archives a primary's WAL, and occasionally takes a base backup.
     pub(super) fn archive(&mut self, node: usize) {
         let pg = &self.nodes[node].pg;
         if self.allowed.restore && self.rng.per_mille(2) {
@@ -68,14 +68,14 @@ impl World {
         }
     }
 
-    /// So does the primary of the other cluster.
+    /// Archives the remote primary's WAL, while this cluster is a standby cluster.
     pub(super) fn archive_remote(&mut self) {
         if self.store.dynamic.standby_cluster {
             self.elsewhere.remote_archive.take(&self.remote);
         }
     }
 
-    /// A standby that does not stream restores from the archive: of the latest timeline that continues its own.
+    /// Restores WAL from the archive for a standby that does not stream. It follows the latest timeline that continues its own history.
     pub(super) fn restore_wal(&mut self, node: usize) {
         let pg = &self.nodes[node].pg;
         let continues = |(history, end): &&(Vec<Segment>, u64)| {

@@ -1,4 +1,4 @@
-//! What an agent sees.
+//! Builds a simulated agent's observation.
 
 use howdah::ha::observation::{Local, Observation, StoreView};
 use howdah::types::{PgVersion, Role};
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// What the node is by its files and its server; a former primary that is down, for a restart or not, is demoted.
+    /// Derives the node's role from its files and its server. A former primary that is down counts as demoted, even during a restart.
     pub(super) fn role(&self, node: usize, agent: &Agent) -> Role {
         let pg = &self.nodes[node].pg;
         match pg.server {
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// The local server as one reading of it shows it.
+    /// Returns the agent's current view of the local server.
     pub(super) fn server_of(&self, node: usize, agent: &Agent) -> Local {
         Local {
             role: self.role(node, agent),

@@ -1,4 +1,4 @@
-//! The watchdog device of each node. It resets the host when it has not been kept alive for long enough, whatever else stands still.
+//! The watchdog device of each node. It resets the host when keepalives stop for too long, even if everything else on the node is frozen.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use howdah::types::Moment;
 
 use super::{Event, LOOP_WAIT, RETRY, TTL, World};
 
-/// From its last keepalive until it fires.
+/// The time from the last keepalive until the device fires.
 const TIMEOUT: Duration = Duration::from_secs(9);
 
 /// How a cluster uses the devices.
@@ -22,23 +22,23 @@ pub(crate) enum Watchdog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Idle,
-    /// The agent that had armed it is dead.
+    /// The agent that armed the device is dead.
     Left,
     Armed,
-    /// This agent leaves it alone.
+    /// The device has failed, and the current agent does not use it again.
     Failed,
 }
 
 #[derive(Debug)]
 pub(crate) struct Device {
     state: State,
-    /// The countdown; `None`: it does not run.
+    /// The token of the running countdown, or `None` if none runs.
     counting: Option<u64>,
-    /// There is none, as far as this node can see, until somebody looks after it.
+    /// The node cannot find the device until it is repaired.
     pub(crate) missing: bool,
-    /// It takes no keepalives until then.
+    /// The device rejects keepalives until then.
     pub(crate) broken_until: Moment,
-    /// When it was last armed.
+    /// When the agent last tried to arm the device or sent it a keepalive.
     pub(crate) guarded: Moment,
 }
 
@@ -57,12 +57,12 @@ impl Device {
         self.state == State::Armed
     }
 
-    /// It will reset the host if nobody looks after the lease, whoever armed it.
+    /// Whether the device will reset the host unless it gets a keepalive, whichever agent armed it.
     pub(crate) fn guards(&self) -> bool {
         self.counting.is_some()
     }
 
-    /// Its agent is dead; the device does not know.
+    /// Records that the agent has died. A running countdown continues.
     pub(super) fn leave(&mut self) {
         self.state = if self.counting.is_some() {
             State::Left
@@ -71,7 +71,7 @@ impl Device {
         };
     }
 
-    /// Nothing that is to be reset for accepts writes here (any more).
+    /// Stops the countdown, because the node has no primary to guard.
     pub(super) fn disarm(&mut self) {
         self.counting = None;
         if self.state != State::Failed {
@@ -79,7 +79,7 @@ impl Device {
         }
     }
 
-    /// Somebody has repaired it and has the settings read again.
+    /// Repairs the device, as an operator would before reloading the configuration.
     pub(super) fn repair(&mut self, now: Moment) {
         (self.missing, self.broken_until) = (false, now);
         if self.state == State::Failed {
@@ -128,7 +128,7 @@ impl World {
         self.keep_alive(node);
     }
 
-    /// The lease was confirmed.
+    /// Sends a keepalive to an armed device, after the lease was confirmed.
     pub(super) fn keep_alive(&mut self, node: usize) {
         let now = self.now;
         self.order += 1;
@@ -147,7 +147,7 @@ impl World {
         self.at(millis, Event::Reset { node, token });
     }
 
-    /// At the end of a turn: a device is for a server that accepts writes, or may soon.
+    /// Disarms the device at the end of a turn, unless the server accepts writes or may soon. A paused cluster always disarms it.
     pub(super) fn tend_watchdog(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         let Some(agent) = n.agent.as_ref() else {
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    /// The device fires, if that countdown is still the present one.
+    /// Fires the device, if `token` still identifies the running countdown.
     pub(super) fn reset(&mut self, node: usize, token: u64) {
         let device = &mut self.nodes[node].device;
         if device.counting != Some(token) {
@@ -176,7 +176,8 @@ impl World {
         self.kill_container(node, back);
     }
 
-    /// Init has stopped PostgreSQL: only who holds the device can disarm it, so the agent is ended.
+    /// Disarms the device after init has stopped PostgreSQL. Only the process that holds the device can disarm it, so init kills and restarts the
+    /// agent.
     pub(super) fn disarm_by_init(&mut self, node: usize) {
         if self.nodes[node].device.counting.is_none() {
             return;
@@ -187,26 +188,26 @@ impl World {
         }
     }
 
-    /// With an armed device everybody else has to be done before it fires.
+    /// Returns the margins before the end of the lease. With an armed device, the agent and init must finish before it fires.
     pub(super) fn margins(&self, node: usize) -> Margins {
         margins(TTL, self.nodes[node].device.is_armed().then_some(TIMEOUT))
     }
 
-    /// The agent begins to stop PostgreSQL so long before its lease ends.
+    /// How long before the end of the lease the agent begins to stop PostgreSQL.
     pub(super) fn stop_margin(&self, node: usize) -> Duration {
         self.margins(node).stop
     }
 
-    /// What was acknowledged so long after a renewal was sent was rightly acknowledged.
+    /// How long after sending a renewal the node may still acknowledge commits without violating S1.
     pub(super) fn relied_on(&self, node: usize) -> Duration {
         if self.guarantees_full_ttl {
             return TTL;
         }
-        // As long as Patroni's leader goes on, and the time that a stop may take.
+        // Allow as long as Patroni's leader would keep running, plus the time for a stop.
         TTL.min(LOOP_WAIT + RETRY + self.stop_margin(node))
     }
 
-    /// Init stops it so long before.
+    /// How long before the end of the lease init stops PostgreSQL.
     pub(super) fn guard_margin(&self, node: usize) -> Duration {
         self.margins(node).fence
     }

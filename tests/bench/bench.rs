@@ -1,13 +1,13 @@
-//! `make bench`: how long things take and what they cost, measured from outside on real containers. Prints rows for docs/figures.md, and
-//! keeps them with a JSON document in bench-results/.
+//! `make bench`: measures times and resource use from outside, on real containers. It prints the rows for docs/figures.md, and saves them
+//! with a JSON document in bench-results/.
 //!
-//! | variable | |
+//! | variable | meaning (default) |
 //! | --- | --- |
-//! | ONLY | parts of it, as `takeover,router` |
-//! | RUNS | repetitions (5) |
-//! | KILLS | leaders that are lost in each way in `takeover`, `death` and `silence` (20) |
-//! | TIMINGS | the short lease: ttl, loop_wait and retry_timeout in seconds (5,1,2; Patroni takes no ttl below 20) |
-//! | IMAGE | another image |
+//! | ONLY | the parts to run, such as `takeover,router` (all) |
+//! | RUNS | the number of repetitions (5) |
+//! | KILLS | how often each leader fault is repeated in `takeover`, `death` and `silence` (20) |
+//! | TIMINGS | the short lease: `ttl`, `loop_wait` and `retry_timeout` in seconds (5,1,2; Patroni accepts no `ttl` below 20) |
+//! | IMAGE | another image to measure |
 
 #![allow(clippy::unwrap_used, reason = "a failed measurement is a failed run")]
 #![allow(clippy::print_stdout, reason = "the table is the output")]
@@ -46,7 +46,7 @@ use howdah::clock;
 use docker::setting;
 use report::Report;
 
-/// Measures some rows; the number is how often.
+/// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
 const PARTS: [Part; 15] = [
@@ -86,7 +86,7 @@ fn main() {
     }
 }
 
-/// A variable that is a number.
+/// Reads a numeric environment variable.
 fn number(name: &str) -> Option<usize> {
     let text = setting(name)?;
     let number = text.parse();

@@ -1,4 +1,4 @@
-//! Quorum commits around a fault, with the moments in between, so that the next tenth of a second is looked for where it is.
+//! Measures outages under quorum commits and splits each into phases, to show where the time goes.
 
 use howdah::clock;
 use howdah::types::{Moment, WallTime};
@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, PATIENCE, Store, await_quorum};
 use crate::report::Report;
 use crate::scene::{FINE, USUAL, pass, start_stopped};
 
-/// What the log says at a moment, and what that moment is called in the table.
+/// The name of a phase in the table, and the text of the log line that ends it.
 type Phase = (&'static str, &'static str);
 
 struct Fault {
@@ -83,13 +83,13 @@ fn switch_over(cluster: &Cluster) {
     assert_eq!(status, 200, "{answer}");
 }
 
-/// Seconds from the last commit before the fault to the first one after it, and to each phase that the logs tell of.
+/// Injects the fault. Returns the seconds from the last commit before it to the first commit after it, and to the end of each logged phase.
 fn suffer(cluster: &Cluster, fault: &Fault) -> (f64, Vec<Option<f64>>) {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), PATIENCE);
     let (begin, began) = (clock::now(), clock::wall());
     (fault.begin)(cluster);
-    // The longest gap counts: Docker can take a while to do the harm, and sessions outlive their postmaster for a moment.
+    // Docker can be slow to inject the fault, and sessions briefly outlive their postmaster. So the outage is the longest gap between commits.
     let settled = clock::now() + std::time::Duration::from_secs(1);
     let first = recorder.written_after(settled, PATIENCE);
     start_stopped(cluster);
@@ -110,18 +110,18 @@ fn suffer(cluster: &Cluster, fault: &Fault) -> (f64, Vec<Option<f64>>) {
     let phase = |(_, text): &Phase| {
         let said = lines.iter().filter(|(_, line)| line.contains(text));
         let at = said.map(|(at, _)| *at).min()?;
-        // Where the longest gap came later than the fault's own, this tells nothing of it.
+        // A negative time means that the longest gap came after the fault's own, so the phase does not belong to it.
         Some(after(last, begin, began, at)).filter(|seconds| *seconds >= 0.0)
     };
     (gap.as_secs_f64(), fault.phases.iter().map(phase).collect())
 }
 
-/// Seconds from `last` to a moment of the log. Both clocks read `begin` and `began` at once.
+/// The seconds from `last` to the log timestamp `at`. `begin` and `began` are the same instant on the monotonic clock and the wall clock.
 fn after(last: Moment, begin: Moment, began: WallTime, at: WallTime) -> f64 {
     (at.0 - began.0) as f64 / 1000.0 - last.since(begin).as_secs_f64()
 }
 
-/// The lines of a log that begin with their time.
+/// The log lines that begin with a timestamp, each with its time.
 fn dated(log: &str) -> Vec<(WallTime, String)> {
     let line = |line: &str| {
         let time = line.get(..23)?.replace(',', ".");

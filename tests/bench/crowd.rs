@@ -1,4 +1,4 @@
-//! Callers of one member's REST API: a crowd that holds connections without needing them, and busy clients that keep theirs.
+//! Load on one member's REST API: a crowd of idle or stalled connections, and busy clients with keep-alive connections.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -23,24 +23,25 @@ use crate::docker::{Lab, image, wait_until};
 use crate::processes::Processes;
 use crate::report::Report;
 
-/// Connections that say nothing, and how often one of them is replaced: each of them leaves within half a minute.
+/// The number of connections that send nothing, and the interval at which the oldest is replaced. Each stays open for about 30 s.
 const SILENT: (usize, Duration) = (10_000, Duration::from_millis(3));
-/// Connections that begin a request head, and such that begin a TLS handshake. The server gives them up after five seconds.
+/// The number of connections that stall in a request head, and the interval at which the oldest is replaced. As many again stall in the TLS
+/// handshake. The server closes both kinds after five seconds.
 const STARTED: (usize, Duration) = (200, Duration::from_millis(25));
-/// Clients that ask without pause.
+/// The number of clients that send requests nonstop.
 const BUSY: usize = 64;
-/// How long the crowd is watched, once it is complete.
+/// How long to measure once all connections are open.
 const STAY: Duration = Duration::from_secs(6);
-/// Between two health checks.
+/// The interval between health checks.
 const CHECK: Duration = Duration::from_millis(50);
-/// What a handshake begins with: the head of a record that never comes.
+/// The start of a TLS handshake: the header of a record whose rest is never sent.
 const HALF_HELLO: &[u8] = &[0x16, 0x03, 0x01, 0x02, 0x00, 0x01];
 
-/// One member with TLS, and far more callers than it takes connections.
+/// Measures one member with TLS, under far more callers than its connection limit allows.
 pub(crate) fn measure(report: &mut Report, runs: usize) {
     let folder = tempfile::tempdir().unwrap();
     let (certificate, key, connector) = identity();
-    // Whoever the member runs as in its container reads them.
+    // The container's user must be able to read the certificate and key.
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
     fs::write(folder.path().join("node.pem"), certificate + &key).unwrap();
     let lab = Lab::new("bench-crowd");
@@ -83,7 +84,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     report.medians("memory of the member meanwhile", "MB", memory);
 }
 
-/// A certificate for `node` and its key, in PEM, and how a client connects that trusts only that.
+/// Returns a certificate for `node` and its key, both in PEM, and a connector that trusts only this certificate.
 fn identity() -> (String, String, TlsConnector) {
     let made = rcgen::generate_simple_self_signed(vec!["node".to_owned()]).unwrap();
     let mut roots = RootCertStore::empty();
@@ -98,7 +99,7 @@ fn identity() -> (String, String, TlsConnector) {
     (made.cert.pem(), made.signing_key.serialize_pem(), connector)
 }
 
-/// The slowest of the health checks beside the crowd, in milliseconds, and the most memory that was seen meanwhile.
+/// Runs health checks under the load. Returns the slowest in milliseconds, and the peak memory use meanwhile.
 fn slowest_check(to: SocketAddr, tls: &TlsConnector, memory: impl Fn() -> f64) -> (f64, f64) {
     let files = rustix::process::Resource::Nofile;
     let mut limit = rustix::process::getrlimit(files);
@@ -127,7 +128,7 @@ fn slowest_check(to: SocketAddr, tls: &TlsConnector, memory: impl Fn() -> f64) -
     (slowest, most)
 }
 
-/// Brings all of them together until it is over. Everybody drops an end of `missing` once he is there.
+/// Generates the load until `over` is set. Each busy client and each group of connections drops its clone of `missing` once it is connected.
 async fn gather(to: SocketAddr, tls: &TlsConnector, over: &AtomicBool, missing: Sender<()>) {
     let goes_on = || !over.load(Ordering::Relaxed);
     let busy = (0..BUSY).map(|_| {
@@ -152,7 +153,7 @@ async fn gather(to: SocketAddr, tls: &TlsConnector, over: &AtomicBool, missing: 
     );
 }
 
-/// Requests a second of the busy clients on their own, over plain connections that they keep.
+/// The requests per second of the busy clients alone, over keep-alive connections without TLS.
 pub(crate) fn kept_rate(to: SocketAddr) -> f64 {
     let begin = clock::now();
     let end = begin + Duration::from_secs(3);
@@ -167,7 +168,7 @@ pub(crate) fn kept_rate(to: SocketAddr) -> f64 {
     asked as f64 / clock::now().since(begin).as_secs_f64()
 }
 
-/// Holds so many connections of one kind, and replaces the oldest of them from time to time.
+/// Keeps `count` connections of one kind open, and replaces the oldest after each `pause`.
 async fn hold<T>(
     (count, pause): (usize, Duration),
     goes_on: impl Fn() -> bool,
@@ -187,12 +188,12 @@ async fn hold<T>(
     drop(missing);
 }
 
-/// A connection that says this and nothing more. Its port is free again at once: the next ones would have to look for one among
-/// thousands that wait.
+/// Opens a connection that sends `says` and nothing more. Closing it frees its port at once. Otherwise later connections would have to search for a
+/// port among thousands in `TIME_WAIT`.
 async fn passing(to: SocketAddr, says: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream.set_zero_linger().unwrap();
-    // The server may have closed it already.
+    // The server may have closed the connection already.
     let _ = stream.write_all(says).await;
     stream
 }
@@ -210,7 +211,7 @@ fn name() -> ServerName<'static> {
     ServerName::try_from("node").unwrap()
 }
 
-/// A connection that has been answered once, at the first attempt.
+/// Opens a TLS connection and completes one request on it, without retrying.
 async fn first_answer(to: SocketAddr, tls: &TlsConnector) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(to).await.unwrap();
     stream.set_nodelay(true).unwrap();
@@ -231,12 +232,12 @@ async fn busy<S: AsyncRead + AsyncWrite + Unpin>(
     asked
 }
 
-/// One `GET /primary` on a connection that stays open.
+/// Sends one `GET /primary` and reads the response. The connection stays open.
 async fn ask<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) -> std::io::Result<()> {
     stream
         .write_all(b"GET /primary HTTP/1.1\r\nHost: node\r\n\r\n")
         .await?;
-    // Over TLS it may still lie here.
+    // With TLS, the request may still be in the write buffer.
     stream.flush().await?;
     let mut answer = Vec::with_capacity(2048);
     loop {

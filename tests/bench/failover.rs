@@ -1,4 +1,4 @@
-//! Trouble at the leader that costs no lease, and a planned switchover.
+//! Measures faults of the leader's agent and postmaster, and a planned switchover.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ fn switchover(cluster: &Cluster) -> f64 {
     gap.as_secs_f64()
 }
 
-/// PostgreSQL runs on, and nobody takes over.
+/// Kills the leader's agent and returns the longest time without a write, in seconds. PostgreSQL keeps running and there is no failover.
 fn agent_killed(cluster: &Cluster) -> f64 {
     let leader = cluster.primary().name().to_owned();
     let [ttl, ..] = short_lease();
@@ -69,7 +69,8 @@ fn agent_killed(cluster: &Cluster) -> f64 {
     longest_gap(&recorder.finish()).as_secs_f64()
 }
 
-/// Below zero: two members acknowledged writes at the same time.
+/// Freezes the leader's agent and returns the seconds from its last write to the new leader's first. A negative result means that two members
+/// acknowledged writes at the same time.
 fn agent_frozen(cluster: &Cluster) -> f64 {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), PATIENCE);

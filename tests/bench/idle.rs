@@ -1,4 +1,4 @@
-//! What a leader costs its machine that has nothing to do.
+//! Measures the memory and processor time of an idle leader.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use crate::processes::Processes;
 use crate::report::Report;
 use crate::scene::{USUAL, pass};
 
-/// Connections of the start are closed by then.
+/// The wait before measuring. Connections opened during startup are closed by then.
 const SETTLES: Duration = Duration::from_secs(20);
-/// Three turns of the loop.
+/// The length of one sample: three turns of the agent's loop.
 const SAMPLE: Duration = Duration::from_secs(30);
 
 pub(crate) fn measure(report: &mut Report, runs: usize) {

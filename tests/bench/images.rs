@@ -1,10 +1,10 @@
-//! Sizes of the images of all majors of PostgreSQL that are there.
+//! Measures the size of the image for each major version of PostgreSQL that has been built.
 
 use crate::docker::{image, image_of_major, try_docker};
 use crate::report::Report;
 
 const MAJORS: [u32; 4] = [13, 15, 17, 18];
-/// A word of the layer that installs PostgreSQL.
+/// Text that identifies the layer that installs PostgreSQL.
 const LANDMARK: &str = "postgresql-$PG_MAJOR";
 
 pub(crate) fn measure(report: &mut Report, _: usize) {
@@ -28,7 +28,7 @@ fn size(image: &str) -> Option<f64> {
     Some(bytes.parse::<f64>().unwrap() / 1e6)
 }
 
-/// Every layer above the one that installs PostgreSQL; for an image of ours only.
+/// The megabytes in all layers above the one that installs PostgreSQL. Returns `None` for an image that is not Howdah's.
 fn own_size() -> Option<f64> {
     let format = "{{.Size}}\t{{.CreatedBy}}";
     let image = image();

@@ -1,4 +1,4 @@
-//! A dead leader in an asynchronous cluster: it is replaced when its lease ends.
+//! Measures the failover of an asynchronous cluster whose dead leader is replaced when its lease ends.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -13,9 +13,9 @@ use crate::docker::Container;
 use crate::report::Report;
 use crate::scene::{FINE, harmed, short_lease, start_stopped, with_short_lease};
 
-/// Clusters that are measured side by side: they spend the time waiting, and each store's rows would take a minute and a half.
+/// How many clusters are measured in parallel. They mostly wait, and each store would take a minute and a half on its own.
 const SIDE_BY_SIDE: usize = 3;
-/// Short beside a lease, and less work for the machine than [`FINE`].
+/// A write interval that is short compared to a lease, and loads the machine less than [`FINE`].
 const COARSE: Duration = Duration::from_millis(10);
 
 const STORES: [(Store, &str); 6] = [
@@ -57,7 +57,7 @@ fn container_killed(store: Store, runs: usize) -> Vec<f64> {
     harmed(runs, COARSE, &cluster, kill, start_stopped)
 }
 
-/// The lease itself is a setting; what comes after it is ours.
+/// The seconds from the deletion of the leader key to the next write. This leaves out the lease, whose length is only a setting.
 fn after_the_key(runs: usize) -> Vec<f64> {
     let timings = [
         "PATRONI_TTL=20",
@@ -81,7 +81,7 @@ fn after_the_key(runs: usize) -> Vec<f64> {
     values
 }
 
-/// The moment at which etcd deletes the leader's key; polling would miss it, so quickly is it taken again.
+/// Watches for etcd to delete the leader key. Polling would miss the deletion, because the key is acquired again so quickly.
 struct DeletionWatch(Child, BufReader<ChildStdout>);
 
 impl DeletionWatch {

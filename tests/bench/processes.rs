@@ -1,4 +1,4 @@
-//! What the processes of a container cost this machine.
+//! Reads the memory and processor time of a container's processes.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ impl Processes {
         Processes(container.own_processes())
     }
 
-    /// Megabytes that are theirs now.
+    /// Their current resident memory, in megabytes.
     pub(crate) fn memory(&self) -> f64 {
         let kib: u64 = self.0.iter().map(|pid| kib(*pid, "status", "VmRSS:")).sum();
         kib as f64 * 1024.0 / 1e6
@@ -28,7 +28,7 @@ impl Processes {
         kib as f64 * 1024.0 / 1e6
     }
 
-    /// Milliseconds of a processor since they began.
+    /// The processor time they have used since they started, in milliseconds.
     pub(crate) fn time(&self) -> f64 {
         let nanos: u64 = self.0.iter().map(|pid| processor_nanos(*pid)).sum();
         nanos as f64 / 1e6
@@ -47,7 +47,7 @@ fn kib(pid: i32, file: &str, field: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// What all threads of a process have used; `/proc/PID/stat` would count in steps of 10 ms.
+/// The processor time of all threads of a process. `/proc/PID/stat` is not used, because it counts in steps of 10 ms.
 fn processor_nanos(pid: i32) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()

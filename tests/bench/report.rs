@@ -1,4 +1,4 @@
-//! What was measured, as rows for docs/figures.md and as a document for programs.
+//! The results, as table rows for docs/figures.md and as a JSON document.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::docker::image;
 use crate::scene::short_lease;
 
-/// What stands beside the median.
+/// The column next to the median.
 #[derive(Clone, Copy, PartialEq)]
 enum Column {
     Range,
@@ -18,7 +18,7 @@ enum Column {
 
 pub(crate) struct Report {
     runs: usize,
-    /// Which parts, as the user named them.
+    /// The value of `ONLY`: the parts that the user selected.
     only: String,
     column: Option<Column>,
     table: String,
@@ -41,17 +41,17 @@ impl Report {
         }
     }
 
-    /// The median, the least and the most.
+    /// Adds a row with the median, minimum and maximum.
     pub(crate) fn medians(&mut self, what: &str, unit: &str, values: Vec<f64>) {
         self.add(Column::Range, what, unit, values);
     }
 
-    /// The median, and the 99th percentile.
+    /// Adds a row with the median and the 99th percentile.
     pub(crate) fn percentiles(&mut self, what: &str, unit: &str, values: Vec<f64>) {
         self.add(Column::Slowest, what, unit, values);
     }
 
-    /// What has no median.
+    /// Adds a row with a single value, such as a count.
     pub(crate) fn fact(&mut self, what: &str, fact: &str) {
         let column = self.column.unwrap_or(Column::Range);
         self.print(column, &format!("| {what} | {fact} | |"));
@@ -100,7 +100,7 @@ impl Report {
         let _ = writeln!(self.table, "{line}");
     }
 
-    /// Keeps what there is so far.
+    /// Writes the results so far to bench-results/.
     pub(crate) fn save(&self) {
         let slug: String = format!("{} {}", image(), self.only)
             .trim()
@@ -121,13 +121,13 @@ impl Report {
     }
 }
 
-/// By nearest rank; in order, and not empty.
+/// The nearest-rank percentile. `sorted` must be in ascending order and not empty.
 fn percentile(sorted: &[f64], percent: usize) -> f64 {
     let rank = (sorted.len() * percent).div_ceil(100);
     sorted[rank.max(1) - 1]
 }
 
-/// Three digits that mean something.
+/// Formats a value with three significant digits.
 fn figure(value: f64) -> String {
     if value >= 1000.0 {
         let step = 10_f64.powi(value.log10() as i32 - 2);

@@ -1,4 +1,4 @@
-//! What an idle cluster of three asks of its store: the servers' own counts. Nobody else uses them.
+//! Counts the requests of an idle three-member cluster to its store. The counts come from the store's servers, which have no other clients.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -9,7 +9,7 @@ use crate::docker::Container;
 use crate::report::Report;
 use crate::scene::{USUAL, pass};
 
-/// What members ask only once has been asked by then.
+/// The wait before counting. The members have sent their one-time requests by then.
 const SETTLES: Duration = Duration::from_secs(20);
 const SAMPLE: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,7 @@ pub(crate) fn measure(report: &mut Report, _: usize) {
     pass(SAMPLE);
     let after = clusters.each_ref().map(requests);
     for ((store, name), (before, after)) in STORES.iter().zip(before.into_iter().zip(after)) {
-        // That server counts each message, and many may go together.
+        // ZooKeeper counts each message, even when several are sent together.
         let what = match store {
             Store::Zookeeper => "messages",
             _ => "requests",
@@ -43,7 +43,7 @@ pub(crate) fn measure(report: &mut Report, _: usize) {
     }
 }
 
-/// All that were ever made.
+/// The total number of requests that the store has received.
 fn requests(cluster: &Cluster) -> f64 {
     let servers = cluster.servers.iter();
     let metrics = |path: &'static str, port| {
@@ -71,14 +71,14 @@ fn requests(cluster: &Cluster) -> f64 {
             })
             .sum(),
         Store::Zookeeper => servers.map(received).sum(),
-        // The server asks itself, too: for nothing of what members have.
+        // The API server also sends requests to itself, but not for the resources that members use.
         Store::Kubernetes => sum(&cluster.api_server_metrics(), |name| {
             name.starts_with("apiserver_request_total{")
                 && ["\"configmaps\"", "\"pods\""]
                     .iter()
                     .any(|it| name.contains(it))
         }),
-        // Members and servers are the same processes, which count themselves.
+        // The embedded store runs inside the members, so their own metrics count the requests.
         Store::Raft => cluster
             .nodes
             .iter()
@@ -92,7 +92,7 @@ fn requests(cluster: &Cluster) -> f64 {
     }
 }
 
-/// What a server answers until it closes the connection.
+/// Sends `words` to a server and reads the response until the server closes the connection.
 fn say(server: &Container, port: u16, words: &str) -> String {
     let address = SocketAddr::new(server.ip().unwrap(), port);
     let mut stream = TcpStream::connect(address).unwrap();
@@ -102,7 +102,7 @@ fn say(server: &Container, port: u16, words: &str) -> String {
     answer
 }
 
-/// Messages of clients. This question is one of them.
+/// The number of client messages that a ZooKeeper server has received, without this query.
 fn received(server: &Container) -> f64 {
     let answer = say(server, 2181, "srvr");
     let line = answer.lines().find_map(|it| it.strip_prefix("Received: "));
@@ -110,7 +110,7 @@ fn received(server: &Container) -> f64 {
     count - 1.0
 }
 
-/// Of all samples whose name, with its labels, is wanted.
+/// Sums the samples whose name, including its labels, satisfies `wanted`.
 fn sum(metrics: &str, wanted: impl Fn(&str) -> bool) -> f64 {
     let samples = metrics.lines().filter_map(|line| line.rsplit_once(' '));
     samples

@@ -34,7 +34,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         "per second",
         (0..runs).map(|_| crowd::kept_rate(to)).collect(),
     );
-    // What people's scripts ask.
+    // Monitoring scripts poll this endpoint.
     let status = (0..runs).map(|_| {
         let (times, _) = ask(to, "/patroni", 1);
         times[times.len() / 2]
@@ -46,7 +46,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     );
 }
 
-/// What `ab -c CLIENTS` does: milliseconds of each request, in order, connection included; and the seconds that all of it took.
+/// Sends requests like `ab -c CLIENTS`. Returns the sorted latencies in milliseconds, including the connection setup, and the total seconds.
 fn ask(to: SocketAddr, path: &str, clients: usize) -> (Vec<f64>, f64) {
     let begin = clock::now();
     let clients = (0..clients).map(|_| ask_until(to, path, begin + SAMPLE));
@@ -56,8 +56,8 @@ fn ask(to: SocketAddr, path: &str, clients: usize) -> (Vec<f64>, f64) {
     (times, took)
 }
 
-/// Asks again and again, a connection each, and returns how long each took. It reads until the server closes: the side that
-/// closes first keeps the port for a minute, and this one has but 28,000 of them.
+/// Sends requests until `end`, each on a new connection, and returns their latencies in milliseconds. It reads until the server closes, because the
+/// side that closes first holds its port for a minute, and the client has only 28,000 ports.
 async fn ask_until(to: SocketAddr, path: &str, end: Moment) -> Vec<f64> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
     let mut times = Vec::new();

@@ -1,4 +1,4 @@
-//! `pgbench -S` with 32 clients, directly, through the router and through Debian's HAProxy, by turns.
+//! Runs `pgbench -S` with 32 clients, alternating between a direct connection, the router and Debian's HAProxy.
 
 use crate::cluster::{Cluster, Node, Store};
 use crate::docker::{Container, image, store_image};
@@ -17,15 +17,15 @@ listen primary
     server node1 node1:5432
 ";
 
-/// One way to the server, and what was measured on it.
+/// One route to the server, and its measurements.
 struct Way {
     name: &'static str,
     host: &'static str,
     port: &'static str,
-    /// Whoever stands in between.
+    /// The processes of the proxy, if the route has one.
     proxy: Option<Processes>,
     rates: Vec<f64>,
-    /// Milliseconds of a processor for a thousand transactions.
+    /// The proxy's processor time per 1,000 transactions, in milliseconds.
     costs: Vec<f64>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
 }
 
-/// A container with pgbench on the way that all clients take.
+/// Starts a container for pgbench in the cluster's network, so that it connects like any other client.
 fn client(cluster: &Cluster, node: &Node) -> Container {
     let password = format!("PGPASSWORD={}", node.password);
     let options = ["--no-healthcheck", "-e", &password, "-e", "PGUSER=postgres"];

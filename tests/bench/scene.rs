@@ -1,4 +1,4 @@
-//! The clusters that are measured, and what is done to all kinds of them.
+//! Cluster setup and fault injection shared by the parts of the benchmark.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use crate::client::{Recorder, longest_gap};
 use crate::cluster::{Cluster, PATIENCE, Store};
 use crate::docker::{setting, wait_until};
 
-/// Between two writes where the time without one is what is measured.
+/// The interval between writes when an outage is measured.
 pub(crate) const FINE: Duration = Duration::from_millis(2);
 
-/// Timings that a cluster has unless it is told otherwise.
+/// The default timings of a cluster.
 pub(crate) const USUAL: [&str; 3] = [
     "PATRONI_TTL=30",
     "PATRONI_LOOP_WAIT=10",
     "PATRONI_RETRY_TIMEOUT=10",
 ];
 
-/// The timings of the rows that say so: ttl, loop_wait and retry_timeout in seconds.
+/// The `ttl`, `loop_wait` and `retry_timeout`, in seconds, for the rows that use a short lease.
 pub(crate) fn short_lease() -> [u32; 3] {
     let Some(text) = setting("TIMINGS") else {
         return [5, 1, 2];
@@ -33,20 +33,21 @@ pub(crate) fn short_lease() -> [u32; 3] {
         .unwrap_or_else(|_| panic!("TIMINGS={text}: three numbers are wanted, as 5,1,2"))
 }
 
-/// A healthy cluster of three whose failovers wait for the short lease, however its program is told of it.
+/// Starts a healthy three-member cluster whose failovers wait for the short lease. The timings are set through the REST API, which works for any
+/// image.
 pub(crate) fn with_short_lease(story: &str, store: Store) -> Cluster {
     let cluster = Cluster::start(story, store, 3, &[]);
     let [ttl, loop_wait, retry_timeout] = short_lease();
     let wanted = json!({"ttl": ttl, "loop_wait": loop_wait, "retry_timeout": retry_timeout, "fast_failover": false});
     let (status, answer) = cluster.primary().patch("/config", &wanted.to_string());
     assert_eq!(status, 200, "{answer}");
-    // The lease that is held still has the old length.
+    // The current lease still has the old `ttl`.
     pass(Duration::from_secs(u64::from(ttl)));
     cluster.await_healthy();
     cluster
 }
 
-/// Lets so much time go by, where time is what is measured.
+/// Waits for a fixed time. It is only for measurements that depend on elapsed time.
 pub(crate) fn pass(time: Duration) {
     let end = clock::now() + time;
     wait_until("that time has passed", time + PATIENCE, || {
@@ -54,13 +55,13 @@ pub(crate) fn pass(time: Duration) {
     });
 }
 
-/// Only a container of ours has an agent that can be told from its PID 1.
+/// Whether the image is Howdah's. Only that image has an agent process separate from its PID 1.
 pub(crate) fn is_ours(cluster: &Cluster) -> bool {
     let container = &cluster.primary().container;
     container.exec(&["howdah", "--version"]).is_ok()
 }
 
-/// Harms a three-member cluster again and again; seconds from the harm to the next write that anybody takes.
+/// Injects and repairs a fault `runs` times. Returns the longest time without a write for each run, in seconds.
 pub(crate) fn harmed(
     runs: usize,
     pause: Duration,
@@ -73,8 +74,7 @@ pub(crate) fn harmed(
         recorder.written_after(clock::now(), PATIENCE);
         let begin = clock::now();
         harm(cluster);
-        // Docker can take a while to do the harm, and sessions outlive their postmaster for a moment: what counts is the longest time
-        // without a write around it.
+        // Docker can be slow to inject the fault, and sessions briefly outlive their postmaster. So the outage is the longest gap between writes.
         let harmed = clock::now() + Duration::from_secs(1);
         let first = recorder.written_after(harmed, PATIENCE * 2);
         mend(cluster);

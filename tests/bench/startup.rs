@@ -1,4 +1,4 @@
-//! From nothing to a member that takes writes, and to a cluster.
+//! Measures how long a new member takes to accept writes, and a new cluster to become healthy.
 
 use howdah::clock;
 

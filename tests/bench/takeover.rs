@@ -1,5 +1,5 @@
-//! Leaders that are lost, with and without commits that wait for standbys: how long nobody writes, seen directly and through the router, and
-//! whether anything goes wrong meanwhile.
+//! Measures the outage after the loss of a leader, with and without synchronous commits, directly and through the router. It also counts lost rows,
+//! concurrent writers and needless failovers.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use crate::report::Report;
 use crate::scene::{FINE, USUAL, start_stopped};
 
 const ROUTER: &str = "router";
-/// A leader whose machine stalls for so long stays.
+/// A stall of this length must not cause a failover.
 const STALL: Duration = Duration::from_millis(500);
-/// Docker can take a while to do the harm, and sessions outlive their server for a moment.
+/// The time for a fault to take effect. Docker can be slow to inject it, and sessions briefly outlive their server.
 const SETTLED: Duration = Duration::from_secs(1);
 
 const STORES: [(Store, &str); 2] = [(Store::Etcd, "etcd"), (Store::Raft, "the embedded store")];
@@ -51,7 +51,7 @@ pub(crate) fn measure_deaths(report: &mut Report, _: usize) {
     }
 }
 
-/// The members' lease with its shortest timeout.
+/// Measures failovers by the members' lease, with the smallest `silence_failover_timeout`.
 pub(crate) fn measure_silence(report: &mut Report, _: usize) {
     let kills = number("KILLS").unwrap_or(20);
     let timeout = ["PATRONI_SILENCE_FAILOVER_TIMEOUT=5000"];
@@ -61,7 +61,7 @@ pub(crate) fn measure_silence(report: &mut Report, _: usize) {
         await_members_lease(&field.cluster.nodes);
         outages.push(field.lose(SILENT[fault]).0);
         at_once[fault] += std::mem::take(&mut field.lost_at_once);
-        // A new agent does not wait a minute before it lists members again.
+        // Restart the agent, because the running one would wait a minute before it lists members again.
         field.cluster.primary().container.signal_agent("KILL");
         field.cluster.await_healthy();
         await_members_lease(&field.cluster.nodes);
@@ -95,7 +95,7 @@ impl Commits {
     }
 }
 
-/// A cluster, clients at each member and one behind a router.
+/// A cluster with a recording client at each member, and one more behind a router.
 struct Field {
     recorder: Recorder,
     lost_at_once: usize,
@@ -171,7 +171,7 @@ impl Field {
         );
     }
 
-    /// What was acknowledged in the last moments and had reached no standby is lost.
+    /// Measures killed leaders with asynchronous commits. Acknowledged rows that had reached no standby are lost, and are counted.
     fn measure_deaths(mut self, report: &mut Report, kills: usize, store: &str) {
         let killed: Vec<_> = (0..kills).map(|_| self.lose(KILLED)).collect();
         let (direct, routed) = killed.into_iter().unzip();
@@ -193,11 +193,11 @@ impl Field {
         );
     }
 
-    /// Whether somebody took over meanwhile.
+    /// Pauses the leader for `stall`, and returns whether that caused a failover.
     fn stalls(&self, stall: Duration) -> bool {
         let leader = self.cluster.primary().clone();
         leader.container.pause();
-        // The length of the fault is what is tried here, not a wait for something.
+        // This sleep is the duration of the fault, not a wait for a condition.
         std::thread::sleep(stall);
         leader.container.unpause();
         let next = self.written(clock::now(), false);
@@ -205,7 +205,7 @@ impl Field {
         next.node != leader.name()
     }
 
-    /// Seconds without a write, at the members and behind the router.
+    /// Injects a fault at the leader and repairs it. Returns the seconds without a write, directly and through the router.
     fn lose(&mut self, (harm, mend): (Harm, Harm)) -> (f64, f64) {
         let begin = clock::now();
         self.written(begin, false);
@@ -239,7 +239,7 @@ fn is_routed(ack: &Ack) -> bool {
     ack.node == ROUTER
 }
 
-/// Writes that a lost leader took after its successor had acknowledged one.
+/// Counts the writes that the old leader `lost` accepted after its successor had acknowledged one.
 fn at_once(acks: &[Ack], lost: &str) -> usize {
     let direct = || acks.iter().filter(|ack| !is_routed(ack));
     let Some(first) = direct().find(|ack| ack.node != lost) else {

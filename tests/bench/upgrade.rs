@@ -1,4 +1,4 @@
-//! For how long nobody can write while the data get another major version.
+//! Measures the time without writes during a major upgrade.
 
 use howdah::clock;
 
@@ -23,7 +23,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
 }
 
-/// With so many times 100,000 accounts of `pgbench`.
+/// Upgrades a database with `scale` times 100,000 `pgbench` accounts. Returns the longest time without a write, in seconds.
 fn without_writes(scale: u32) -> f64 {
     let lab = Lab::new("bench-upgrade");
     let mount = format!("{}:/var/lib/postgresql", lab.volume("data"));

@@ -1,4 +1,4 @@
-//! Three members with small disks over three etcd servers, and what can be asked of them.
+//! The cluster under test: three members with small disks and three etcd servers, and the queries that the run makes of them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,26 +15,26 @@ use crate::plan::Mode;
 use crate::recorder::Addresses;
 
 const MEMBERS: usize = 3;
-/// A member that has not healed by itself until then is helped where it asks for it.
+/// If the cluster is not healthy after this time, members whose logs ask for a reinitialization get one.
 const PATIENT: Duration = Duration::from_secs(10);
-/// How long a planned hand-over may leave the cluster without a leader.
+/// How long a switchover may leave the cluster without a leader.
 const HAND_OVER: Duration = Duration::from_secs(10);
 
 pub(crate) struct Field {
     has_members_lease: AtomicBool,
     pub(crate) cluster: Cluster,
-    /// Holds every member's disk, also while the member does not run.
+    /// A container that mounts every member's disk, so that the disk survives while its member is stopped.
     pub(crate) disks: Container,
     pub(crate) addresses: Addresses,
 }
 
 impl Field {
-    /// Starts everything, for a run of so many minutes.
+    /// Starts the cluster, with disks sized for a run of `minutes`.
     pub(crate) fn start(minutes: f64) -> Field {
         let mut cluster = Cluster::start_without_waiting("chaos", Store::Etcd, 0, &[]);
         let lab = &cluster.lab;
-        // In memory, and therefore quickly filled. Longer runs write more rows, and each failover leaves a WAL file of its timeline behind
-        // until that many have been filled since.
+        // The disks are in memory, so they can be filled quickly. Longer runs need more space: they write more rows, and each failover leaves a WAL
+        // segment of its timeline behind until enough later segments have been filled.
         let size = 700 + (minutes * 20.0) as usize;
         let volumes: Vec<String> = (1..=MEMBERS)
             .map(|number| memory_volume(lab, number, size))
@@ -82,7 +82,7 @@ impl Field {
         field
     }
 
-    /// A container has another address after a start.
+    /// Looks up the members' addresses again. A container may have a different one after a restart.
     pub(crate) fn find_addresses(&self) {
         let nodes = self.cluster.nodes.iter();
         let found: Vec<_> = nodes
@@ -107,7 +107,7 @@ impl Field {
         Some(&self.cluster.nodes[member])
     }
 
-    /// The leader, or the next one: who finds only after a round that its disk was full hands over then.
+    /// Returns the leader, waiting for one if necessary. A leader may notice its full disk only after the round, and switch over then.
     pub(crate) fn present_leader(&self) -> Result<&Node, String> {
         let end = clock::now() + HAND_OVER;
         loop {
@@ -119,7 +119,7 @@ impl Field {
         }
     }
 
-    /// What keeps the cluster from being as it should be in this mode; `None` when it is well.
+    /// Describes why the cluster is not healthy for this mode. Returns `None` if it is healthy.
     pub(crate) fn serving_problem(&self, mode: Mode) -> Option<String> {
         let leaders: Vec<usize> = (0..MEMBERS).filter(|member| self.leads(*member)).collect();
         let [leader] = leaders[..] else {
@@ -149,16 +149,16 @@ impl Field {
             .then(|| format!("synchronous standbys are {duties:?} instead of {wanted:?}: {view}"))
     }
 
-    /// Does for the members what they ask of their operator, in the one case in which they may. Without synchronous replication a leader can
-    /// be gone before anybody has heard of the timeline that it opened; the next one opens another of the same number, and pg_rewind cannot
-    /// tell them apart.
+    /// Reinitializes members whose logs ask for it, in the only case where they may need an operator. With asynchronous replication, a leader can die
+    /// before any member learns of its new timeline. The next leader then opens a timeline with the same number, and `pg_rewind` cannot tell the two
+    /// apart.
     fn assist(&self, mode: Mode) {
         if !matches!(mode, Mode::Asynchronous) {
             return;
         }
         for node in &self.cluster.nodes {
             let logs = node.container.logs();
-            // One that was heard in an earlier round does not count.
+            // Only the last such line counts, so a request that was served in an earlier round is ignored.
             let last = logs.lines().rfind(|line| {
                 line.contains("reinitialize this member") || line.contains("reinitializing from")
             });
@@ -169,7 +169,7 @@ impl Field {
         }
     }
 
-    /// Waits until the cluster is well; how long that took, or what was still wrong at the end.
+    /// Waits until the cluster is healthy. Returns how long that took, or the problem that remained after `limit`.
     pub(crate) fn heals(&self, mode: Mode, limit: Duration) -> Result<Duration, String> {
         let begin = clock::now();
         let mut assisted = false;
@@ -193,7 +193,7 @@ impl Field {
 
     pub(crate) fn change_mode(&self, mode: Mode) -> Result<(), String> {
         let leader = self.present_leader()?;
-        // Every other stretch of asynchronous rounds has the members' lease.
+        // Every second series of asynchronous rounds enables the members' lease.
         let toggle = mode == Mode::Asynchronous;
         let has_lease = self.has_members_lease.fetch_xor(toggle, Ordering::Relaxed) ^ toggle;
         let timeout = if has_lease { 5000 } else { 0 };

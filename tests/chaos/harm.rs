@@ -1,4 +1,4 @@
-//! Does the harm, and takes it back.
+//! Injects faults and repairs them.
 
 use std::time::Duration;
 
@@ -6,17 +6,17 @@ use crate::docker::{Container, docker, try_docker};
 use crate::field::Field;
 use crate::plan::{Fault, Harm, Target};
 
-/// A fault with the containers that it strikes.
+/// A fault and the containers that it affects.
 #[derive(Clone)]
 pub(crate) struct Strike {
     pub(crate) fault: Fault,
     pub(crate) victims: Vec<Container>,
-    /// Whether the leader of that moment is among the victims.
+    /// Whether the fault targets the member that was the leader when the victims were chosen.
     pub(crate) hits_leader: bool,
 }
 
 impl Strike {
-    /// Finds out whom the fault means now.
+    /// Resolves the fault's target to containers, using the members' current roles.
     pub(crate) fn aim(field: &Field, fault: Fault) -> Result<Strike, String> {
         let leader = field.present_leader()?;
         let standbys = field.cluster.others(leader);
@@ -91,7 +91,7 @@ impl Strike {
             match self.fault.harm {
                 Harm::AgentKilled | Harm::PostmasterKilled | Harm::StoreRestarted => (),
                 Harm::AgentFrozen => signal_agent(victim, "CONT")?,
-                // It may have been stopped for good meanwhile, and with it its pid file.
+                // The postmaster may have been stopped meanwhile, and its pid file removed.
                 Harm::PostmasterFrozen => drop(signal_postmaster(victim, "CONT")),
                 Harm::ContainerKilled
                 | Harm::ContainerStopped
@@ -147,7 +147,7 @@ enum Cut<'a> {
     From(&'a [Container]),
 }
 
-/// Packets vanish without a word, as when a cable is drawn; established connections stay open at both ends.
+/// Drops packets silently, like an unplugged cable. Established connections stay open at both ends.
 fn cut(field: &Field, victim: &Container, from: &Cut<'_>) -> Result<(), String> {
     let mut rules = Vec::new();
     let mut both = |there: &str, back: &str, verdict: &str| {
@@ -181,7 +181,7 @@ fn filler(victim: &Container) -> String {
     format!("/disks/{}/filler", victim.name)
 }
 
-/// Fills a member's disk. On a leader also uses up the WAL files that are kept for reuse, or nobody would notice for a while.
+/// Fills a member's disk. On a leader it also uses up the recycled WAL segments, which would otherwise hide the full disk for a while.
 fn fill(field: &Field, victim: &Container, leads: bool) -> Result<(), String> {
     let path = filler(victim);
     let script = format!(
@@ -191,7 +191,7 @@ fn fill(field: &Field, victim: &Container, leads: bool) -> Result<(), String> {
     let leader = field.leader().filter(|_| leads);
     for _ in 0..6 {
         if let Some(node) = leader {
-            // It fails once the last file is full; that is the point.
+            // This is expected to fail once the last segment is full.
             let _ = node.sql("select pg_switch_wal()");
             std::thread::sleep(Duration::from_millis(200));
         }

@@ -1,4 +1,4 @@
-//! What must never be: acknowledged rows that are gone, rows that only a standby has, and two nodes that take writes at once.
+//! Checks for safety violations: lost acknowledged rows, rows that only a standby has, and two nodes that accept writes at the same time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +10,21 @@ use howdah::types::Moment;
 #[derive(Debug, Clone)]
 pub(crate) struct Ack {
     pub(crate) id: u64,
-    /// As the server itself says.
+    /// The host name that the server itself reported.
     pub(crate) node: Arc<str>,
     pub(crate) timeline: u32,
     pub(crate) sent: Moment,
-    /// When the server had inserted the row and not yet committed it, by the clock that all containers share.
+    /// The time at which the server had inserted the row but not yet committed it. All containers share one clock.
     pub(crate) executed: Moment,
     pub(crate) acknowledged: Moment,
 }
 
-/// The rows that a server has, as ranges of ids in order.
+/// The rows that a server has, as sorted ranges of ids.
 #[derive(Debug, Default)]
 pub(crate) struct Rows(Vec<(u64, u64)>);
 
 impl Rows {
-    /// Asks a server for its ranges.
+    /// The query that returns a server's ranges.
     pub(crate) const QUERY: &'static str = "select min(id) || ' ' || max(id) from \
         (select id, id - row_number() over (order by id) as gap from chaos) as s group by gap order by min(id)";
 
@@ -41,7 +41,7 @@ impl Rows {
         after > 0 && self.0[after - 1].1 >= id
     }
 
-    /// Ids that the other one does not have.
+    /// The ids that `other` does not have.
     pub(crate) fn beyond(&self, other: &Rows) -> Vec<u64> {
         self.0
             .iter()
@@ -56,7 +56,7 @@ pub(crate) fn missing<'a>(acks: impl Iterator<Item = &'a Ack>, rows: &Rows) -> V
     acks.filter(|ack| !rows.has(ack.id)).collect()
 }
 
-/// The time in which one node took writes on one timeline.
+/// The period in which one node accepted writes on one timeline.
 #[derive(Debug, Clone)]
 pub(crate) struct Reign {
     pub(crate) node: Arc<str>,
@@ -84,8 +84,8 @@ pub(crate) fn reigns<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<Reign> {
     reigns
 }
 
-/// Two reigns of different nodes that overlap. Both ends of a reign are moments at which that server did insert rows that were
-/// acknowledged afterwards, so an overlap is no matter of measurement.
+/// Finds two overlapping reigns of different nodes. At both ends of a reign the server inserted a row that was later acknowledged, so an overlap
+/// cannot be a measurement error.
 pub(crate) fn overlap(reigns: &[Reign]) -> Option<(&Reign, &Reign)> {
     reigns.iter().enumerate().find_map(|(at, early)| {
         let late = reigns[at + 1..]
@@ -95,7 +95,7 @@ pub(crate) fn overlap(reigns: &[Reign]) -> Option<(&Reign, &Reign)> {
     })
 }
 
-/// The longest time between two acknowledgements from the last one before `from` until `to`; acks in order.
+/// The longest gap between acknowledgements, from the last one before `from` until `to`. `acks` must be sorted by that time.
 pub(crate) fn outage(acks: &[Ack], from: Moment, to: Moment) -> Duration {
     let begin = acks
         .partition_point(|ack| ack.acknowledged <= from)

@@ -1,12 +1,16 @@
-//! Real containers, harmed at random under a recording client; `make chaos MINUTES=…`, and for three minutes in `make test`.
+//! Injects random faults into real containers while a client records its writes. Run it with `make chaos MINUTES=…`; `make test` includes a short
+//! run.
 //!
-//! Three members over three etcd servers. Each round draws a fault, sometimes two, harms, heals, and waits until everything is well
-//! again; then nothing that was acknowledged in a synchronous mode may be missing on any member, no member may have a row that
-//! the primary lacks, and no two nodes may have taken writes in overlapping time.
+//! The cluster has three members and three etcd servers. Each round injects one or two faults, repairs them, and waits until the cluster is healthy.
+//! Then it checks that:
 //!
-//! HOWDAH_CHAOS_MINUTES says how long, HOWDAH_CHAOS_SEED draws the faults of an earlier run again (their timing is never quite the
-//! same), HOWDAH_CHAOS_ONLY=disk keeps to faults with that word. A run that fails leaves the logs of all containers in a
-//! temporary directory and says where.
+//! - every member has every row that was acknowledged in a synchronous mode,
+//! - no member has a row that the primary lacks, and
+//! - no two nodes accepted writes at the same time.
+//!
+//! `HOWDAH_CHAOS_MINUTES` sets the duration. `HOWDAH_CHAOS_SEED` repeats the faults of an earlier run, though never with exactly the same timing.
+//! `HOWDAH_CHAOS_ONLY=disk` selects the faults with that word in their name. A failed run saves the logs of all containers in a temporary directory
+//! and prints its path.
 
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed run")]
 #![allow(
@@ -73,7 +77,7 @@ fn the_cluster_survives_random_faults() {
     assert!(verdict.is_ok(), "seed {seed}: {}", verdict.unwrap_err());
 }
 
-/// A setting of the environment; one that cannot be read is a mistake worth stopping for.
+/// Reads a numeric environment variable. An invalid value panics instead of falling back to the default.
 fn setting<T: std::str::FromStr>(name: &str, default: T) -> T {
     let Some(text) = docker::setting(name) else {
         return default;

@@ -1,4 +1,4 @@
-//! What will happen: faults drawn from a seed, without knowing yet who leads.
+//! Generates the faults of a run from a seed. Targets are roles, because the leader of a later round is not known yet.
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ impl Mode {
         }
     }
 
-    /// Whether everything acknowledged must be kept.
+    /// Whether this mode guarantees that no acknowledged row is lost.
     pub(crate) fn promises(self) -> bool {
         self != Mode::Asynchronous
     }
 }
 
-/// One way of harming a cluster.
+/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Harm {
     AgentKilled,
@@ -38,9 +38,9 @@ pub(crate) enum Harm {
     ContainerKilled,
     ContainerStopped,
     ContainerPaused,
-    /// From members and store; clients still reach it, so that a primary that goes on would be seen.
+    /// The node is cut off from the other members and the store. Clients still reach it, so a primary that keeps accepting writes is detected.
     NodeCut,
-    /// From everybody.
+    /// The node is cut off from everything, including clients.
     NodeCutAndUnseen,
     StoreCut,
     PeersCut,
@@ -58,7 +58,7 @@ use Harm::{
     StoreMajorityKilled, StorePaused, StoreRestarted, StoreServerKilled, StoreServerPaused,
 };
 
-/// What every run begins with, so that the short form has seen each kind of trouble.
+/// The faults that every run begins with, so that a short run covers each class of failure.
 const FIRST: [Harm; 9] = [
     AgentKilled,
     AgentFrozen,
@@ -104,7 +104,7 @@ impl Harm {
         }
     }
 
-    /// It strikes a member, and not the store.
+    /// Whether the fault targets a member rather than the store.
     pub(crate) fn strikes_a_member(self) -> bool {
         !matches!(
             self,
@@ -116,17 +116,17 @@ impl Harm {
         )
     }
 
-    /// What it leaves frozen runs on for a moment after the thaw, whatever has been agreed meanwhile.
+    /// Whether the fault freezes the whole member. After the thaw it briefly keeps running in its old role, even if there was a failover.
     pub(crate) fn thaws(self) -> bool {
         self == ContainerPaused
     }
 
-    /// Neither the store nor any member hears its victim.
+    /// Whether the victim can reach neither the store nor any other member.
     pub(crate) fn isolates(self) -> bool {
         matches!(self, NodeCut | NodeCutAndUnseen)
     }
 
-    /// There is nothing to heal: what was killed is to come back by itself.
+    /// Whether the fault needs no repair, because the killed processes must come back by themselves.
     fn is_over_at_once(self) -> bool {
         matches!(self, AgentKilled | PostmasterKilled | StoreRestarted)
     }
@@ -135,9 +135,9 @@ impl Harm {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
     Leader,
-    /// The first or second of the others, by name.
+    /// The first (0) or second (1) standby, in order of name.
     Standby(usize),
-    /// The store, or the server of it with this number.
+    /// The store. A fault that affects only some servers starts at the one with this index.
     Store(usize),
 }
 
@@ -145,7 +145,7 @@ pub(crate) enum Target {
 pub(crate) struct Fault {
     pub(crate) harm: Harm,
     pub(crate) target: Target,
-    /// From the beginning of the round.
+    /// The delay from the start of the round.
     pub(crate) begins: Duration,
     pub(crate) lasts: Duration,
 }
@@ -156,7 +156,7 @@ pub(crate) struct Round {
     pub(crate) faults: Vec<Fault>,
 }
 
-/// Deals rounds without end: every kind of fault once before any comes again.
+/// Generates an endless sequence of rounds. Every kind of fault is drawn once before any is repeated.
 pub(crate) struct Plan {
     rng: Rng,
     only: String,
@@ -165,11 +165,11 @@ pub(crate) struct Plan {
     dealt: usize,
 }
 
-/// Changing the mode is part of the trial, but not of every round.
+/// The mode changes after this many rounds. Changing it is tested too, but not in every round.
 const ROUNDS_PER_MODE: usize = 4;
 
 impl Plan {
-    /// `only`: keeps to faults whose name has this in it.
+    /// `only` restricts the plan to faults whose name contains it.
     pub(crate) fn new(seed: u64, only: &str) -> Plan {
         let mut rng = Rng::new(seed);
         let mut modes = vec![Mode::Priority, Mode::Quorum];
@@ -196,7 +196,7 @@ impl Plan {
         let mut faults = vec![self.fault()];
         if is_settled && self.rng.per_mille(300) {
             let second = self.fault();
-            // Two faults of one thing would be one.
+            // Skip the second fault if both have the same target, or both target the store. They would act as one fault.
             if second.target != faults[0].target
                 && (faults[0].harm.strikes_a_member() || second.harm.strikes_a_member())
             {

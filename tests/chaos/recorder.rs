@@ -1,4 +1,4 @@
-//! The recording client: one row for each commit, and for each row that was acknowledged by whom and when.
+//! The recording client. It commits one row at a time, and records which node acknowledged each row and when.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,12 +15,13 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage};
 use crate::client::block_on;
 use crate::judge::Ack;
 
-/// Where the members are now.
+/// The members' current addresses.
 pub(crate) type Addresses = Arc<Mutex<Vec<IpAddr>>>;
 
-/// Writers pinned to one member each would see two primaries at once; the roaming ones go where an application would.
+/// The number of writers that move to whichever member is writable, like an application. Each member also has a pinned writer, which would detect two
+/// primaries at once.
 const ROAMING: usize = 2;
-/// An answer may come late, from a server that was frozen: whoever is pinned waits for it.
+/// The timeout of a pinned writer. It is long, so that a late answer from a server that was frozen is still recorded.
 const PINNED_PATIENCE: Duration = Duration::from_secs(15);
 const ROAMING_PATIENCE: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(10);
@@ -39,7 +40,7 @@ struct Shared {
 }
 
 impl Recorder {
-    /// Begins; there is a table `chaos (id bigint primary key, node text)`.
+    /// Starts the writers. The table `chaos (id bigint primary key, node text)` must exist.
     pub(crate) fn start(addresses: Addresses, password: &str) -> Recorder {
         let members = addresses.lock().unwrap().len();
         let shared = Arc::new(Shared {
@@ -59,14 +60,14 @@ impl Recorder {
         Recorder { shared, threads }
     }
 
-    /// Everything acknowledged so far and not taken yet, in order.
+    /// Removes and returns the acknowledgements recorded since the last call, sorted by time.
     pub(crate) fn take(&self) -> Vec<Ack> {
         let mut acks = std::mem::take(&mut *self.shared.acks.lock().unwrap());
         acks.sort_by_key(|ack| ack.acknowledged);
         acks
     }
 
-    /// Somebody has acknowledged a row that was sent after this moment.
+    /// Whether a row that was sent after `moment` has been acknowledged.
     pub(crate) fn wrote_after(&self, moment: Moment) -> bool {
         let acks = self.shared.acks.lock().unwrap();
         acks.iter().rev().any(|ack| ack.sent > moment)
@@ -82,18 +83,18 @@ impl Drop for Recorder {
     }
 }
 
-/// A connection to the server that says it is called `node`.
+/// A connection to the server whose host name is `node`.
 struct Session {
     client: Client,
     node: Arc<str>,
-    /// The server has warned: a commit it reports may not have reached the standbys it should have waited for.
+    /// Set when the server sends a warning. The commit that it then reports may not have reached the synchronous standbys.
     warned: Arc<AtomicBool>,
 }
 
 enum Said {
     Acknowledged,
     ReadOnly,
-    /// Refused, and the connection stands.
+    /// The write was not acknowledged, but the connection is still usable.
     Refused,
     Nothing,
 }
@@ -120,10 +121,10 @@ impl Shared {
         }
     }
 
-    /// Writes as long as the connection stands; a roaming writer also leaves a standby.
+    /// Writes until the connection fails. Unless `stays` is set, it also returns when the server is a standby.
     async fn converse(&self, session: &Session, time_limit: Duration, stays: bool) {
         while !self.stop.load(Ordering::Relaxed) {
-            // A standby is asked and not written to: its log is read by people.
+            // Check before writing, so that rejected writes do not flood a standby's log.
             let said = match session.is_writable().await {
                 Some(true) => self.insert(session, time_limit).await,
                 Some(false) => Said::ReadOnly,
@@ -222,7 +223,7 @@ async fn connect(address: IpAddr, password: &str) -> Option<Session> {
             }
         }
     });
-    // Addresses pass from one container to the next, so the server itself says who it is.
+    // An address can move to another container, so ask the server for its host name.
     let question = client.simple_query("select trim(e'\\n' from pg_read_file('/etc/hostname'))");
     let messages = tokio::time::timeout(ROAMING_PATIENCE, question)
         .await

@@ -1,4 +1,4 @@
-//! Round after round: harm, heal, wait, judge.
+//! Runs the rounds. Each injects faults, repairs them, waits for a healthy cluster and checks the results.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -18,11 +18,11 @@ use crate::plan::{Mode, Plan, Round};
 use crate::recorder::Recorder;
 use crate::summary::{Entry, Summary};
 
-/// A member may have to be rewound, on a machine that does other things as well.
+/// The timeout for recovery. It allows for a rewind on a busy machine.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
-/// After a thaw a frozen server runs on until its init has had a turn.
+/// How long a thawed server may keep running before its init stops it.
 const THAW: Duration = Duration::from_secs(3);
-/// A leader that hears nobody acknowledges nothing after this time (docs/guarantees.md).
+/// An isolated leader acknowledges no commits after this time (docs/guarantees.md).
 const HELD_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) struct Run<'a> {
@@ -32,19 +32,19 @@ pub(crate) struct Run<'a> {
     mode: Mode,
     /// Every acknowledged row, in order.
     acks: Vec<Ack>,
-    /// From each of these moments on: whether what is acknowledged is promised to be kept.
+    /// Each entry says whether rows acknowledged from that moment on are guaranteed to survive.
     promises: Vec<(Moment, bool)>,
-    /// Lost where losing is allowed.
+    /// The ids of rows that were lost where the guarantees allow it.
     written_off: HashSet<u64>,
     summary: Summary,
     history: String,
 }
 
-/// When what happened to the servers in a round.
+/// The times of a round's events that the checks depend on.
 struct Course {
-    /// The last frozen one was thawed.
+    /// When the last frozen member was thawed.
     thawed: Moment,
-    /// The leader was cut off from everybody else.
+    /// When the leader was cut off from the store and all members, if that was the round's only fault.
     isolated: Option<Moment>,
 }
 
@@ -65,7 +65,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Rounds until the time is over, or until something is wrong.
+    /// Runs rounds until `end`, or until a check fails.
     pub(crate) fn until(&mut self, end: Moment) -> Result<(), String> {
         wait_until("the first row is written", HEALTHY_WITHIN, || {
             self.recorder.wrote_after(Moment(Duration::ZERO))
@@ -132,7 +132,7 @@ impl<'a> Run<'a> {
         let _ = writeln!(self.history, "{line}");
     }
 
-    /// In between, only what both modes promise is promised.
+    /// Changes `synchronous_mode`. During the change, rows are guaranteed only if both modes guarantee them.
     fn change_mode(&mut self, mode: Mode) -> Result<(), String> {
         if mode == self.mode && !self.promises.is_empty() {
             return Ok(());
@@ -147,7 +147,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Lets every fault begin and end at its time.
+    /// Injects and repairs each fault at its planned time.
     fn harm(&mut self, strikes: &[Strike]) -> Result<Course, String> {
         let begin = clock::now();
         let mut events: Vec<(Duration, bool, &Strike)> = Vec::new();
@@ -161,7 +161,7 @@ impl<'a> Run<'a> {
             isolated: None,
         };
         for (at, begins, strike) in events {
-            // The length of a fault is what is tried here, not a wait for something.
+            // This sleep is the timing of the fault, not a wait for a condition.
             std::thread::sleep((begin + at).since(clock::now()));
             if begins {
                 strike.begin(self.field)?;
@@ -203,7 +203,7 @@ impl<'a> Run<'a> {
                 .is_none_or(|next| next.1 || next.0 > ack.acknowledged)
     }
 
-    /// Looks for everything that must never be. Returns how many rows were lost, and acknowledged too late, where that is allowed.
+    /// Checks for safety violations. Returns how many rows were lost and how many were acknowledged too late, where the guarantees allow that.
     fn judge(&mut self, strikes: &[Strike], course: &Course) -> Result<(usize, usize), String> {
         let late = self.judge_writers(strikes, course.thawed)?;
         let lost = self.judge_rows(strikes, course.isolated)?;
@@ -220,7 +220,7 @@ impl<'a> Run<'a> {
             return Ok(0);
         };
         let told = tell(early, late);
-        // Only who waits for a standby is sure not to acknowledge anything after it was frozen.
+        // Only in a synchronous mode is a thawed leader guaranteed to acknowledge nothing.
         let was_frozen = strikes.iter().any(|strike| {
             strike.fault.harm.thaws()
                 && strike
@@ -288,7 +288,7 @@ impl<'a> Run<'a> {
         Ok(lost.len())
     }
 
-    /// One that finds only now that its disk has been full hands over while it is asked.
+    /// Reads the leader's rows, with retries. A leader that is late to notice its full disk may switch over during the query.
     fn rows_of_the_leader(&self) -> Result<(&Node, Rows), String> {
         let end = clock::now() + HEALTHY_WITHIN;
         loop {
@@ -303,7 +303,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Standbys have what the leader has: everything acknowledged before, and nothing else.
+    /// Checks that each standby has every row acknowledged before `until`, and no row that the leader lacks.
     fn judge_standbys(&self, until: Moment) -> Result<(), String> {
         let (leader, _) = self.rows_of_the_leader()?;
         for standby in self.field.cluster.others(leader) {
@@ -350,7 +350,7 @@ impl<'a> Run<'a> {
         self.summary.table()
     }
 
-    /// Keeps what may explain a failure, and says where.
+    /// Saves the logs, the history and the acknowledged rows for debugging. Returns the directory.
     pub(crate) fn keep(&mut self, fault: &str) -> PathBuf {
         self.collect();
         let folder = std::env::temp_dir().join(format!("howdah-chaos-{}", clock::wall().0));
@@ -396,7 +396,7 @@ fn tell(early: &Reign, late: &Reign) -> String {
     )
 }
 
-/// One row of the table for each kind of fault; whom it strikes makes all the difference.
+/// The name of the round's row in the table. A fault at the leader and at a standby get separate rows, because their outages differ greatly.
 fn entry_name(strikes: &[Strike]) -> String {
     match strikes {
         [one] if !one.fault.harm.strikes_a_member() => one.fault.harm.name().to_owned(),

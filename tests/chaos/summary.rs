@@ -1,4 +1,4 @@
-//! The table at the end.
+//! The summary table that is printed after a run.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use crate::plan::Mode;
 
-/// One round.
+/// The results of one round.
 pub(crate) struct Entry {
     pub(crate) name: String,
     pub(crate) mode: Mode,
     /// The longest time without a write.
     pub(crate) outage: Duration,
-    /// From the end of the harm until everything was well.
+    /// The time from the repair until the cluster was healthy.
     pub(crate) recovery: Duration,
-    /// Acknowledged.
+    /// The number of acknowledged rows.
     pub(crate) rows: usize,
     pub(crate) lost: usize,
-    /// Acknowledged by a node that had been frozen, after another had taken over.
+    /// The number of rows that a thawed node acknowledged after another had taken over.
     pub(crate) late: usize,
 }
 
@@ -33,7 +33,7 @@ impl Summary {
         self.0.len()
     }
 
-    /// Seconds, in Markdown. Only in the synchronous modes is a leader replaced before its lease ends: outages of others are not among theirs.
+    /// The table in Markdown, with times in seconds. Asynchronous rounds get their own rows, because their failovers often wait for the lease.
     pub(crate) fn table(&self) -> String {
         let mut table = String::from(
             "| fault | rounds | outage p50 | p99 | max | well again, max | rows acknowledged | rows lost |\n\
@@ -90,7 +90,7 @@ fn line(name: &str, entries: &[&Entry]) -> String {
     )
 }
 
-/// By nearest rank; in order, and not empty.
+/// The nearest-rank percentile. `sorted` must be in ascending order and not empty.
 fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     let rank = (sorted.len() * percent).div_ceil(100);
     sorted[rank.max(1) - 1]

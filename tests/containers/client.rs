@@ -1,4 +1,4 @@
-//! What clients of the cluster see: plain HTTP, SQL, and a recorder that writes without pause and remembers what was acknowledged.
+//! Clients of the cluster: plain HTTP, SQL, and a recorder that writes continuously and records what was acknowledged.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use crate::cluster::Node;
 
-/// One request to the REST API; `None` when nobody answers with HTTP in a second.
+/// Sends one request to the REST API. Returns `None` if there is no HTTP response in time: one second for a GET, otherwise 30.
 pub(crate) fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let wait = Duration::from_secs(if method == "GET" { 1 } else { 30 });
     let mut stream =
@@ -64,10 +64,10 @@ async fn connect(
     Ok(client)
 }
 
-/// What [`query`] says of a server or a proxy that has taken the connection and forgotten it.
+/// The error of [`query`] when a server or proxy accepts the connection but never answers.
 pub(crate) const SILENCE: &str = "no answer in 10 s";
 
-/// The first column of every row, one line each.
+/// Runs `sql` and returns the first column of every row, one per line.
 pub(crate) fn query(address: SocketAddr, password: &str, sql: &str) -> Result<String, String> {
     let said = |error: tokio_postgres::Error| match error.as_db_error() {
         Some(error) => format!("{}: {}", error.code().code(), error.message()),
@@ -98,13 +98,13 @@ pub(crate) struct Ack {
     pub(crate) acknowledged: Moment,
 }
 
-/// What a standby refuses again and again would hide the rest of its log.
+/// A connection option that keeps rejected writes from flooding a standby's log.
 const SILENT: &str = "-c log_min_messages=fatal";
 
-/// Between two writes to one node: each costs all members work, and the stories run side by side.
+/// The pause between writes to one node. Each write loads all members, and the tests run in parallel.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Writes to all nodes at once, each on its own connection, whoever takes it; every value once.
+/// Writes to all nodes in parallel, with one connection each, and records the writes that succeed. Each value is sent only once.
 pub(crate) struct Recorder {
     stop: Arc<AtomicBool>,
     acks: Arc<Mutex<Vec<Ack>>>,
@@ -112,7 +112,7 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Makes the table on the primary, and begins.
+    /// Creates the table on the primary and starts writing.
     pub(crate) fn start(primary: &Node, nodes: &[&Node]) -> Recorder {
         Recorder::every(PAUSE, primary, nodes)
     }
@@ -124,7 +124,7 @@ impl Recorder {
             .unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let acks = Arc::new(Mutex::new(Vec::new()));
-        // A value that an earlier recorder has written would be refused, which looks like a time without a primary.
+        // Skip the values of earlier recorders. A duplicate key would be rejected, which would look like an outage.
         let first = primary.sql("select coalesce(max(value), 0) + 1 from recorded");
         let next = Arc::new(AtomicU64::new(first.unwrap().parse().unwrap()));
         let threads = nodes
@@ -146,7 +146,7 @@ impl Recorder {
         self.acks.lock().unwrap().len()
     }
 
-    /// What was acknowledged in a span of time, in order; the last before it, too.
+    /// The acknowledgements between `from` and `to`, sorted by time and preceded by the last one before `from`.
     #[allow(dead_code, reason = "the bench looks while it records")]
     pub(crate) fn between(&self, from: Moment, to: Moment) -> Vec<Ack> {
         let mut acks = self.acks.lock().unwrap().clone();
@@ -156,7 +156,7 @@ impl Recorder {
         acks[first.saturating_sub(1)..end].to_vec()
     }
 
-    /// Ends the writing; everything that was acknowledged, in order.
+    /// Stops writing and returns all acknowledgements, sorted by time.
     pub(crate) fn finish(mut self) -> Vec<Ack> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -167,12 +167,12 @@ impl Recorder {
         acks
     }
 
-    /// Waits until a write that was sent after `moment` has been acknowledged; by whom.
+    /// Waits until a write that was sent after `moment` has been acknowledged, and returns its acknowledgement.
     pub(crate) fn written_after(&self, moment: Moment, limit: Duration) -> Ack {
         self.written("a write is acknowledged", limit, |ack| ack.sent > moment)
     }
 
-    /// Waits for an acknowledged write of this kind, and gives the last one.
+    /// Waits for an acknowledgement that satisfies `wanted`, and returns the latest one.
     pub(crate) fn written(
         &self,
         what: &str,
@@ -219,8 +219,8 @@ async fn write(
             if session.is_none() {
                 let was_refused = ip.is_some() && clock::now().since(began) < REFUSAL;
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                // A restarted container may have another address. Asking Docker takes a processor from the failover that is being measured, so
-                // a container that refuses, and therefore still has its address, is looked up rarely.
+                // A restarted container may have another address. Asking Docker takes processor time from the failover that is being measured. A
+                // container that refuses connections still has its address, so it is looked up rarely.
                 if !was_refused || clock::now().since(ip_confirmed) > IP_TRUSTED {
                     ip = node.container.ip();
                     ip_confirmed = clock::now();
@@ -246,7 +246,7 @@ async fn write(
                 acks.lock().unwrap().push(ack);
                 tokio::time::sleep(pause).await;
             }
-            // A standby refuses, and may become primary at any moment.
+            // A standby rejects the write. Keep the connection, because it may be promoted at any moment.
             Ok(Err(error)) if error.as_db_error().is_some() && !client.is_closed() => {
                 tokio::time::sleep(pause).await;
             }
@@ -255,7 +255,7 @@ async fn write(
     }
 }
 
-/// The longest time between two acknowledgements; acks in order.
+/// The longest gap between two acknowledgements. `acks` must be sorted by that time.
 pub(crate) fn longest_gap(acks: &[Ack]) -> Duration {
     let gaps = acks
         .windows(2)
@@ -277,7 +277,7 @@ pub(crate) fn missing(acks: &[Ack], primary: &Node) -> Vec<u64> {
         .collect()
 }
 
-/// No two nodes took writes at the same time: each node's writes lie between those of others.
+/// Checks that writes did not alternate between nodes: the acknowledging node may change at most six times. `acks` must be sorted by time.
 pub(crate) fn assert_one_writer(acks: &[Ack]) {
     let mut finished: Vec<&str> = Vec::new();
     for pair in acks.windows(2) {
@@ -290,7 +290,7 @@ pub(crate) fn assert_one_writer(acks: &[Ack]) {
         );
         finished.push(&pair[0].node);
     }
-    // Two nodes taking turns many times would be two primaries, interleaved.
+    // Frequent changes of the writer would mean two primaries with interleaved writes.
     assert!(
         finished.len() <= 6,
         "the writer changed {} times: {finished:?}",

@@ -1,4 +1,4 @@
-//! Clusters of members as operators start them, and the questions operators ask them.
+//! Starts clusters in containers and queries them, as an operator would.
 
 #[path = "kubernetes.rs"]
 mod kubernetes;
@@ -14,19 +14,19 @@ use crate::docker::{
     Container, Lab, etcd_image, image, run_once, store_image, wait_for, wait_until,
 };
 
-/// Enough for initdb and a clone on a busy machine.
+/// The default timeout of a wait. It allows for initdb and a clone on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 const SUPERUSER: &str = "super-secret";
 
-/// Where the members keep what they agree on.
+/// The store that a cluster uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Store {
     Raft,
-    /// Three servers.
+    /// Three etcd servers.
     Etcd,
-    /// One server: for stories that are not about the store.
+    /// One etcd server, for tests that are not about the store.
     LoneEtcd,
-    /// Three servers, through their old API.
+    /// Three etcd servers, used through API v2.
     Etcd2,
     Consul,
     Kubernetes,
@@ -53,7 +53,7 @@ impl Node {
         )
     }
 
-    /// Status and body of a GET; `None` when nobody answers.
+    /// The status and body of a GET, or `None` if the member does not answer.
     pub(crate) fn get(&self, path: &str) -> Option<(u16, String)> {
         client::http(self.container.ip()?, "GET", path, "")
     }
@@ -82,19 +82,19 @@ impl Node {
         self.answers("/primary", 200)
     }
 
-    /// Says so itself; a node that does not answer in time has said nothing.
+    /// Whether the member itself answers that it is not the primary. A timeout does not count.
     pub(crate) fn denies_being_primary(&self) -> bool {
         self.answers("/primary", 503)
     }
 
-    /// Leads, and its server takes writes: who has the key is told as the primary while it is still being promoted.
+    /// Waits until this member is the leader and its server accepts writes. `/primary` alone already answers 200 during the promotion.
     pub(crate) fn await_primary(&self) {
         wait_until(&format!("{} is primary", self.name()), PATIENCE, || {
             self.is_primary() && self.status().is_some_and(|told| told["role"] == "primary")
         });
     }
 
-    /// A standby that receives WAL.
+    /// Whether this member is a standby that streams WAL.
     pub(crate) fn is_streaming(&self) -> bool {
         self.answers("/replica", 200)
             && self
@@ -111,18 +111,18 @@ impl Node {
     }
 }
 
-/// Some members over one store. The laboratory goes last.
+/// Members that share one store. `lab` is the last field, so that it is dropped last.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) store: Store,
-    /// The store's servers, where they are no members and no API server.
+    /// The store's servers. It is empty for the embedded store and for Kubernetes.
     pub(crate) servers: Vec<Container>,
     kubernetes: Option<Kubernetes>,
     pub(crate) lab: Lab,
 }
 
 impl Cluster {
-    /// Starts `count` members and waits until one leads and the others stream. `extra` is more environment (`NAME=value`).
+    /// Starts `count` members and waits until one leads and the others stream. `extra` holds additional environment variables (`NAME=value`).
     pub(crate) fn start(story: &str, store: Store, count: usize, extra: &[&str]) -> Cluster {
         let cluster = Cluster::start_without_waiting(story, store, count, extra);
         cluster.await_healthy();
@@ -165,7 +165,7 @@ impl Cluster {
         self.run_member(number, &settings, &[])
     }
 
-    /// Like `start_member`, but from another image, with further options of docker.
+    /// Like `start_member`, but from another image and with the additional Docker options in `more`.
     pub(crate) fn start_member_of(
         &self,
         image: &str,
@@ -234,7 +234,7 @@ impl Cluster {
         settings
     }
 
-    /// Starts a member with this environment; `more` are further options of docker.
+    /// Starts a member with this environment. `more` holds additional Docker options.
     pub(crate) fn run_member(&self, number: usize, settings: &[String], more: &[&str]) -> Node {
         self.run_member_of(&image(), number, settings, more)
     }
@@ -246,7 +246,7 @@ impl Cluster {
         settings: &[String],
         more: &[&str],
     ) -> Node {
-        // The stories ask for themselves; Docker's own question starts processes in each container every ten seconds.
+        // The tests check health themselves. Docker's health check would start processes in each container every ten seconds.
         let mut options = [&["--no-healthcheck"], more].concat();
         let account = self.kubernetes.as_ref().map(Kubernetes::account);
         if let Some(account) = &account {
@@ -267,13 +267,13 @@ impl Cluster {
         await_healthy(&self.nodes);
     }
 
-    /// What Kubernetes' API server counts; nothing without one.
+    /// The metrics of the Kubernetes API server, or an empty string for another store.
     pub(crate) fn api_server_metrics(&self) -> String {
         let server = self.kubernetes.as_ref();
         server.map(Kubernetes::metrics).unwrap_or_default()
     }
 
-    /// The member that answers as primary now.
+    /// Waits until a member answers as primary, and returns it.
     pub(crate) fn primary(&self) -> &Node {
         primary(&self.nodes)
     }
@@ -285,7 +285,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Members that have replaced a silent leader early bear with the next one for a minute. Agents that have just been started do not.
+    /// Restarts all agents. For a minute after replacing a silent leader early, members wait for the lease instead. A restart resets that.
     pub(crate) fn renew_agents(&self) {
         let leader = self.primary();
         std::thread::scope(|scope| {
@@ -302,7 +302,7 @@ impl Cluster {
         self.nodes.iter().collect()
     }
 
-    /// A primary other than this one.
+    /// Waits until a member other than `old` is the primary.
     pub(crate) fn await_new_primary(&self, old: &Node) -> &Node {
         wait_for("another member is primary", PATIENCE, || {
             self.others(old).into_iter().find(|node| node.is_primary())
@@ -323,14 +323,14 @@ pub(crate) fn await_healthy(nodes: &[Node]) {
     );
 }
 
-/// The one of these members that answers as primary now.
+/// Waits until one of these members answers as primary, and returns it.
 pub(crate) fn primary(nodes: &[Node]) -> &Node {
     wait_for("somebody is primary", PATIENCE, || {
         nodes.iter().find(|node| node.is_primary())
     })
 }
 
-/// Waits until two standbys are voters. Nobody may take over, and nothing is promised, before the primary has published them.
+/// Waits until two standbys are voters. Until the primary has published them, no standby may take over and commits are not guaranteed.
 pub(crate) fn await_quorum(nodes: &[Node]) {
     wait_until("both standbys are voters", PATIENCE, || {
         let answer = primary(nodes).get("/cluster");
@@ -380,7 +380,7 @@ fn start_etcd(lab: &Lab, count: usize) -> Vec<Container> {
         .collect()
 }
 
-/// Three servers; a member asks one of them.
+/// Starts three Consul servers. Each member connects to one of them.
 fn start_consul(lab: &Lab) -> Vec<Container> {
     let start = |number| {
         let command = [
@@ -395,10 +395,10 @@ fn start_consul(lab: &Lab) -> Vec<Container> {
             "-retry-join=consul3",
             "-retry-interval=1s",
             "-log-level=warn",
-            // Else no session is shorter than ten seconds.
+            // By default, a session's TTL is at least ten seconds.
             "-hcl=session_ttl_min = \"1s\"",
             "-hcl=performance { raft_multiplier = 1 }",
-            // Counts what it is asked, for who wants to know.
+            // The benchmark reads the request counts from these metrics.
             "-hcl=telemetry { prometheus_retention_time = \"1h\" }",
         ];
         let name = format!("consul{number}");
@@ -422,13 +422,13 @@ fn start_zookeeper(lab: &Lab) -> Vec<Container> {
     (1..=3).map(start).collect()
 }
 
-/// What a container says that is expected to fail: its exit status and its log.
+/// Waits for a container that is expected to fail. Returns its exit status and its log.
 pub(crate) fn fails(container: &Container, limit: Duration) -> (i32, String) {
     let status = wait_for("the container gives up", limit, || container.exit_status());
     (status, container.logs())
 }
 
-/// Status and words of a container that runs to its end; `arguments` as after `docker run`.
+/// Runs a container until it exits, and returns its exit status and output. `arguments` follow `docker run`.
 pub(crate) fn one_off(arguments: &[&str]) -> (i32, String) {
     let output = run_once(arguments);
     let text = format!(

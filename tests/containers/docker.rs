@@ -1,4 +1,4 @@
-//! The docker command line, and a laboratory whose containers, network and volumes vanish with it.
+//! Wraps the Docker command line. A `Lab` owns a test's containers, network and volumes, and removes them when it is dropped.
 
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
-/// Runs docker; the trimmed standard output, or everything it said on failure.
+/// Runs `docker`. Returns the trimmed standard output, or all output as the error.
 pub(crate) fn try_docker<S: AsRef<str>>(args: &[S]) -> Result<String, String> {
     let output = docker_output(args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -53,14 +53,14 @@ pub(crate) fn image() -> String {
     setting("HOWDAH_IMAGE").unwrap_or_else(|| "howdah:pg17".to_owned())
 }
 
-/// The image of one major version of PostgreSQL, from where [`image`] is.
+/// The image for one major version of PostgreSQL, in the same repository as [`image`].
 pub(crate) fn image_of_major(major: u32) -> String {
     let image = image();
     let repository = image.rsplit_once(":pg").map_or("howdah", |(name, _)| name);
     format!("{repository}:pg{major}")
 }
 
-/// The image of this major that has the programs of older ones, too.
+/// The image for this major version that also has the binaries of older ones.
 pub(crate) fn image_with_older(major: u32) -> String {
     format!("{}-upgrade", image_of_major(major))
 }
@@ -69,30 +69,30 @@ pub(crate) fn etcd_image() -> String {
     setting("ETCD_IMAGE").unwrap_or_else(|| "howdah-etcd".to_owned())
 }
 
-/// The image of one of the other stores' servers.
+/// The server image of a store other than etcd, or of HAProxy.
 pub(crate) fn store_image(store: &str) -> String {
     setting(&format!("{}_IMAGE", store.to_uppercase())).unwrap_or_else(|| format!("howdah-{store}"))
 }
 
-/// What everything that this run starts is labelled with, and found again by if a test is killed.
+/// The label on everything that this run creates. It identifies the leftovers if a test is killed.
 fn label() -> String {
     let run = setting("HOWDAH_TEST_RUN").unwrap_or_else(|| format!("run{}", std::process::id()));
     format!("howdah.test={run}")
 }
 
-/// Runs a container to its end and removes it; `args` as after `docker run`.
+/// Runs a container until it exits, and removes it. `args` follow `docker run`.
 pub(crate) fn run_once(args: &[&str]) -> Output {
     let label = label();
     docker_output(&[&["run", "--rm", "--label", &label], args].concat())
 }
 
-/// Like `run_once`, but returns the trimmed standard output, or everything it said on failure.
+/// Like `run_once`, but returns the trimmed standard output, or all output as the error.
 pub(crate) fn try_run_once(args: &[&str]) -> Result<String, String> {
     let label = label();
     try_docker(&[&["run", "--rm", "--label", &label], args].concat())
 }
 
-/// One story's own network, and everything in it.
+/// One test's Docker network, with its containers and volumes. Dropping it removes them all.
 pub(crate) struct Lab {
     id: String,
     label: String,
@@ -100,7 +100,7 @@ pub(crate) struct Lab {
 }
 
 impl Lab {
-    /// What everything here is labelled with, `name=value`.
+    /// The label on everything in this lab, as `name=value`.
     pub(crate) fn label(&self) -> &str {
         &self.label
     }
@@ -125,12 +125,12 @@ impl Lab {
         &self.id
     }
 
-    /// A container that somebody else has started: it goes with the others.
+    /// Registers a container that was started elsewhere, so that it is removed with the lab.
     pub(crate) fn adopt(&self, container: &Container) {
         self.containers.lock().unwrap().push(container.full.clone());
     }
 
-    /// This machine's own address in the network.
+    /// The host's address in the lab's network.
     pub(crate) fn gateway(&self) -> IpAddr {
         let format = "{{range .IPAM.Config}}{{.Gateway}}{{end}}";
         docker(&["network", "inspect", "-f", format, &self.id])
@@ -138,12 +138,12 @@ impl Lab {
             .unwrap()
     }
 
-    /// An empty volume.
+    /// Creates an empty volume.
     pub(crate) fn volume(&self, name: &str) -> String {
         self.volume_with(name, &[])
     }
 
-    /// A volume of a few megabytes, which are gone once no container uses it.
+    /// Creates a tmpfs volume of this size. Its contents are lost once no container uses it.
     pub(crate) fn small_volume(&self, name: &str, megabytes: u32) -> String {
         let size = format!("o=size={megabytes}m,mode=1777");
         let options = [
@@ -165,7 +165,7 @@ impl Lab {
         docker(&args)
     }
 
-    /// Starts a container that the network knows as `name`; `options` go before the image, `command` after it.
+    /// Starts a container with the host name `name`. `options` go before the image, and `command` after it.
     pub(crate) fn run(
         &self,
         name: &str,
@@ -184,7 +184,7 @@ impl Lab {
         self.launch(name, image, &[&network, options].concat(), command)
     }
 
-    /// Starts a container with the addresses and ports of another one.
+    /// Starts a container in the network namespace of `other`.
     pub(crate) fn run_beside(
         &self,
         other: &Container,
@@ -249,8 +249,8 @@ impl Drop for Lab {
     }
 }
 
-/// What the engine itself says of a container. The stories ask thousands of times, and each start of `docker` costs as much as some
-/// hundred answers.
+/// Inspects a container through the Docker Engine API. The tests do this thousands of times, and starting `docker` costs as much as a few hundred API
+/// requests.
 fn ask_engine(container: &str) -> std::io::Result<Value> {
     let host = setting("DOCKER_HOST").unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned());
     let socket = host.strip_prefix("unix://").unwrap_or_default();
@@ -270,9 +270,9 @@ fn ask_engine(container: &str) -> std::io::Result<Value> {
 
 #[derive(Clone)]
 pub(crate) struct Container {
-    /// Its name in the network.
+    /// Its host name in the lab's network.
     pub(crate) name: String,
-    /// Its name on this machine.
+    /// Its Docker container name.
     pub(crate) full: String,
 }
 
@@ -296,7 +296,7 @@ impl Container {
         )
     }
 
-    /// What `docker inspect` knows of it; `null` when there is no such container.
+    /// The output of `docker inspect`, or `null` if the container does not exist.
     pub(crate) fn inspect(&self) -> Value {
         ask_engine(&self.full).unwrap_or_else(|_| {
             let text = try_docker(&["inspect", "-f", "{{json .}}", &self.full]).unwrap_or_default();
@@ -304,7 +304,7 @@ impl Container {
         })
     }
 
-    /// Its address in the network, which this machine reaches too; changes over a restart.
+    /// Its address in the lab's network, which the host can reach too. A restart may change it.
     pub(crate) fn ip(&self) -> Option<IpAddr> {
         let known = self.inspect();
         let networks = known["NetworkSettings"]["Networks"].as_object()?;
@@ -318,7 +318,7 @@ impl Container {
         self.inspect()["State"]["Running"] == true
     }
 
-    /// Its status once it has ended.
+    /// Its exit status, or `None` if it has not exited.
     pub(crate) fn exit_status(&self) -> Option<i32> {
         let state = &self.inspect()["State"];
         let status = state["ExitCode"]
@@ -343,7 +343,7 @@ impl Container {
         docker(&["restart", "-t", "60", &self.full]);
     }
 
-    /// Everything in it stands still.
+    /// Freezes all its processes.
     pub(crate) fn pause(&self) {
         docker(&["pause", &self.full]);
     }
@@ -367,7 +367,7 @@ impl Container {
         ]);
     }
 
-    /// Runs the docker host's own tools in its network.
+    /// Runs a script with the host's programs in this container's network namespace.
     pub(crate) fn in_its_network(&self, script: &str) -> Result<(), String> {
         let network = format!("container:{}", self.full);
         let script = format!("PATH=/usr/sbin:/sbin:/usr/bin:/bin; {script}");
@@ -392,7 +392,7 @@ impl Container {
         try_run_once(&args).map(drop)
     }
 
-    /// Packets vanish without a word, as when a cable is drawn; established connections stay open at both ends.
+    /// Drops all packets silently, like an unplugged cable. Established connections stay open at both ends.
     pub(crate) fn draw_cable(&self) {
         let rules = "iptables -I INPUT ! -i lo -j DROP && iptables -I OUTPUT ! -o lo -j DROP";
         self.in_its_network(rules).unwrap();
@@ -411,9 +411,9 @@ impl Container {
         .unwrap();
     }
 
-    /// Sends a signal to the agent: the process of that name that init started, where `docker exec`
-    /// has no parent in the container. Init need not be process 1, and whose program a process
-    /// runs is only told to its own user.
+    /// Sends a signal to the agent, which is the process named `howdah` that init started. Processes started by `docker exec` are skipped, because
+    /// they have no parent in the container. The search goes by name, because init need not be PID 1 and only a process's own user can read which
+    /// executable it runs.
     pub(crate) fn signal_agent(&self, signal: &str) {
         let script = format!(
             "for process in /proc/[0-9]*; do \
@@ -423,7 +423,7 @@ impl Container {
         self.shell(&script).unwrap();
     }
 
-    /// The processes in it that are not PostgreSQL's, init and the agent among them, as the docker host numbers them.
+    /// The host's process ids of the container's processes, except PostgreSQL's. They include init and the agent.
     pub(crate) fn own_processes(&self) -> Vec<i32> {
         let group = docker(&["top", &self.full, "-eo", "pid,comm"]);
         let lines = group.lines().skip(1);
@@ -432,7 +432,7 @@ impl Container {
         own.map(|(pid, _)| pid.parse().unwrap()).collect()
     }
 
-    /// Sends them a signal. Process 1 would take no notice of one from within.
+    /// Sends a signal to all processes but PostgreSQL's. It is sent from the host's PID namespace, because PID 1 would ignore one from inside.
     pub(crate) fn signal_own_processes(&self, signal: &str) {
         let pids: Vec<String> = self.own_processes().iter().map(i32::to_string).collect();
         let script = format!("kill -{signal} {}", pids.join(" "));
@@ -452,7 +452,7 @@ impl Container {
     }
 }
 
-/// Polls until there is something, or fails the story.
+/// Polls until `probe` returns a value. Panics after `limit`.
 pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
     let end = clock::now() + limit;
     loop {
@@ -466,7 +466,7 @@ pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -
             "waited {} s in vain until {what}",
             limit.as_secs()
         );
-        // What is dear to ask is asked less often: the cluster needs the processor, too.
+        // Poll less often when the probe is slow, to leave processor time for the cluster.
         let pause = now.since(asked) * 9;
         std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(500)));
     }

@@ -1,5 +1,5 @@
-//! Kubernetes' API server beside members that are started as a pod is: by the address and the account that Kubernetes puts there. No node
-//! runs them; their pods are objects.
+//! A Kubernetes API server for members that run in plain containers. Each member gets the server's address and a service account, as a pod would.
+//! There is no kubelet, so the pods exist only as API objects.
 
 #[path = "../dcs/api_server.rs"]
 mod api_server;
@@ -18,16 +18,16 @@ use self::server::Certificates;
 use super::PATIENCE;
 use crate::docker::{Lab, etcd_image, wait_until};
 
-/// Pods that there are, more than any story has members.
+/// The number of pod objects. No test has this many members.
 const PODS: usize = 5;
 
-/// The files of the servers and the members' account, for as long as they are needed.
+/// A running API server. Its files and the members' service account are deleted when this is dropped.
 pub(crate) struct Kubernetes {
     certificates: Certificates,
     address: IpAddr,
 }
 
-/// What one of the store suite's scripts has put where it says.
+/// Runs a script in `tests/dcs` and returns the path that it prints.
 fn script(line: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new("sh");
@@ -39,15 +39,15 @@ fn script(line: &str) -> PathBuf {
 }
 
 impl Kubernetes {
-    /// One server over one etcd, with the rights of our manifests for ConfigMaps.
+    /// Starts one API server and one etcd. The members get the permissions from Howdah's manifests for `ConfigMaps`.
     pub(crate) fn start(lab: &Lab) -> Kubernetes {
         let certificates = Certificates::make().unwrap();
         api_server::prepare(&certificates).unwrap();
-        // What a pod finds.
+        // These are the service account files that a pod would have.
         let folder = certificates.path("");
         fs::copy(folder.join("ca.pem"), folder.join("ca.crt")).unwrap();
         fs::write(folder.join("token"), api_server::MEMBER).unwrap();
-        // Whoever the containers run as reads it.
+        // The containers' users must be able to read the files.
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
 
         let etcd = "etcd --data-dir /var/lib/etcd/data --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://etcd:2379 \
@@ -64,7 +64,7 @@ impl Kubernetes {
             6443,
         ));
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
-        // The image is of no matter: the program needs nothing of it.
+        // Any image will do, because the mounted program needs nothing from it.
         let options = ["-v", &files, "-v", &program, "-w", "/tmp"];
         let container = lab.run("kubernetes", &etcd_image(), &options, &command);
 
@@ -93,7 +93,7 @@ impl Kubernetes {
         server
     }
 
-    /// Runs kubectl as the administrator; what it said.
+    /// Runs kubectl as the administrator and returns its output.
     fn ask(&self, arguments: &[&str], input: &str) -> Result<String, String> {
         let kubectl = script("fetch.sh trixie kubectl").join("usr/bin/kubectl");
         let authority = self.certificates.path("ca.pem");
@@ -103,7 +103,7 @@ impl Kubernetes {
             .arg(format!("--certificate-authority={}", authority.display()))
             .arg(format!("--token={}", api_server::ADMIN))
             .args(arguments)
-            // Neither somebody's own settings nor their cluster.
+            // Keep kubectl away from the developer's own configuration and cluster.
             .env("KUBECONFIG", "/dev/null")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -121,12 +121,12 @@ impl Kubernetes {
         }
     }
 
-    /// What the server counts.
+    /// The API server's metrics.
     pub(crate) fn metrics(&self) -> String {
         self.ask(&["get", "--raw", "/metrics"], "").unwrap()
     }
 
-    /// What Kubernetes would mount into a pod.
+    /// The volume option that mounts the service account where Kubernetes would.
     pub(crate) fn account(&self) -> String {
         let folder = self.certificates.path("");
         format!(

@@ -1,4 +1,4 @@
-//! Everything an operator gets wrong: the container says what is wrong with what, and nothing is destroyed.
+//! Operator mistakes. The container must name each problem, and must not destroy any data.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ fn a_foreign_data_directory_is_left_alone() {
     let cluster = Cluster::start("foreign", Store::LoneEtcd, 1, &[]);
     let volume = cluster.lab.volume("other");
     let mount = format!("{volume}:/var/lib/postgresql");
-    // A cluster of its own, from the embedded store.
+    // Create the data of a separate cluster, which uses the embedded store.
     let other = cluster.lab.run(
         "other",
         &image(),
@@ -108,7 +108,7 @@ fn a_foreign_data_directory_is_left_alone() {
         ],
         &[],
     );
-    // Not before it is bootstrapped: a stop in the middle of that leaves no data behind.
+    // Wait for the bootstrap to finish. A stop in the middle of it would leave no data.
     wait_until("it has data", PATIENCE, || {
         other.exec(&["howdah", "healthcheck", "primary"]).is_ok()
             && other
@@ -144,7 +144,7 @@ fn a_foreign_data_directory_is_left_alone() {
     let (status, said) = fails(&intruder, SOON);
     assert_eq!(status, 1, "{said}");
     assert!(said.contains("system"), "{said}");
-    // The data is still there for its owner.
+    // The original cluster still has its data.
     other.start();
     wait_until("the table is still there", PATIENCE, || {
         other
@@ -283,7 +283,7 @@ fn a_volume_of_another_user_is_named_and_waited_for() {
         let run = ["--user", "0", "-v", &mount, &image, "sh", "-c", script];
         try_run_once(&run).unwrap();
     };
-    // An empty one the member would take for itself.
+    // Put something in the volume, because the member would take ownership of an empty one.
     as_root("cd /var/lib/postgresql && rmdir data && mkdir theirs && chown 0:0 . && chmod 755 .");
     let settings = [
         "-e",
@@ -350,7 +350,7 @@ fn a_malformed_document_in_the_store_is_named_and_survived() {
     let logs: Vec<String> = (cluster.nodes.iter())
         .map(|node| node.container.logs())
         .collect();
-    // The leader writes its status all the time, perhaps before anybody has read this one.
+    // Skip `status`. The leader rewrites it constantly, perhaps before any member has read the malformed value.
     for key in keys.iter().filter(|key| **key != "status") {
         let line = format!("the store's key {key} cannot be understood");
         assert!(

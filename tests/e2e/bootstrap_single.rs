@@ -1,4 +1,4 @@
-//! One container and two variables make a database; nothing else is needed.
+//! A single container needs only two variables to run a database.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ fn the_first_write_survives_a_stop_in_the_same_moment() {
         container.exec(&["psql", "--version"]).is_ok()
     });
     let write = "psql -U postgres -Xqc 'create table first (v int)' 2>/dev/null";
-    // From within, so that nothing comes between the two.
+    // Write and signal from one script inside the container, so that there is no delay between them.
     let script = format!("until {write}; do :; done; kill -TERM 1");
     let _ = container.shell(&script);
     wait_until("it has ended", PATIENCE, || !container.is_running());
@@ -189,7 +189,7 @@ fn started_as_root_it_steps_down() {
     let owners = container
         .shell("for pid in /proc/[0-9]*; do stat -c %u $pid; done 2>/dev/null | sort -u")
         .unwrap();
-    // The shell that looks is root itself.
+    // Root is in the list too, because the inspecting shell runs as root.
     assert!(owners.contains("999"), "{owners}");
     assert_eq!(container.shell("stat -c %u /proc/1").unwrap(), "999");
 }

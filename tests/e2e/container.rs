@@ -1,4 +1,4 @@
-//! What PID 1 owes its container, with the real agent and the real PostgreSQL.
+//! The duties of PID 1 in a container, tested with the real agent and PostgreSQL.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn no_zombies_are_left() {
     });
 }
 
-/// `docker run --init`, and in the same way a pod whose containers share their processes.
+/// Covers `docker run --init`. A pod whose containers share a process namespace behaves the same way.
 #[test]
 fn another_program_may_be_pid_1() {
     let lab = Lab::new("init");
@@ -63,7 +63,7 @@ fn another_program_may_be_pid_1() {
         wait_until("it leads", PATIENCE, leads);
         let first = node.shell("cat /proc/1/comm").unwrap();
         assert_ne!(first, "howdah");
-        // The guard is there as well.
+        // Howdah's init still supervises the agent.
         node.signal_agent("KILL");
         wait_until("init reports it", Duration::from_secs(5), || {
             node.logs()
@@ -93,7 +93,7 @@ fn a_witness_is_healthy() {
     wait_until("Docker calls it healthy", PATIENCE, || {
         witness.inspect()["State"]["Health"]["Status"] == "healthy"
     });
-    // By what the image says, not because it has no opinion.
+    // The health check can fail here, so "healthy" is a real result.
     assert!(witness.exec(&["howdah", "healthcheck", "primary"]).is_err());
 }
 

@@ -1,4 +1,4 @@
-//! The Debian package, in a container of Debian 12: it takes the place of Debian's package of Patroni, and of the member that it ran.
+//! The Debian package, tested in Debian containers. It replaces Debian's Patroni package and takes over the member that Patroni ran.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::docker::{Container, Lab, docker, setting, wait_until};
 
-/// Packages are installed meanwhile.
+/// The timeout of a wait. It allows for packages being installed meanwhile.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// What `pg_createconfig_patroni` would write, with a store on the same host.
@@ -34,7 +34,7 @@ fn root() -> PathBuf {
 
 fn script(path: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(root().join(path));
-    // The program of the tests is large, and is unpacked once.
+    // Compress as little as possible. The test binary is large, and the package is unpacked only once.
     command.args(arguments).env("COMPRESSION", "1");
     let output = command.output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
@@ -42,7 +42,7 @@ fn script(path: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Runs the member as its unit does, by the name that Debian's package gave it.
+/// Starts the member as its systemd unit does, with the command name from Debian's Patroni package.
 fn start(host: &Container) {
     host.shell("runuser -u postgres -- patroni /etc/patroni/config.yml >>/tmp/log 2>&1 &")
         .unwrap();
@@ -61,7 +61,7 @@ fn await_write(host: &Container, text: &str) {
     });
 }
 
-/// By systemd's own measure, in tenths: a service without any restriction has 96 of 100.
+/// The threshold is systemd's exposure score in tenths. An unrestricted service scores 96 of 100.
 #[test]
 fn the_services_can_do_little_besides_their_work() {
     for unit in ["debian/howdah.service", "debian/howdah@.service"] {
@@ -144,7 +144,7 @@ fn takes_the_place_of_patroni() {
         .unwrap();
 }
 
-/// On a host that never had Patroni: install, fill in what is marked, start.
+/// Installs the package on a host that never had Patroni, fills in the marked settings, and starts the member.
 #[test]
 fn a_fresh_install_starts_as_the_user_of_its_service() {
     let binary = setting("BINARY").unwrap_or_else(|| "target/debug/howdah".to_owned());
@@ -171,21 +171,21 @@ fn a_fresh_install_starts_as_the_user_of_its_service() {
             .is_err(),
         "nobody was here before: the service is confined"
     );
-    // As its user would: a scope, the data, passwords, and where the state of the cluster is kept.
+    // Edit the file as a user would: set the scope, the data directory, the passwords and the store.
     host.shell(&format!(
         "sed -i -e '/^scope:/s/: .*/: demo/' -e '/data_dir:/s|: .*|: /var/lib/postgresql/demo|' -e \"s/'#FIXME'/one/\" \
             -e 's/listen: .*:5432/listen: 0.0.0.0:5432/' {file}
         printf '\\nraft:\\n  self_addr: 127.0.0.1:2222\\n  data_dir: /var/lib/postgresql/raft\\n' >>{file}"
     ))
     .unwrap();
-    // With the rights that its unit leaves it.
+    // Start the member with only the privileges that its unit allows.
     host.shell(&format!(
         "setpriv --reuid=postgres --regid=postgres --init-groups --no-new-privs --bounding-set=-all \
             env HOME=/var/lib/postgresql howdah {file} >>/tmp/log 2>&1 &"
     ))
     .unwrap();
     await_write(&host, "create table kept (v int)");
-    // What its hooks may count on is never less than before.
+    // A configuration that predates the install may have hooks that need more privileges, so the service must run unconfined.
     host.shell(
         "apt-get remove -y -qq howdah 2>&1
         apt-get install -y -qq --no-install-recommends /tmp/howdah.deb 2>&1",

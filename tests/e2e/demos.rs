@@ -1,4 +1,4 @@
-//! The demo of each store, as its compose file has it: started, read and written through the router, its leader lost, removed.
+//! Tests each store's demo from its compose file: starts it, reads and writes through the router, kills the leader, and removes it.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::cluster::{Node, PATIENCE, await_healthy, await_quorum, primary};
 use crate::docker::{Container, docker, setting, wait_until};
 use crate::port::free_port;
 
-/// One running demo; it goes with its owner, volumes and all.
+/// One running demo. Dropping it removes its containers and volumes.
 struct Demo {
     flavour: &'static str,
     project: String,
@@ -21,7 +21,7 @@ struct Demo {
 }
 
 impl Demo {
-    /// Returns when the demo says that it is healthy.
+    /// Starts the demo and waits until it reports that it is healthy.
     fn start(flavour: &'static str) -> Demo {
         let run =
             setting("HOWDAH_TEST_RUN").unwrap_or_else(|| format!("run{}", std::process::id()));
@@ -35,7 +35,7 @@ impl Demo {
         demo
     }
 
-    /// What `docker/demo.sh` says.
+    /// Runs `docker/demo.sh` and returns its output.
     fn script(&self, action: &str) -> String {
         let [primary, replica, statistics] = self.ports.map(|port| port.to_string());
         let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/docker/demo.sh"))
@@ -66,7 +66,7 @@ impl Demo {
         }
     }
 
-    /// Whether the cluster is told at the port of the page.
+    /// Whether the port of the web page serves the cluster's state.
     fn shows_the_cluster(&self) -> bool {
         let mut answer = String::new();
         let asked = TcpStream::connect(("127.0.0.1", self.ports[2])).and_then(|mut page| {
@@ -76,7 +76,7 @@ impl Demo {
         asked.is_ok() && answer.contains(r#""members""#)
     }
 
-    /// The members, as the other stories know them.
+    /// The members as `Node`s, for use with the shared helpers.
     fn members(&self) -> Vec<Node> {
         let secrets = std::fs::read_to_string(self.folder.path().join("demo.env")).unwrap();
         let password = secrets
@@ -90,7 +90,7 @@ impl Demo {
         ["howdah1", "howdah2", "howdah3"].map(member).into()
     }
 
-    /// SQL through the router: the first port is the primary's, the second one the replicas'.
+    /// Runs SQL through the router. `port` is 0 for the primary and 1 for the replicas.
     fn sql(&self, port: usize, member: &Node, sql: &str) -> Result<String, String> {
         let address = ([127, 0, 0, 1], self.ports[port]).into();
         client::query(address, &member.password, sql)
@@ -108,7 +108,7 @@ impl Drop for Demo {
     }
 }
 
-/// The leader's whole container is lost under load, and comes back.
+/// Kills the leader's container under load, and starts it again.
 fn fails_over(flavour: &'static str) {
     let demo = Demo::start(flavour);
     let members = demo.members();
@@ -139,7 +139,7 @@ fn fails_over(flavour: &'static str) {
         demo.shows_the_cluster()
     });
     wait_until("the router takes a write again", PATIENCE, || {
-        // The first answer may have been lost with its connection.
+        // An earlier attempt may have committed and then lost its connection.
         through_router("insert into t values (2) on conflict do nothing").is_ok()
     });
     old.container.start();

@@ -1,4 +1,4 @@
-//! The cluster's settings change while it runs, everywhere at once.
+//! Changes to the dynamic configuration reach all members of a running cluster.
 
 use crate::cluster::{Cluster, PATIENCE, Store};
 use crate::docker::wait_until;
@@ -19,7 +19,8 @@ fn a_parameter_reaches_every_member() {
     }
 }
 
-/// Since PostgreSQL 17 a primary holds logical replication back until these slots have the changes. It has no slot of its own.
+/// From PostgreSQL 17 on, a primary delays logical replication until the slots in `synchronized_standby_slots` have the changes. A primary has no
+/// slot for itself, so its own name must be left out.
 #[test]
 fn logical_replication_goes_on_after_a_switchover() {
     let settings = "PATRONI_BOOTSTRAP_DCS={postgresql: {parameters: {wal_level: logical, synchronized_standby_slots: 'node1,node2'}}}";

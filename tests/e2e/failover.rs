@@ -1,4 +1,4 @@
-//! A primary is lost in each of the ways in which primaries get lost; its whole container over each store in demos.rs.
+//! Ways to lose a primary. demos.rs covers the loss of its whole container, for each store.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use howdah::clock;
 use crate::client::{Recorder, assert_one_writer, missing};
 use crate::cluster::{Cluster, PATIENCE, Store, await_quorum};
 
-/// Everything that holds after any single failure: somebody writes again, the lost one comes back as a standby, all agree.
+/// Checks what must hold after any single failure: writes resume, the failed member rejoins, and no acknowledged row is lost.
 fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&Cluster)) {
     let cluster = Cluster::start(story, store, 3, &["PATRONI_SYNCHRONOUS_MODE=quorum"]);
     let old = cluster.primary().name().to_owned();
@@ -52,7 +52,7 @@ fn agent_killed_costs_no_write() {
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), PATIENCE);
     cluster.primary().container.signal_agent("KILL");
-    // Longer than the ttl: nobody may take the lead away from a node whose agent came back.
+    // Wait longer than the `ttl`. A member whose agent was restarted must stay the leader.
     let later = clock::now() + Duration::from_secs(8);
     crate::docker::wait_until("a ttl is over", PATIENCE, || clock::now() > later);
     assert_eq!(cluster.primary().name(), old);
@@ -89,7 +89,7 @@ fn a_lost_history_is_rewound() {
     );
     let old = cluster.primary().clone();
     old.sql("create table t (v int)").unwrap();
-    // Writes that reach no standby: their walsenders are frozen out before the kill.
+    // Freeze the standbys' WAL receivers, so that they do not receive the next writes before the primary is killed.
     for other in cluster.others(&old) {
         other
             .container
@@ -105,7 +105,7 @@ fn a_lost_history_is_rewound() {
             .shell("kill -CONT $(pgrep -f '[w]alreceiver')");
     }
     let new = cluster.await_new_primary(&old).clone();
-    // The key comes before the promotion is through.
+    // The member holds the leader key before its promotion has finished.
     crate::docker::wait_until("the new primary takes writes", PATIENCE, || {
         new.sql("insert into t values (-1)").is_ok()
     });

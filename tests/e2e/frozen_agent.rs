@@ -1,4 +1,4 @@
-//! The agent of the primary is stopped for longer than the lease: its PostgreSQL must be silent before another one writes.
+//! Freezes the primary's agent for longer than the lease. Its PostgreSQL must stop accepting writes before another member starts to.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn frozen(story: &str, store: Store) {
         first_of_new.since(last_of_old).as_millis()
     );
     assert_eq!(cluster.primary().name(), new.name());
-    // Asynchronous replication may lose the tail, but nothing that the new primary acknowledged.
+    // Asynchronous replication may lose the old primary's last rows, but none that the new primary acknowledged.
     let by_new: Vec<_> = acks
         .iter()
         .filter(|ack| ack.node == new.name())
@@ -78,7 +78,7 @@ fn the_only_member_comes_back_by_itself() {
     });
     assert!(node.sql("select 1").is_err());
     node.container.signal_agent("CONT");
-    // The view that the agent published before it froze may answer once more, so only a write counts.
+    // The API may still answer from the view that the agent published before it froze, so only a write proves recovery.
     wait_until("it takes writes again", PATIENCE, || {
         node.sql("create table if not exists t (v int)").is_ok()
     });

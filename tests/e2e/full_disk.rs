@@ -1,4 +1,4 @@
-//! A volume without space: it is named, nothing that was there is touched, and once there is space everything goes on by itself.
+//! A full volume. The log names the problem, existing data stays intact, and the member recovers by itself once there is space.
 
 use crate::cluster::{Cluster, PATIENCE, Store};
 use crate::docker::{Container, Lab, image, wait_until};
@@ -6,7 +6,7 @@ use crate::docker::{Container, Lab, image, wait_until};
 const NO_SPACE: &str = "No space left on device";
 const PLACE: &str = "/var/lib/postgresql";
 
-/// Keeps a volume in use, and fills it until `free` megabytes are left.
+/// Starts a container that keeps the volume mounted, and fills the volume until `free` megabytes are left.
 fn fill(lab: &Lab, volume: &str, free: u32) -> Container {
     let script = format!(
         "cat /dev/zero > {PLACE}/filler 2>/dev/null; truncate -s -{free}M {PLACE}/filler; echo full; exec sleep infinity"
@@ -42,7 +42,7 @@ fn under_a_copy() {
     cluster.await_healthy();
 }
 
-/// The data and the embedded store are on the same volume: the lease cannot be renewed either.
+/// The data and the embedded store share the full volume, so the lease cannot be renewed either.
 #[test]
 fn under_a_leader_and_its_store() {
     let lab = Lab::new("full-leader");
@@ -74,7 +74,7 @@ fn under_a_leader_and_its_store() {
         log.contains(&format!("raft: cannot write the log in {PLACE}/raft"))
             && log.contains(NO_SPACE)
     });
-    // The lease ends with its store.
+    // The store cannot write, so the lease expires.
     wait_until("nobody leads", PATIENCE, || {
         container
             .exec(&["howdah", "healthcheck", "primary"])

@@ -1,7 +1,7 @@
-//! Real containers, real PostgreSQL, one file per operator's story. Needs Docker and the images `howdah:pg17` and `howdah-etcd`
-//! (`make images`). HOWDAH_IMAGE names another image, as `make test` does.
+//! End-to-end tests with real containers and PostgreSQL, one file per operator scenario. They need Docker and the images `howdah:pg17` and
+//! `howdah-etcd` (`make images`). `HOWDAH_IMAGE` selects another image, and `make test` sets it.
 //!
-//! Everything a story starts carries the label `howdah.test=<run>` and is removed when the story ends, however it ends.
+//! Everything that a test starts has the label `howdah.test=<run>`, and is removed when the test ends, whether or not it passes.
 
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed story")]
 #![allow(

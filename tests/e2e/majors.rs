@@ -1,5 +1,5 @@
-//! Every major version of PostgreSQL that Debian 11 and later package, and the next one, each from its own image: a leader and a replica, a planned change of
-//! the leader, a restart of both, and all of the data.
+//! Tests the image of every major version of PostgreSQL that Debian 11 and later package, and of the next one. A leader and a replica must keep all
+//! data through a switchover and a restart of both.
 
 use crate::cluster::{Cluster, PATIENCE, Store};
 use crate::docker::{Container, Lab, image_of_major, wait_until};
@@ -12,7 +12,7 @@ fn lives(major: u32) {
         let node = cluster.start_member_of(&image, number, 3, &[], &[]);
         cluster.nodes.push(node);
     }
-    // The third voter of two members: else nobody could lead while one of them restarts.
+    // A third voter keeps the store's majority while one of the two members restarts.
     let settings = cluster.settings(3, 3);
     let options: Vec<&str> = settings
         .iter()
@@ -36,7 +36,7 @@ fn lives(major: u32) {
     cluster.await_healthy();
     target.sql("insert into kept values (2)").unwrap();
 
-    // One after the other: who is promoted and stopped at once, before the other has heard of it, diverges.
+    // Restart one at a time. A member diverges if it is promoted and then stopped before the other has learned of the promotion.
     for node in &cluster.nodes {
         node.container.restart();
         cluster.await_healthy();
@@ -77,7 +77,7 @@ fn postgresql_19() {
     lives(19);
 }
 
-/// As `docs/upgrade.md` shows it.
+/// Follows the steps in `docs/upgrade.md`.
 #[test]
 fn a_cluster_of_the_oldest_moves_to_the_newest_by_an_import() {
     let lab = Lab::new("import");

@@ -1,4 +1,4 @@
-//! Compose files as the manual shows them, with the image under test.
+//! Runs the compose files from the manual with the image under test.
 
 use std::fs;
 use std::process::{Command, Output};
@@ -7,15 +7,15 @@ use tempfile::TempDir;
 
 use crate::docker::{Container, Lab, docker, image};
 
-/// One of them.
+/// One compose file from the manual.
 pub(crate) struct Example {
     folder: TempDir,
     project: String,
 }
 
 impl Example {
-    /// The one in `docs/postgres-image.md` that contains these words. `change`: more of a compose file, which counts more; every service of
-    /// the example has to get the label of the lab in it.
+    /// Takes the example in `docs/postgres-image.md` that contains `words`. `change` is a compose file that overrides it, and must give every service
+    /// the lab's label.
     pub(crate) fn with(words: &str, lab: &Lab, change: &str) -> Example {
         let manual = fs::read_to_string("docs/postgres-image.md").unwrap();
         let mut blocks = manual.split("```yaml\n").skip(1);
@@ -30,9 +30,9 @@ impl Example {
         Example { folder, project }
     }
 
-    /// `docker-compose up`.
+    /// Runs `docker-compose up` with these options.
     pub(crate) fn up(&self, options: &[&str]) -> Output {
-        // The newer one is a plugin, the older one a program.
+        // Newer versions of Compose are a Docker plugin, and older ones are a separate program.
         let plugin = Command::new("docker").args(["compose", "version"]).output();
         let mut command = match plugin.unwrap().status.success() {
             true => Command::new("docker"),
@@ -48,7 +48,7 @@ impl Example {
         command.arg("up").args(options).output().unwrap()
     }
 
-    /// The container of a service, which goes with the lab.
+    /// Returns the container of a service, and registers it for removal with the lab.
     pub(crate) fn container(&self, lab: &Lab, service: &str) -> Container {
         let label = "label=com.docker.compose";
         let project = format!("{label}.project={}", self.project);

@@ -1,4 +1,4 @@
-//! The image where the image `postgres` was: its command lines, its mounts, and what those who wait for it see.
+//! The image as a replacement for the official `postgres` image: its command lines, mounts and readiness signals.
 
 use std::fs;
 use std::process::Command;
@@ -16,13 +16,13 @@ fn health(container: &Container) -> String {
     state.as_str().unwrap_or_default().to_owned()
 }
 
-/// Asks over TCP, where a password counts or not.
+/// Runs a statement over TCP on the loopback address, without giving a password.
 fn ask(container: &Container, user: &str, statement: &str) -> Result<String, String> {
     let host = ["psql", "-wXAtqh", "127.0.0.1", "-U", user];
     container.exec(&[&host[..], &["-c", statement]].concat())
 }
 
-/// As a CI service: the data in memory, settings behind the image's name, packed scripts, somebody who waits for the health.
+/// Uses the image like a CI service: data in memory, settings as arguments, compressed init scripts, and a wait for the health check.
 #[test]
 fn a_service_is_healthy_when_its_scripts_are_done() {
     let lab = Lab::new("official");
@@ -83,21 +83,21 @@ fn a_service_is_healthy_when_its_scripts_are_done() {
         let text = String::from_utf8_lossy(&stream).into_owned();
         assert_eq!(text.matches(READY).count(), 1, "{text}");
     }
-    // What was in memory is gone, and made anew.
+    // A restart empties the tmpfs, so the cluster is initialized again.
     container.restart();
     wait_until("it is there again", PATIENCE, || {
         ask(&container, "me", tables).is_ok_and(|found| found == "gz plain xz zst")
     });
 }
 
-/// Only the data is a volume, as in nearly every compose file, and each new image makes a new container.
+/// Only the data directory is a volume, as in nearly every compose file, and each image update replaces the container.
 #[test]
 fn the_data_directory_may_be_the_only_volume_and_outlives_its_container() {
     let lab = Lab::new("data");
     let host = tempfile::tempdir().unwrap();
     let bind = host.path().join("made/by/docker").display().to_string();
     let usual = "/var/lib/postgresql/data";
-    // From 18 on that image has its data elsewhere.
+    // From PostgreSQL 18 on, the official image uses this data directory.
     let newer = "/var/lib/postgresql/18/docker";
     let cases = [
         (image(), lab.volume("data"), usual),
@@ -151,7 +151,7 @@ fn other_words_are_a_command_and_derived_images_know_the_version() {
     assert!(run(&["-c", "fsync"]).unwrap_err().contains("NAME=VALUE"));
 }
 
-/// By the compose file of the manual: it asks once, as soon as the container is healthy.
+/// Uses the compose file from the manual. Its application connects only once, as soon as the database container is healthy.
 #[test]
 fn an_application_starts_when_the_database_is_ready() {
     let lab = Lab::new("depends");
@@ -171,7 +171,7 @@ networks: {{default: {{external: true, name: {}}}}}\n",
     assert!(said.contains("the database is ready"), "{said}");
 }
 
-/// The library for Python with nothing but the image's name replaced; `tests/interop/fetch.sh` has installed it.
+/// Uses Testcontainers for Python with only the image name changed. `tests/interop/fetch.sh` installs the library.
 #[test]
 fn a_test_suite_finds_its_database() {
     let lab = Lab::new("testcontainers");
@@ -179,7 +179,7 @@ fn a_test_suite_finds_its_database() {
     let output = Command::new(format!("{root}/target/interop/testcontainers/bin/python"))
         .arg(format!("{root}/tests/e2e/suite.py"))
         .args([image().as_str(), lab.label()])
-        // Its helper that cleans up is an image from elsewhere.
+        // Ryuk, the cleanup helper of Testcontainers, would need an external image.
         .env("TESTCONTAINERS_RYUK_DISABLED", "true")
         .output()
         .unwrap();
@@ -188,7 +188,7 @@ fn a_test_suite_finds_its_database() {
     assert_eq!(said.trim(), "test in test", "{error}");
 }
 
-/// Like `a_test_suite_finds_its_database`, but in Rust, by a package of its own (`tests/testcontainers`).
+/// Like `a_test_suite_finds_its_database`, but in Rust, with the separate package in `tests/testcontainers`.
 #[test]
 fn a_test_suite_in_rust_finds_its_database() {
     let lab = Lab::new("testcontainers-rust");
@@ -201,7 +201,7 @@ fn a_test_suite_in_rust_finds_its_database() {
     assert_eq!(said.trim(), "postgres in postgres", "{error}");
 }
 
-/// The lines that the manual shows for PostGIS.
+/// Builds the PostGIS Dockerfile from the manual.
 #[test]
 fn a_derived_image_has_another_extension() {
     let lab = Lab::new("derived");
@@ -225,7 +225,7 @@ fn a_derived_image_has_another_extension() {
     docker(&["image", "rm", &built]);
 }
 
-/// As with that image, which reads them before it steps down.
+/// The official image reads secret files before it drops root privileges, so this image must too.
 #[test]
 fn a_secret_may_be_for_root_alone() {
     let lab = Lab::new("root-secret");

@@ -1,9 +1,9 @@
-//! A service that was scaled, or a pod whose predecessor is still there: two containers with one volume.
+//! Two containers share one volume, as when a service is scaled up or a pod's predecessor is still running.
 
 use crate::cluster::{Cluster, PATIENCE, Store};
 use crate::docker::wait_until;
 
-/// Process numbers tell the second container nothing of the first one's server.
+/// The containers have separate PID namespaces, so the second cannot detect the first one's server by its process id.
 fn only_one_has_the_data(story: &str, mount_point: &str) {
     let mut cluster = Cluster::start_without_waiting(story, Store::LoneEtcd, 0, &[]);
     let mount = format!("{}:{mount_point}", cluster.lab.volume("data"));
@@ -20,7 +20,7 @@ fn only_one_has_the_data(story: &str, mount_point: &str) {
     });
     one.sql("create table precious (v int)").unwrap();
     one.sql("checkpoint").unwrap();
-    // An agent that is killed leaves its server, and the server the lock.
+    // The server outlives a killed agent, and keeps holding the lock.
     one.container.signal_agent("KILL");
     one.sql("insert into precious values (1)").unwrap();
     wait_until("the next agent has the server", PATIENCE, || {

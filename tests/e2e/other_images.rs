@@ -1,10 +1,10 @@
-//! People come from other images: the data directory that those have made, under this one, by the compose files of the manual.
+//! Migration from other images. Their data directories must work with this image, using the compose files from the manual.
 
 use crate::cluster::PATIENCE;
 use crate::docker::{Lab, image, try_run_once, wait_until};
 use crate::manual::Example;
 
-/// What the other image's server was like.
+/// How the other image sets up its server.
 struct Other {
     /// Where its volume is mounted.
     mount: &'static str,
@@ -12,7 +12,7 @@ struct Other {
     user: u32,
     password: &'static str,
     replication: &'static str,
-    /// What else it has done to the directory.
+    /// A shell script with the image's other changes to the data directory.
     more: &'static str,
 }
 
@@ -60,7 +60,7 @@ volumes: {{data: {{external: true, name: {volume}}}}}\n"
     assert_eq!(owner, user.to_string(), "the files belong to whom they did");
 }
 
-/// Patroni's files are there, with the settings of an image that has libraries of its own.
+/// Spilo's data directory has Patroni's configuration files, which preload libraries that this image lacks.
 #[test]
 fn spilo() {
     is_taken_over(
@@ -79,7 +79,7 @@ fn spilo() {
     );
 }
 
-/// The configuration lies in the other image, not in the volume.
+/// Bitnami keeps the configuration files in the image, not in the volume.
 #[test]
 fn bitnami() {
     is_taken_over(

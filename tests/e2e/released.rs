@@ -1,4 +1,4 @@
-//! What a released version stored opens whole, and a running cluster goes from its program to the present one and back.
+//! Compatibility with a released version. Its stored data opens intact, and a running cluster can be updated from it and rolled back.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::docker::{Lab, docker, docker_output, image, wait_until};
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/b649a89");
 const VOLUME: &str = "/var/lib/postgresql";
 
-/// New volumes with what `unpack` makes there of an archive: each gets the environment `VOLUME`.
+/// Creates a volume for each name and returns the mount options. The script `unpack` fills each from `archive`, with the name in `$volume`.
 fn volumes(lab: &Lab, archive: &str, names: &[&str], unpack: &str) -> Vec<String> {
     names
         .iter()
@@ -35,7 +35,7 @@ fn configuration(node: &Node) -> Value {
     serde_json::from_str(&node.get("/config").unwrap().1).unwrap()
 }
 
-/// As the superuser that has no password inside of the container.
+/// Runs SQL as the superuser inside the container, where no password is needed.
 fn sql(node: &Node, text: &str) -> String {
     let psql = ["psql", "-U", "postgres", "-XAtqc", text];
     node.container.exec(&psql).unwrap().trim().to_owned()
@@ -50,7 +50,7 @@ const SLOTS: &str = "select string_agg(slot_name, ',' order by slot_name) from p
 fn a_single_node_opens_under_another_host_name() {
     let lab = Lab::new("released-one");
     let mount = volumes(&lab, "one.tar.xz", &["one"], "tar -xJf /tmp/archive").remove(0);
-    // That version knew nothing of the image `postgres`, and other containers may need its variables.
+    // The released version ignored the variables of the `postgres` image. They may be set anyway, because other containers need them.
     let variables = ["PATRONI_SCOPE=shop", "POSTGRES_USER=app"];
     let options = ["-v", &mount, "-e", variables[0], "-e", variables[1]];
     let node = Node {
@@ -134,7 +134,7 @@ fn three_members_open_as_the_cluster_that_they_were() {
     });
 }
 
-/// The image with the released program in it; gone with this.
+/// An image with the released binary. Dropping this removes the image.
 struct Released(String);
 
 impl Released {
@@ -147,7 +147,7 @@ impl Released {
             .shell("xz -dc /tmp/howdah.xz >/tmp/new && chmod 755 /tmp/new && mv /tmp/new /usr/local/bin/howdah && rm /tmp/howdah.xz")
             .unwrap();
         let name = format!("{}-program", lab.network());
-        // Its image had none: this one only steps aside.
+        // The released image had no entry point. `env` has the same effect, because it only runs the command.
         let entry = r#"ENTRYPOINT ["env"]"#;
         let changes = [
             "-c",
@@ -200,7 +200,7 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
         }
         recorder.written_after(clock::now(), PATIENCE);
         if image != released.0 {
-            // Whoever spoke with one that was not updated yet has named it, once. The first one had at least its leader to speak with.
+            // Each member warns once about each older member that it has contacted. The first to be updated has contacted at least its leader.
             let warnings: Vec<usize> = (cluster.nodes.iter())
                 .map(|node| node.container.logs())
                 .map(|log| log.matches("is of an older version").count())

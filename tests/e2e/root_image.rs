@@ -1,4 +1,4 @@
-//! The habits that need the image to start as root, as the image `postgres` does.
+//! Uses that need the container to start as root, as the `postgres` image does.
 
 use crate::cluster::PATIENCE;
 use crate::docker::{Lab, image, try_run_once, wait_until};

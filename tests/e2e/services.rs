@@ -1,5 +1,4 @@
-//! Services as people write them for the image `postgres`, in this project's own words: each starts, has its settings, and has them still after
-//! a restart.
+//! Typical service definitions for the `postgres` image, written for this test. Each must start with its settings and keep them after a restart.
 
 use std::fs;
 use std::path::Path;
@@ -7,24 +6,24 @@ use std::path::Path;
 use crate::cluster::PATIENCE;
 use crate::docker::{Container, Lab, image, try_run_once, wait_until};
 
-/// How many run at a time.
+/// How many services run in parallel.
 const TOGETHER: usize = 4;
 
-/// One of them.
+/// One service definition.
 struct Service {
     name: &'static str,
     /// Options of `docker run`. `{volume}` is an empty volume, `{files}` the directory of `files`.
     options: &'static str,
-    /// What stands behind the image's name.
+    /// The arguments after the image name.
     words: &'static str,
     files: &'static [(&'static str, &'static str)],
-    /// How psql gets in.
+    /// The connection options for psql.
     psql: &'static str,
-    /// What must be so: a statement and its answer.
+    /// The checks: each is a statement and its expected result.
     is: &'static [(&'static str, &'static str)],
 }
 
-/// One without a word that matters.
+/// The defaults of a service: a password and nothing else.
 const PLAIN: Service = Service {
     name: "",
     options: "-e POSTGRES_PASSWORD=x",
@@ -34,7 +33,7 @@ const PLAIN: Service = Service {
     is: &[("SELECT 1", "1")],
 };
 
-/// With scripts for a new cluster.
+/// The defaults of a service with init scripts.
 const SCRIPTS: Service = Service {
     options: "-e POSTGRES_PASSWORD=x -v {files}:/docker-entrypoint-initdb.d:ro",
     ..PLAIN
@@ -394,7 +393,7 @@ fn write(directory: &Path, files: &[(&str, &str)]) {
     }
 }
 
-/// The last answer that was not what it should be.
+/// Describes the first check that fails, or returns `None` if all pass.
 fn wrong(container: &Container, service: &Service) -> Option<String> {
     let psql = ["psql", "-wXAtq"].into_iter();
     let psql: Vec<&str> = psql.chain(service.psql.split(' ')).collect();
@@ -460,7 +459,7 @@ fn services_written_for_the_official_image_start_and_keep_their_settings() {
     assert!(failed.is_empty(), "{failed:?}");
 }
 
-/// What the same image has written earlier, or the official one.
+/// An existing data directory needs no variables. Here it comes from an earlier container of the same image.
 #[test]
 fn existing_data_start_without_a_variable() {
     let lab = Lab::new("existing");
@@ -489,7 +488,7 @@ fn existing_data_start_without_a_variable() {
     is_there(&lab.run("second", &image(), &["-v", &mount], &[]));
 }
 
-/// An entry point of its own that goes by the functions, and the programs beside it.
+/// A custom entry point can use the official image's shell functions and helper programs.
 #[test]
 fn derived_images_find_the_programs_of_the_official_one() {
     let lab = Lab::new("functions");

@@ -1,4 +1,4 @@
-//! A way to another container on which every byte takes its time.
+//! A TCP proxy that adds latency on the way to a container.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,14 +11,14 @@ use howdah::clock;
 
 use crate::docker::{Container, Lab};
 
-/// Listens on this machine's address in the network of the laboratory, as long as the test program runs.
+/// A proxy that listens on the host's address in the lab's network until the test program exits.
 pub(crate) struct SlowWay {
     address: SocketAddr,
     delay_ms: Arc<AtomicU64>,
 }
 
 impl SlowWay {
-    /// A way to a port of a container, without delay at first.
+    /// Starts a proxy to a container's port, at first without delay.
     pub(crate) fn to(lab: &Lab, container: &Container, port: u16) -> SlowWay {
         let listener = TcpListener::bind((lab.gateway(), 0)).unwrap();
         let way = SlowWay {
@@ -45,14 +45,14 @@ impl SlowWay {
         self.address
     }
 
-    /// How long every byte travels from now on, in each direction.
+    /// Sets the latency in each direction.
     pub(crate) fn delay(&self, delay: Duration) {
         let millis = u64::try_from(delay.as_millis()).unwrap();
         self.delay_ms.store(millis, Ordering::Relaxed);
     }
 }
 
-/// One direction: read at once, handed on when its time has come, in order.
+/// Forwards one direction. Data is read at once, and written in order when its delay has passed.
 fn forward(from: &TcpStream, to: &TcpStream, delay_ms: &Arc<AtomicU64>) {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
     let delay_ms = delay_ms.clone();

@@ -1,5 +1,4 @@
-//! A store that is slow, or restarted: no change of the leader without need, no write without a lease, nothing lost, and all is
-//! well again without anybody's help.
+//! A slow or restarted store. There must be no needless failover, no write without a lease and no lost data, and the cluster must recover by itself.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, Store};
 use crate::docker::wait_until;
 use crate::slow_network::SlowWay;
 
-/// Longer than the lease of these clusters.
+/// A time that is longer than the lease of these clusters.
 const LONGER_THAN_TTL: Duration = Duration::from_secs(8);
 
 fn pass(time: Duration) {
@@ -40,10 +39,10 @@ fn a_slow_store_at_the_start_and_later() {
     let delay = |time| ways.iter().for_each(|way| way.delay(time));
     let addresses: Vec<String> = ways.iter().map(|way| way.address().to_string()).collect();
     let hosts = format!("PATRONI_ETCD3_HOSTS={}", addresses.join(","));
-    // The servers would name themselves otherwise, past the slow way.
+    // Otherwise the members would discover the servers' own addresses and bypass the proxies.
     let extra = [hosts.as_str(), "PATRONI_ETCD3_USE_PROXIES=true"];
 
-    // Half a second there and back for every request, from the first one on.
+    // Every request, including the first, has a round trip of half a second.
     delay(Duration::from_millis(250));
     for number in 1..=2 {
         let node = cluster.start_member(number, 2, &extra);
@@ -56,12 +55,12 @@ fn a_slow_store_at_the_start_and_later() {
     assert_eq!(cluster.primary().name(), leader, "slow is not silent");
     recorder.written_after(clock::now(), PATIENCE);
 
-    // Slower than the lease is long: the same as silent.
+    // A store whose latency exceeds the lease is as good as unreachable.
     delay(Duration::from_secs(20));
     wait_until("nobody is primary", PATIENCE, || {
         cluster.nodes.iter().all(Node::denies_being_primary)
     });
-    // It says no first, a moment before its lease ends, and PostgreSQL ends after that.
+    // The API denies being the primary shortly before the lease ends. PostgreSQL stops only after that.
     wait_until("no node takes a write", PATIENCE, || {
         cluster.nodes.iter().all(|node| {
             node.sql("create table if not exists never (v int)")
@@ -90,7 +89,7 @@ fn a_store_that_is_restarted() {
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
     recorder.written_after(clock::now(), PATIENCE);
 
-    // One server after the other, as an upgrade does it: nobody notices.
+    // A rolling restart, as in an upgrade of etcd, must not cause a failover.
     for etcd in &cluster.servers {
         etcd.restart();
         wait_until("the server is back", PATIENCE, || {
@@ -100,7 +99,7 @@ fn a_store_that_is_restarted() {
     }
     assert_eq!(cluster.primary().name(), leader);
 
-    // All at once, without a goodbye.
+    // Kill all servers at once.
     for etcd in &cluster.servers {
         etcd.kill();
     }

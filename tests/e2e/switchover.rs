@@ -1,4 +1,4 @@
-//! Planned changes: nothing is lost, and hardly any time.
+//! A switchover loses no data and interrupts writes only briefly.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use howdah::clock;
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
 use crate::cluster::{Cluster, Node, PATIENCE, Store};
 
-/// There and back under load; `ask` has the first one hand over to the second.
+/// Switches over twice under load. `ask` requests a switchover from its first argument to its second.
 fn switchover(story: &str, store: Store, members: usize, ask: impl Fn(&Node, &Node)) -> Cluster {
     let cluster = Cluster::start(story, store, members, &[]);
     let recorder = Recorder::start(cluster.primary(), &cluster.all());

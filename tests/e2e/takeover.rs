@@ -1,6 +1,6 @@
-//! In the synchronous modes a leader is replaced long before its lease ends, over each kind of store and in each way in which leaders get
-//! lost; and whatever else is lost in that moment, nothing acknowledged is. In the asynchronous mode that holds for a leader whose container
-//! has ended, but for what had not reached a standby. The recording client of the chaos tier judges.
+//! Early failover, for each store and each way of losing a leader. In the synchronous modes, the leader is replaced long before its lease ends, and
+//! no acknowledged row is lost even if something else fails at the same time. In asynchronous mode, the leader is replaced early if its container has
+//! ended, and rows that reached no standby may be lost. The checks use the recording client of the chaos tests.
 
 mod members_lease;
 
@@ -23,10 +23,10 @@ const SETTINGS: [&str; 4] = [
     "PATRONI_RETRY_TIMEOUT=10",
     "PATRONI_POSTGRESQL_USE_PG_REWIND=true",
 ];
-/// Far from the end of that lease, also on a machine that has other things to do.
+/// The longest outage that counts as an early failover. It is far below the 30 s lease, and allows for a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// A cluster under a recording client.
+/// A cluster with a recording client.
 struct Trial {
     story: &'static str,
     is_synchronous: bool,
@@ -65,7 +65,7 @@ impl Trial {
         }
     }
 
-    /// Harms the leader, and whatever else, until somebody takes writes again. Then mends it all, and looks for what must never be. Gives the
+    /// Injects the fault `harm` and waits until writes resume. Then it repairs the fault with `mend` and checks for safety violations. Returns the
     /// longest time without a write.
     fn lose(
         &mut self,
@@ -75,7 +75,7 @@ impl Trial {
     ) -> Duration {
         let begin = clock::now();
         let written = |after| {
-            // The embedded store elects slowly on a disk that others keep busy. How long it took is judged where it matters.
+            // Elections in the embedded store are slow on a busy disk, so the timeout is long. Callers that care about the duration check it.
             wait_until("a row is written", PATIENCE * 2, || {
                 self.recorder.wrote_after(after)
             });
@@ -111,7 +111,7 @@ impl Trial {
     }
 
     fn heals(&self) {
-        // Containers that were started again may have other addresses.
+        // Restarted containers may have new addresses.
         *self.addresses.lock().unwrap() = self.cluster.nodes.iter().map(Node::ip).collect();
         self.cluster.await_healthy();
         await_successors(&self.cluster, self.is_synchronous);
@@ -157,7 +157,7 @@ fn start(_: &Cluster, leader: &Node) {
     leader.container.start();
 }
 
-/// Cut off, standing still, dead.
+/// Checks for an early failover when the leader is cut off, paused and killed.
 fn is_replaced_early(story: &'static str, store: Store) {
     let mut trial = Trial::start(story, store);
     trial.loses_early(
@@ -204,7 +204,7 @@ fn over_etcds_old_api() {
     is_replaced_early("takeover-etcd2", Store::Etcd2);
 }
 
-/// The server of etcd that leads the others.
+/// The index of the etcd server that is the Raft leader.
 fn leader_of_etcd(cluster: &Cluster) -> usize {
     let leads = |server: &crate::docker::Container| {
         let answer = server.exec(&["etcdctl", "endpoint", "status", "-w", "json"]);
@@ -217,7 +217,7 @@ fn leader_of_etcd(cluster: &Cluster) -> usize {
     })
 }
 
-/// The member that leads the embedded store: it said so in the latest term.
+/// The member that leads the embedded store, which is the one that logged this for the highest term.
 fn leader_of_raft(cluster: &Cluster) -> &Node {
     let term = |node: &&Node| {
         let logs = node.container.logs();
@@ -266,7 +266,7 @@ fn the_leader_leads_the_embedded_store_too() {
     );
 }
 
-/// What happens to the others while a leader is being replaced. Too few of them are left in the end: the lease decides.
+/// Injects faults into the other members during a failover. Too few remain for an early failover, so it waits for the lease.
 fn the_others_are_harmed(story: &'static str, store: Store) {
     let short = ["PATRONI_TTL=10", "PATRONI_RETRY_TIMEOUT=3"];
     let mut trial = Trial::start_with(story, store, &short);
@@ -306,7 +306,7 @@ fn the_others_are_harmed_over_the_embedded_store() {
     the_others_are_harmed("takeover-others-raft", Store::Raft);
 }
 
-/// Nobody stops PostgreSQL, and its clients still reach it.
+/// With the agent and init both frozen, nothing stops PostgreSQL, and its clients still reach it.
 #[test]
 fn agent_and_init_stand_still_while_postgresql_goes_on() {
     let mut trial = Trial::start("takeover-guards", Store::Etcd);
@@ -320,8 +320,8 @@ fn agent_and_init_stand_still_while_postgresql_goes_on() {
     );
 }
 
-/// Dead for good, and started again in the same moment: then either of the two may lead. With a connection that its agent alone held, the
-/// death of the agent would look the same: it must not.
+/// Kills the leader's container, and then kills one and restarts it at once, after which either member may lead. Killing only the agent must not
+/// cause a failover. It would if the agent alone held the connection that the standbys watch.
 fn is_replaced_early_without_synchronous_commits(story: &'static str, store: Store) {
     let mut trial = Trial::of(story, store, &[]);
     let leader = trial.cluster.primary().name().to_owned();
@@ -368,7 +368,7 @@ fn a_dead_leader_of_asynchronous_standbys_over_kubernetes() {
     is_replaced_early_without_synchronous_commits("death-kubernetes", Store::Kubernetes);
 }
 
-/// This store has no sessions, so the lease decides.
+/// API v2 of etcd has no sessions, so the failover waits for the lease.
 #[test]
 fn a_dead_leader_of_asynchronous_standbys_over_etcds_old_api() {
     let short = ["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"];
@@ -392,7 +392,7 @@ fn has_seen_a_death(cluster: &Cluster) -> bool {
     cluster.nodes.iter().any(said)
 }
 
-/// In each of these the leader's processes live on, so its standbys must wait for the lease.
+/// In each of these faults the leader's processes keep running, so its standbys must wait for the lease.
 fn silence_is_no_death(story: &'static str, store: Store) {
     let mut trial = Trial::of(story, store, &["PATRONI_TTL=8", "PATRONI_RETRY_TIMEOUT=3"]);
     trial.lose(
@@ -422,7 +422,7 @@ fn silence_is_no_death(story: &'static str, store: Store) {
         },
         |cluster, leader| leader.container.connect(&cluster.lab),
     );
-    // The chaos tier judges what a frozen leader does in the moment in which it wakes.
+    // The leader is killed instead of thawed. The chaos tests check what a frozen leader does when it resumes.
     trial.lose(
         "leader paused",
         |cluster, leader| {
@@ -468,7 +468,7 @@ fn silence_is_no_death_over_kubernetes() {
     silence_is_no_death("silence-kubernetes", Store::Kubernetes);
 }
 
-/// A proxy can end a connection by itself, so the end of one proves nothing.
+/// A proxy can close a connection by itself, so a closed connection does not prove that the leader has died.
 #[test]
 fn a_proxy_between_the_members_leaves_the_failover_to_the_lease() {
     let mut cluster = Cluster::start_without_waiting("death-proxy", Store::LoneEtcd, 0, &[]);

@@ -1,4 +1,4 @@
-//! `howdah cluster` in the image: every fault under a recording client, and the examples of docs/test-cluster.md.
+//! Tests `howdah cluster` in the image: every fault with a recording client, and the examples in docs/test-cluster.md.
 
 use std::fs;
 use std::process::Command;
@@ -41,7 +41,7 @@ fn leader(db: &Node) -> String {
     })
 }
 
-/// The first example of the page that contains these words.
+/// The first code block in docs/test-cluster.md that contains `words`.
 fn example(words: &str) -> String {
     let page = fs::read_to_string("docs/test-cluster.md").unwrap();
     let mut blocks = page.split("```").skip(1).step_by(2);
@@ -164,7 +164,7 @@ fn a_setting_that_cannot_be_used_ends_it_with_the_reason() {
     }
 }
 
-/// The commands follow `docker run` at once, as they do in a script.
+/// Runs the commands immediately after `docker run`, as a script would.
 #[test]
 fn the_first_commands_of_the_page() {
     let lab = Lab::new("cluster-page");
@@ -231,7 +231,7 @@ fn the_python_example_finds_the_application_that_does_not_retry() {
     let program = example("unittest").replace("\"howdah\", driver=None)", &ours);
     let output = Command::new("target/interop/testcontainers/bin/python")
         .args(["-c", &format!("{program}\nunittest.main()")])
-        // Its helper that cleans up is an image from elsewhere.
+        // Ryuk, the cleanup helper of Testcontainers, would need an external image.
         .env("TESTCONTAINERS_RYUK_DISABLED", "true")
         .output()
         .unwrap();

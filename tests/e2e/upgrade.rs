@@ -1,4 +1,4 @@
-//! A running cluster gets another major version of PostgreSQL (`docs/upgrade.md`), also where somebody dies on the way.
+//! Major upgrades of a running cluster (`docs/upgrade.md`), including ones during which a member dies.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, Store, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older, wait_until};
 
 const VOLUME: &str = "/var/lib/postgresql";
-/// For a small database, on a machine that does much else. The figures are the benchmark's.
+/// The longest acceptable outage for a small database on a busy machine. The benchmark measures the real figures.
 const LIMIT: Duration = Duration::from_secs(30);
 const CHECKSUM: &str =
     "select count(*), md5(string_agg(a::text, '' order by aid)) from pgbench_accounts a";
@@ -26,7 +26,7 @@ fn major(node: &Node) -> u32 {
     u32::try_from(number.unwrap_or_default() / 10_000).unwrap()
 }
 
-/// Three members with data of PostgreSQL 15, in containers that have 17 as well.
+/// Starts three members with PostgreSQL 15 data, in containers that also have the binaries of 17.
 fn ready(story: &str, store: Store, settings: &[&str]) -> Cluster {
     let mut cluster = Cluster::start_without_waiting(story, store, 0, &[]);
     let mounts: Vec<String> = (1..=3)
@@ -58,7 +58,7 @@ fn upgrade(node: &Node, arguments: &[&str]) -> Result<String, String> {
     node.container.exec(&command)
 }
 
-/// Begins one, and returns as soon as `pg_upgrade` is at work on the stopped server.
+/// Starts an upgrade, and returns as soon as `pg_upgrade` is running on the stopped server.
 fn begin(node: &Node) {
     let (status, answer) = node.post("/upgrade", r#"{"to": "17"}"#);
     assert_eq!(status, 202, "{answer}");
@@ -80,7 +80,7 @@ fn clients_miss_a_moment_and_no_data() {
     let leader = cluster.primary();
     let before = sql(leader, CHECKSUM);
     sql(leader, "alter system set old_snapshot_threshold = -1");
-    // `pg_upgrade --check` does not see this one.
+    // `pg_upgrade --check` does not detect that this view uses a removed column.
     sql(
         leader,
         "create view gone as select buffers_backend from pg_stat_bgwriter",
@@ -132,7 +132,7 @@ fn clients_miss_a_moment_and_no_data() {
     let refused = upgrade(leader, &["17"]).unwrap_err();
     assert!(refused.contains("17 runs already"), "{refused}");
 
-    // Whoever comes next has the same data, programs and history.
+    // After a failover, the next leader has the same data, version and history.
     leader.container.kill();
     let next = cluster.await_new_primary(leader);
     assert_eq!(sql(next, CHECKSUM), before);
@@ -142,7 +142,7 @@ fn clients_miss_a_moment_and_no_data() {
     assert!(history.contains("upgraded from"), "{history}");
 }
 
-/// The agent, and then the whole container, in the middle of `pg_upgrade`: the cluster is what it was.
+/// Kills the agent, and then the whole container, during `pg_upgrade`. Each time the cluster continues with the old version and data.
 #[test]
 fn whoever_dies_on_the_way_leaves_the_old_cluster() {
     let cluster = ready("upgrade-killed", Store::Raft, &[]);
@@ -168,7 +168,7 @@ fn whoever_dies_on_the_way_leaves_the_old_cluster() {
     assert_eq!((major(leader), sql(leader, CHECKSUM)), (17, before));
 }
 
-/// A cluster whose leader has upgraded its data and is killed before anybody could copy them; the checksum of what it had.
+/// Upgrades the leader and kills it before any other member has copied its data. Returns the cluster, that leader and the data's checksum.
 fn bereft(story: &str, settings: &[&str]) -> (Cluster, Node, String) {
     let cluster = ready(story, Store::LoneEtcd, settings);
     let leader = cluster.primary().clone();
@@ -206,7 +206,7 @@ fn the_others_go_on_with_the_old_data_when_the_upgraded_ones_are_lost() {
     assert_eq!(major(&leader), 15);
 }
 
-/// The others have more timelines behind them, and votes from before the upgrade: neither speaks against the only one with the new data.
+/// The other members have higher timelines and votes from before the upgrade. Neither may block the only member with the upgraded data.
 #[test]
 fn the_one_with_the_upgraded_data_leads_again_when_it_is_back() {
     let settings = ["PATRONI_SYNCHRONOUS_MODE=quorum"];
@@ -226,10 +226,10 @@ fn made(node: &Node) -> usize {
     told["backups"].as_array().map_or(0, Vec::len)
 }
 
-/// The cluster goes back to a moment of a second ago.
+/// Restores the cluster to a moment just before a table was dropped, and checks that the table is back.
 fn goes_back(node: &Node) {
     let second = || sql(node, "select date_trunc('second', now())");
-    // A repository knows its times to the second.
+    // The repository stores backup times in whole seconds, so wait for the next second.
     let now = second();
     wait_until("another second", PATIENCE, || second() != now);
     sql(node, "create table kept ()");
@@ -241,7 +241,7 @@ fn goes_back(node: &Node) {
     assert_eq!(sql(node, "select to_regclass('kept')"), "kept");
 }
 
-/// One member, from the data of this major to another. `place`: where its volume is.
+/// Upgrades a single member from major version `from` to `to`. `place` is the mount point of its volume.
 fn goes(from: u32, to: u32, place: &str) {
     let lab = Lab::new(&format!("upgrade-{from}-{to}"));
     let mount = format!("{}:{place}", lab.volume("data"));
@@ -269,8 +269,8 @@ fn goes(from: u32, to: u32, place: &str) {
     old.container.exec(&pgbench).unwrap();
     sql(&old, "create extension pg_stat_statements");
     sql(&old, "create role app login password 'x'");
-    // Security releases of late 2026 write something into each column's options that PostgreSQL 18.6 cannot read, and Debian may have no later
-    // one: these are data of a release that does not.
+    // Security releases of late 2026 write column options that PostgreSQL 18.6 cannot read, and Debian may have no later release of 18. Clear the
+    // options, so that the data looks like that of a release that does not write them.
     sql(
         &old,
         "update pg_attribute set attoptions = null from pg_class as c where attrelid = c.oid and relnamespace = 'public'::regnamespace",
@@ -292,7 +292,7 @@ fn goes(from: u32, to: u32, place: &str) {
         let analyzed = "select count(*) > 0 from pg_stats where tablename = 'pgbench_accounts'";
         sql(&new, updated) == "0" && sql(&new, analyzed) == "t"
     });
-    // The repository goes on with the new version, and has what the old one left.
+    // Backups of the new version go to the same repository, which keeps those of the old version.
     let backup = ["patronictl", "backup", "now"];
     wait_until("there is a backup of the upgraded data", PATIENCE, || {
         new.container.exec(&backup).is_ok()
@@ -301,7 +301,7 @@ fn goes(from: u32, to: u32, place: &str) {
     let told: Value = serde_json::from_str(&new.get("/upgrade").unwrap().1).unwrap();
     assert!(told["upgrade"]["seconds_without_writes"].as_f64().unwrap() < LIMIT.as_secs_f64());
 
-    // What was before the upgrade can still be had, in a cluster of its own.
+    // A point in time before the upgrade can still be restored, into a separate cluster.
     let target = format!("PATRONI_RESTORE_TARGET_TIME={moment}");
     let source = [
         "-v",
@@ -324,7 +324,7 @@ fn goes(from: u32, to: u32, place: &str) {
     assert_eq!(sql(&copy, "select to_regclass('later')"), "");
 }
 
-/// A view on a column that the new version lacks: the check cannot see it, and `pg_upgrade` fails when the server is stopped already.
+/// A view uses a column that the new version lacks. `pg_upgrade --check` misses that, so the upgrade fails after the server has been stopped.
 #[test]
 fn the_archive_goes_on_after_a_failed_upgrade() {
     let lab = Lab::new("upgrade-failed");
@@ -349,7 +349,7 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
         &node,
         "create view gone as select buffers_backend from pg_stat_bgwriter",
     );
-    // The second one finds what the first has left.
+    // The second attempt must cope with what the first left behind.
     for _ in 1..=2 {
         upgrade(&node, &["17"]).unwrap_err();
         node.await_primary();
@@ -364,7 +364,7 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
     goes_back(&node);
 }
 
-/// The image of 17 has another ICU than that of 15.
+/// The images for PostgreSQL 15 and 17 have different versions of ICU.
 #[test]
 fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
     let lab = Lab::new("upgrade-sorting");
@@ -388,7 +388,7 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
         &old,
         "create unique index by_name on names (name collate \"en-x-icu\")",
     );
-    // Whoever owns a database may lead a superuser's operators astray there.
+    // A database's owner can set a `search_path` that makes a superuser's queries call the owner's operators.
     sql(
         &old,
         "create database astray template template0 locale_provider icu icu_locale 'en'",
@@ -400,7 +400,7 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
     old.container
         .exec(&["psql", "-XAtqU", "postgres", "-d", "astray", "-c", astray])
         .unwrap();
-    // Its publisher is nobody.
+    // This subscription's publisher does not exist.
     sql(
         &old,
         "create subscription sold connection 'host=/nowhere' publication sold with (connect = false)",
@@ -444,7 +444,7 @@ fn from_13_to_18() {
     goes(13, 18, VOLUME);
 }
 
-/// With the volume where the image `postgres` has it, which is the data directory itself.
+/// The volume is the data directory itself, as in the `postgres` image.
 #[test]
 fn from_17_to_18() {
     goes(17, 18, "/var/lib/postgresql/data");

@@ -1,4 +1,4 @@
-//! Data that belongs to another user: it is said whose it is, and it stays as it is.
+//! A data directory that belongs to another user. The log names the owner, and the data is not changed.
 
 use crate::cluster::PATIENCE;
 use crate::docker::{Lab, image, try_run_once, wait_until};

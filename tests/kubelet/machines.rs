@@ -1,4 +1,4 @@
-//! A Kubernetes cluster whose machines are containers that may run containers (docker/kubelet).
+//! A Kubernetes cluster whose nodes are containers that can run containers (docker/kubelet).
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -73,7 +73,7 @@ impl Kubernetes {
         cluster
     }
 
-    /// Gives each node the image under test, and one that does nothing, which holds a pod's namespaces.
+    /// Loads two images into each node: the image under test, and a pause image that holds a pod's namespaces.
     fn load_images(&self) {
         let image = image();
         let pause = format!("{image}-pause");
@@ -103,7 +103,7 @@ impl Kubernetes {
         }
     }
 
-    /// Runs commands where a user would type them.
+    /// Runs a script on the control plane, where a user would run kubectl.
     pub(crate) fn run(&self, script: &str) -> String {
         let limit = TIMEOUT.as_secs().to_string();
         let ran = self.control.exec(&["timeout", &limit, "sh", "-ec", script]);
@@ -114,7 +114,7 @@ impl Kubernetes {
         self.run(&format!("kubectl {arguments}"))
     }
 
-    /// Lets this machine reach a Service by the rules that kube-proxy makes for every client.
+    /// Makes a Service reachable from the host, through the same kube-proxy rules that every client uses.
     pub(crate) fn expose(&self, service: &str, port: u16) -> SocketAddr {
         let address = self.control.ip().unwrap();
         let patch = json!({"spec": {"externalIPs": [address]}});

@@ -1,5 +1,5 @@
-//! The manifests on a real Kubernetes with three kubelets, used as a new user would: the commands of docs/kubernetes.md, and then everything that
-//! happens to a leader's pod and node, while clients write through the Service. It prints the rows of that page's table.
+//! Tests the manifests on a real Kubernetes cluster with three kubelets. It runs the commands in docs/kubernetes.md as a new user would. Then it
+//! disrupts the leader's pod and node in several ways, while clients write through the Service. It prints the rows of that page's table.
 
 #![allow(
     clippy::unwrap_used,
@@ -22,7 +22,7 @@ use docker::{setting, wait_until};
 use machines::{Kubernetes, Leader, TIMEOUT};
 use writer::Writer;
 
-/// Far below the lease of 30 s, also on a busy machine.
+/// The longest outage that counts as an early failover. It is far below the 30 s lease, and allows for a busy machine.
 const EARLY: Duration = Duration::from_secs(15);
 
 type Step = fn(&Kubernetes, &Leader);
@@ -31,11 +31,11 @@ struct Event {
     name: &'static str,
     begin: Step,
     end: Step,
-    /// How long writes may stop while another member takes over. `None`: the leader stays, and no client is refused.
+    /// The longest acceptable outage during the failover. `None` means that the leader must stay and no client may be refused.
     failover: Option<Duration>,
 }
 
-/// This comes first, and once. After a failover the kernel remembers for minutes that some client ports led to a pod that is gone.
+/// This event runs first, and only once. For minutes after a failover, the kernel still maps some client ports to a pod that is gone.
 const HARMLESS: Event = Event {
     name: "the leader's kubelet hangs until the node is NotReady",
     begin: |cluster, leader| {
@@ -49,7 +49,7 @@ const HARMLESS: Event = Event {
     failover: None,
 };
 
-/// A silent leader comes first: for a minute after an early failover, the next one would wait for its lease.
+/// The silent leader comes first. For a minute after an early failover, a silent leader is replaced only when its lease ends.
 const EVENTS: [Event; 6] = [
     Event {
         name: "its node is cut off",
@@ -115,7 +115,7 @@ fn firewall(change: &str) -> String {
     )
 }
 
-/// The first block of commands on the page that contains these words.
+/// The first code block in docs/kubernetes.md that contains `words`.
 fn commands_of_page(words: &str) -> String {
     let page = std::fs::read_to_string("docs/kubernetes.md").unwrap();
     let mut blocks = page.split("```").skip(1).step_by(2);
@@ -125,7 +125,7 @@ fn commands_of_page(words: &str) -> String {
         .to_owned()
 }
 
-/// Returns the longest time without a write for each writer.
+/// Runs one event. Returns the longest time without a write for each writer.
 fn undergo(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Duration; 2] {
     let leader = cluster.await_health();
     writers.iter().for_each(Writer::await_steady);

@@ -1,4 +1,4 @@
-//! New clients that arrive at a Service at a steady rate, each with a connection of its own and one row to write.
+//! Clients that connect to a Service at a steady rate. Each opens its own connection and writes one row.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::machines::TIMEOUT;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// This many writes in a row take longer than Kubernetes needs to act on a change.
+/// The number of consecutive successful writes that counts as steady. They take longer than Kubernetes needs to react to a change.
 const STEADY: usize = 30;
 
 struct Attempt {
@@ -27,7 +27,7 @@ struct Attempt {
 
 pub(crate) struct Writer {
     address: SocketAddr,
-    /// In the order in which they ended. The clients stop when this is dropped.
+    /// The attempts, in the order in which they ended. The clients stop when this is dropped.
     attempts: Arc<Mutex<Vec<Attempt>>>,
 }
 
@@ -36,7 +36,7 @@ fn block_on<F: Future>(future: F) -> F::Output {
     builder.enable_all().build().unwrap().block_on(future)
 }
 
-/// The first value of the answer.
+/// Runs `sql` on a new connection and returns the first value of the result.
 async fn query(address: SocketAddr, sql: &str) -> Result<String, String> {
     let url = format!("postgres://postgres:choose-one@{address}");
     let work = async {
@@ -103,7 +103,7 @@ impl Writer {
         });
     }
 
-    /// When, and by which server, rows were acknowledged from the last one before `begin` on.
+    /// The time and server of each acknowledgement, starting with the last one before `begin`.
     fn acknowledged_since(&self, begin: Moment) -> Vec<(Moment, String)> {
         let attempts = self.attempts.lock().unwrap();
         let all = attempts
@@ -135,7 +135,7 @@ impl Writer {
         recent.filter_map(|it| it.outcome.clone().err()).collect()
     }
 
-    /// Returns how many rows were acknowledged.
+    /// Checks that every acknowledged row exists, and returns their number.
     pub(crate) fn assert_nothing_lost(self) -> usize {
         self.await_steady();
         let mut attempts = std::mem::take(&mut *self.attempts.lock().unwrap());

@@ -1,4 +1,4 @@
-//! A headless Chromium, driven by its own protocol over two named pipes.
+//! A headless Chromium, controlled through its debugging protocol over two named pipes.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -19,7 +19,7 @@ pub(crate) struct Browser {
     messages: Receiver<Value>,
     last_id: u64,
     session: Option<String>,
-    /// What the page threw, and what its policy forbade.
+    /// The page's uncaught exceptions and Content Security Policy violations.
     pub(crate) faults: Vec<String>,
     _folder: tempfile::TempDir,
 }
@@ -103,7 +103,7 @@ impl Browser {
         browser
     }
 
-    /// One call of the protocol.
+    /// Calls a protocol method and returns its result.
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
         self.last_id += 1;
         let mut request = json!({"id": self.last_id, "method": method, "params": params});
@@ -131,7 +131,7 @@ impl Browser {
         }
     }
 
-    /// The value of an expression in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub(crate) fn eval(&mut self, expression: &str) -> Value {
         let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
         let result = self.call("Runtime.evaluate", params);
@@ -155,13 +155,13 @@ impl Browser {
         }
     }
 
-    /// What the page shows.
+    /// The page's visible text.
     pub(crate) fn text(&mut self) -> String {
         let text = self.eval("document.body.innerText");
         text.as_str().unwrap_or_default().to_owned()
     }
 
-    /// The names and roles that a screen reader is told.
+    /// The role and name of each node that a screen reader would announce.
     pub(crate) fn spoken(&mut self) -> Vec<(String, String)> {
         let tree = self.call("Accessibility.getFullAXTree", json!({}));
         let nodes = tree["nodes"].as_array().unwrap().iter();
@@ -175,7 +175,7 @@ impl Browser {
     }
 }
 
-/// A pipe blocks whoever opens it until somebody has opened its other end.
+/// Opens a named pipe with a timeout. Opening one blocks until its other end is opened.
 fn pipe(path: &Path, how: &OpenOptions) -> File {
     let (how, path) = (how.clone(), path.to_owned());
     let (sender, opened) = channel();

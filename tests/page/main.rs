@@ -1,7 +1,6 @@
-//! The page for people in a real browser: what it shows, that it follows the cluster, who gets buttons, and that phones, dark screens and
-//! screen readers are served.
+//! Tests the web page in a real browser: its content, live updates, who sees the buttons, and support for phones, dark mode and screen readers.
 //!
-//! The API is the real one over a cluster that is made up. HOWDAH_SCREENSHOT=FILE keeps a picture of the page.
+//! The API is real, and the cluster behind it is fake. `HOWDAH_SCREENSHOT=FILE` saves a screenshot of the page.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
@@ -26,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 
 use browser::Browser;
 
-/// The API of one member, whose agent does nothing but say that it has.
+/// The API of one member, with a fake agent that reports every restart as done.
 struct Served {
     address: String,
     view: ViewSender,
@@ -40,7 +39,7 @@ struct Node {
     view: ViewSender,
     store: MemoryStore,
     identity: Identity,
-    /// Members of their own: what is asked of one goes to its address, and only there.
+    /// The other members have their own APIs, so a test can check which member receives a request.
     pg2: Served,
     pg3: Served,
 }
@@ -131,7 +130,7 @@ impl Node {
     fn start() -> Node {
         let store = MemoryStore::new(clock::now);
         let pg1 = serve("pg1", Role::Primary, &store);
-        // No agent renews what is told here, and a browser takes its time to start.
+        // No agent renews this lease, and the browser is slow to start.
         let until = clock::now() + Duration::from_secs(3600);
         pg1.view
             .send_modify(|view| Arc::make_mut(view).leader_until = Some(until));
@@ -205,7 +204,7 @@ impl Node {
         self.put(&format!("members/{name}"), &document);
     }
 
-    /// This member holds the key, and the node has seen it.
+    /// Gives the leader key to `name`, and publishes the change to this node's API.
     fn lead(&self, name: &str) {
         self.put("leader", &json!(name));
         self.publish();
@@ -263,7 +262,7 @@ fn it_shows_the_cluster_and_follows_it() {
         browser.eval("document.querySelectorAll('svg polyline').length"),
         2
     );
-    // Another leader, a pause, a lost member: nobody reloads the page.
+    // The page shows a new leader and a pause without being reloaded.
     node.put("config", &json!({"pause": true}));
     node.lead("pg2");
     browser.until("document.getElementById('summary').textContent.includes('pg2 leads')");
@@ -275,14 +274,14 @@ fn it_shows_the_cluster_and_follows_it() {
     node.publish();
     browser.until("document.getElementById('changes').offsetParent === null");
     assert!(browser.text().contains("The leader has not changed yet."));
-    // The store is lost: what is known stays, and is called old.
+    // When the store is unreachable, the page keeps the last state and marks it as possibly out of date.
     node.view
         .send_modify(|view| Arc::make_mut(view).snapshot = None);
     browser.until("document.getElementById('trouble').textContent.includes('may be old')");
     assert_eq!(rows(&mut browser).len(), 3);
     node.publish();
     browser.until("document.getElementById('trouble').textContent === ''");
-    // The chart grows.
+    // The lag chart gains points over time.
     browser.until("document.querySelector('svg[data-of=pg3] polyline').getAttribute('points').split(' ').length > 1");
     assert!(browser.faults.is_empty(), "{:?}", browser.faults);
 }
@@ -313,7 +312,7 @@ fn buttons_are_for_those_who_have_signed_in() {
         browser.eval(visible),
         json!(["Restart", "Restart", "Restart", "Switch over …"])
     );
-    // A restart that was called off, then one that was meant, before the browser has told the page that the first dialog was closed.
+    // Cancel one restart and confirm another, both before the browser delivers the first dialog's close event.
     browser.eval(
         "document.getElementById('restart-pg3').click(); document.querySelector('#d-act .close').click();
          document.getElementById('restart-pg3').click(); document.getElementById('go').click()",
@@ -350,7 +349,7 @@ fn buttons_are_for_those_who_have_signed_in() {
     assert!(browser.faults.is_empty(), "{:?}", browser.faults);
 }
 
-/// `howdah router` beside no member.
+/// A standalone `howdah router` process, which is killed when this is dropped.
 struct Router(std::process::Child);
 
 impl Drop for Router {
@@ -367,7 +366,7 @@ fn a_router_shows_it_without_buttons() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     });
-    // An agent that has begun its work.
+    // Make the agent appear to have completed a turn.
     node.view
         .send_modify(|view| Arc::make_mut(view).counters.turns = 1);
     let router = std::process::Command::new(env!("CARGO_BIN_EXE_howdah"))
@@ -398,7 +397,7 @@ fn a_router_shows_it_without_buttons() {
     assert!(browser.faults.is_empty(), "{:?}", browser.faults);
 }
 
-/// The least contrast of any text with what is behind it.
+/// A script that returns the lowest contrast ratio between any text and its background.
 const CONTRAST: &str = r"(() => {
     const parse = text => text.match(/[\d.]+/g).map(Number);
     const light = ([r, g, b]) => [r, g, b].map(c => (c /= 255) <= 0.03928 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4)
@@ -435,7 +434,7 @@ fn it_fits_phones_and_can_be_read_light_and_dark_and_aloud() {
             let is_dark = page == "rgb(18, 22, 28)";
             assert_eq!(is_dark, scheme == "dark", "{page}");
         }
-        // What a screen reader is told does not depend on the width.
+        // The accessibility tree must be complete at every width.
         let spoken = browser.spoken();
         let has = |role: &str, part: &str| {
             spoken

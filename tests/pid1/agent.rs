@@ -1,4 +1,4 @@
-//! The agents of the stories: `agent DIR MODE…`. Each leaves files in DIR to tell how far it is.
+//! Fake agents for the tests, run as `agent DIR MODE…`. Each writes files in DIR to report its progress.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -13,9 +13,9 @@ use signal_hook::iterator::Signals;
 
 use crate::stage::wait_until;
 
-/// Stops with its child when asked.
+/// A fake postmaster that exits with its child when it is signalled.
 const OBEDIENT: &str = "trap 'kill $!; exit' QUIT INT TERM; sleep 60 & wait";
-/// Neither it nor its child can be asked.
+/// A fake postmaster that ignores the shutdown signals, as does its child.
 const STUBBORN: &str = "trap '' QUIT INT TERM; sh -c \"while :; do sleep 1; done; : $PWD\" & while :; do sleep 1; done";
 
 pub(crate) fn play(args: &[String]) -> ExitCode {
@@ -26,7 +26,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
     let number = |at: usize| args.get(at).map_or(0, |text| text.parse::<u64>().unwrap());
     match args[1].as_str() {
         "exit" => return ExitCode::from(u8::try_from(number(2)).unwrap()),
-        // Fails with this status while PostgreSQL runs; the second incarnation stays.
+        // The first agent exits with this status while PostgreSQL runs. The second keeps running.
         "fail-once" => {
             if starts(dir) == 1 {
                 start_postgres(dir, &guard, OBEDIENT);
@@ -73,28 +73,28 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
             guard.promise(deadline).unwrap();
             return ExitCode::from(0);
         }
-        // A primary: promises once, for this many milliseconds.
+        // A primary that promises a deadline this many milliseconds ahead, and never renews it.
         "promise" => {
             start_postgres(dir, &guard, OBEDIENT);
             guard
                 .promise(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
-        // The same with a PostgreSQL that cannot be asked, and has a child that cannot either.
+        // Like "promise", but PostgreSQL and its child ignore the shutdown signals.
         "promise-stubborn" => {
             start_postgres(dir, &guard, STUBBORN);
             guard
                 .promise(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
-        // Never announces the postmaster; init must find it by its lock file.
+        // The agent never announces the postmaster, so init must find it by its lock file.
         "promise-unannounced" => {
             start_postgres(dir, &Guard::none(), OBEDIENT);
             guard
                 .promise(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
-        // Loses PostgreSQL to the guard, and then never comes back for longer than a moment.
+        // The agent waits until the guard has stopped PostgreSQL, and then crashes at every start.
         "fenced" => {
             if starts(dir) == 1 {
                 start_postgres(dir, &guard, OBEDIENT);
@@ -107,7 +107,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
             }
             kill_process(getpid(), Signal::KILL).unwrap();
         }
-        // A primary with an armed watchdog, for which a file stands; the next one tells what it was left.
+        // A primary with an armed watchdog, simulated by a file. The next agent reports which device was left armed.
         "watchdog" => {
             if starts(dir) == 1 {
                 start_postgres(dir, &guard, OBEDIENT);
@@ -123,7 +123,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
                 note(dir, "left", &left);
             }
         }
-        // A start that was begun under the lease and ends after it.
+        // A start of PostgreSQL that begins before the deadline and finishes after it.
         "late-start" => {
             guard
                 .promise(clock::now() + Duration::from_millis(number(2)))
@@ -133,7 +133,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
                 fs::read_to_string(&log).is_ok_and(|log| log.contains("PostgreSQL does not run"))
             });
             start_postgres(dir, &Guard::none(), OBEDIENT);
-            // It may have been found already.
+            // This can fail, because init may have found and stopped the postmaster already.
             let _ = guard.watch(postmaster(dir));
         }
         "release" => {
@@ -161,10 +161,10 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
     ExitCode::from(0)
 }
 
-/// A process that looks like a postmaster: an orphan that works in the data directory, with a lock file and a child.
+/// Starts a fake postmaster: an orphan process that runs in the data directory, with a lock file and a child.
 fn start_postgres(dir: &Path, guard: &Guard, script: &str) {
     let data = dir.join("data");
-    // The path at the end is never reached; it lets the story find the process.
+    // The final command is never reached. Its path lets the test find the process by its command line.
     let script = format!(
         "echo $$ > postmaster.new; mv postmaster.new postmaster.pid; {script}; : {}",
         data.display()

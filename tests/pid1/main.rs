@@ -1,6 +1,6 @@
-//! PID 1 under test: the real `init::run` over small agents, in a PID namespace of its own and as a plain subreaper.
+//! Tests the real `init::run` with fake agents, both as PID 1 of its own namespace and as a plain subreaper.
 //!
-//! The binary plays all parts, by its first argument: `init` and `agent`; without one it runs the stories.
+//! The first argument selects this binary's role: `init` or `agent`. Otherwise it runs the tests.
 
 #![allow(clippy::print_stdout, reason = "this program is its own test runner")]
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed story")]
@@ -16,7 +16,7 @@ fn main() -> ExitCode {
     match args.get(1).map(String::as_str) {
         Some("init") => stage::play_init(&args[2..]),
         Some("agent") => agent::play(&args[2..]),
-        // `cargo test NAME` passes a filter; options of the standard harness mean nothing here.
+        // `cargo test NAME` passes a filter. Options of the standard test harness are ignored.
         filter => run(filter.filter(|word| !word.starts_with('-')).unwrap_or("")),
     }
 }

@@ -1,4 +1,4 @@
-//! Starts init with an agent, and lets a story look at it from outside.
+//! Starts init with a fake agent, and lets a test observe it from outside.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,11 +14,11 @@ use rustix::process::{Pid, Signal, kill_process};
 pub(crate) enum Kind {
     /// As PID 1 of a namespace of its own.
     Namespace,
-    /// Under its ordinary pid.
+    /// As an ordinary process that adopts orphans.
     Subreaper,
 }
 
-/// The `init` part: `init DIR MODE…`.
+/// Runs this binary as init: `init DIR MODE…`.
 pub(crate) fn play_init(args: &[String]) -> ExitCode {
     let agent = ["agent".to_owned()].into_iter().chain(args.iter().cloned());
     init::run(Options {
@@ -81,7 +81,7 @@ impl Stage {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
-    /// Init's pid as seen from here.
+    /// Init's process id in the test's PID namespace.
     fn init(&self) -> Pid {
         let outer = i32::try_from(self.outer.id()).unwrap();
         let pid = match self.kind {
@@ -95,7 +95,7 @@ impl Stage {
         kill_process(self.init(), signal).unwrap();
     }
 
-    /// Signals the agent itself, behind init's back.
+    /// Signals the agent directly, bypassing init.
     pub(crate) fn signal_agent(&self, signal: Signal) {
         let name = self.dir.path().to_str().unwrap().to_owned();
         let agents =
@@ -114,7 +114,7 @@ impl Stage {
         assert_eq!(ended.code(), Some(status), "the log:\n{}", self.log());
     }
 
-    /// Waits until the agent has left a whole line in a file of this name.
+    /// Waits until the agent has written a complete line to the file `name`.
     pub(crate) fn await_file(&self, name: &str) {
         wait_until(&format!("{name} appears"), 20, || {
             fs::read_to_string(self.path(name)).is_ok_and(|text| text.ends_with('\n'))
@@ -127,7 +127,7 @@ impl Stage {
         });
     }
 
-    /// Whether a process of this story's fake PostgreSQL runs.
+    /// Whether any process of this test's fake PostgreSQL is running.
     pub(crate) fn postgres_runs(&self) -> bool {
         let name = self.path("data").to_str().unwrap().to_owned();
         !processes(|line| line.starts_with("sh") && line.contains(&name)).is_empty()
@@ -139,7 +139,7 @@ impl Drop for Stage {
         if std::thread::panicking() {
             println!("--- log of init\n{}---", self.log());
         }
-        // SIGKILL to PID 1 takes its namespace along; as a subreaper it leaves its children behind.
+        // Killing PID 1 kills its whole namespace. A subreaper leaves its children behind, so they are killed separately.
         let name = self.dir.path().to_str().unwrap().to_owned();
         let _ = self.outer.kill();
         let _ = self.outer.wait();
@@ -167,7 +167,7 @@ fn only_child(of: i32) -> i32 {
         .unwrap()
 }
 
-/// The pids of the running processes whose command line (arguments joined by spaces) is wanted.
+/// The ids of the processes whose command line, with arguments joined by spaces, satisfies `wanted`.
 fn processes(wanted: impl Fn(&str) -> bool) -> Vec<i32> {
     let pids = fs::read_dir("/proc")
         .unwrap()

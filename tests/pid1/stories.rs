@@ -1,4 +1,4 @@
-//! What operators rely on PID 1 for.
+//! The behaviour of PID 1 that operators rely on.
 
 use std::fs;
 use std::time::Duration;
@@ -172,7 +172,7 @@ fn a_failure_without_postgres_is_final(kind: Kind) {
 fn postgres_left_over_at_a_normal_end(kind: Kind) {
     let mut stage = Stage::start(kind, &["end-with-postgres"]);
     stage.ends_with(0);
-    // In pause the agent leaves PostgreSQL alone; only a container takes it along, and then gently.
+    // In a paused cluster the agent leaves PostgreSQL running. Init stops it only as PID 1, and then with a fast shutdown.
     assert_eq!(stage.postgres_runs(), kind == Kind::Subreaper);
     assert_eq!(
         stage.log().contains("stopping it fast"),
@@ -198,7 +198,7 @@ fn the_guard_fires_on_a_frozen_agent(kind: Kind) {
         clock::now().since(begin) > Duration::from_millis(1000),
         "not long before the deadline"
     );
-    // The agent wakes up, and all goes on.
+    // The agent resumes and shuts down normally.
     stage.signal_agent(Signal::CONT);
     stage.signal(Signal::TERM);
     stage.ends_with(0);
@@ -250,7 +250,7 @@ fn the_watchdog_of_a_frozen_agent_is_disarmed(kind: Kind) {
     stage.await_file("ready");
     stage.signal_agent(Signal::STOP);
     stage.await_log("PostgreSQL is stopped, because");
-    // The frozen agent holds the device.
+    // The frozen agent holds the device open, so init must kill it to disarm the watchdog.
     stage.await_log("killing the agent");
     stage.await_log("disarmed the watchdog");
     assert!(!stage.postgres_runs());
@@ -279,7 +279,7 @@ fn the_watchdog_of_a_dead_agent_counts_for_the_next(kind: Kind) {
     );
     stage.signal(Signal::TERM);
     stage.ends_with(0);
-    // Init stops the primary as it ends, so the device has no reason to reset the host.
+    // Init stops the primary before it exits, so it disarms the watchdog too.
     assert!(!stage.postgres_runs());
     assert_eq!(fs::read_to_string(&device).unwrap(), "V");
 }
@@ -304,7 +304,7 @@ fn renewing_keeps_postgres(kind: Kind) {
         assert!(stage.postgres_runs());
         clock::now() > past
     });
-    // A dead agent renews nothing: its last promise stands, and the next incarnation comes at once to keep it.
+    // A dead agent's last deadline still applies. Init restarts the agent at once, so that the new one can renew it in time.
     stage.signal_agent(Signal::KILL);
     stage.await_log("starting it again in 0 ms");
     let past = clock::now() + Duration::from_millis(1500);

@@ -1,4 +1,4 @@
-//! Waiting for the archive of a running server.
+//! Tests the wait for a running server's WAL archiver to catch up.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A throw-away PostgreSQL: made in a temporary directory, on a free port, without fsync, gone with the value.
+//! A temporary PostgreSQL cluster on a free port, without fsync. Dropping it kills the server and removes its directory.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,8 +22,8 @@ pub(crate) struct Cluster {
     _directory: TempDir,
 }
 
-/// PostgreSQL refuses to run as root: the calling thread, and with it everything it starts, becomes the user `postgres`.
-/// Credentials belong to a thread, so other tests do not notice; an ordinary user stays what it is.
+/// Switches the calling thread, and everything it starts, to the user `postgres`, because PostgreSQL refuses to run as root. Credentials belong to a
+/// thread, so other tests are unaffected. Does nothing for a user other than root.
 pub(crate) fn drop_root() {
     if !rustix::process::geteuid().is_root() {
         return;
@@ -45,7 +45,7 @@ pub(crate) fn drop_root() {
     rustix::thread::set_thread_res_uid(uid, uid, uid).unwrap();
 }
 
-/// Where the programs are: `PATH`, else the highest version Debian has installed.
+/// The directory of PostgreSQL's binaries: from `PATH`, or else the highest version that Debian has installed.
 fn bin_dir() -> PathBuf {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();
     FOUND
@@ -131,12 +131,12 @@ impl Cluster {
         }
     }
 
-    /// A place for a cluster that a test makes itself.
+    /// Settings without a data directory, for a test that creates the cluster itself.
     pub(crate) fn empty() -> Cluster {
         Cluster::at(|_| {})
     }
 
-    /// A fresh cluster, not started. Passwords are asked for on TCP, not on the socket.
+    /// Creates a cluster without starting it. It requires passwords over TCP, but not over the Unix socket.
     pub(crate) fn create() -> Cluster {
         Cluster::at(|data| {
             let pwfile = data.with_extension("pw");
@@ -158,7 +158,7 @@ impl Cluster {
         })
     }
 
-    /// A standby of a running cluster, not started.
+    /// Creates a standby of a running cluster without starting it.
     #[allow(dead_code, reason = "used by some of the test files")]
     pub(crate) fn standby_of(primary: &Cluster) -> Cluster {
         let source = primary.conninfo();
@@ -186,7 +186,7 @@ impl Cluster {
         standby
     }
 
-    /// How others connect to it: through its socket.
+    /// The connection string for its Unix socket.
     pub(crate) fn conninfo(&self) -> String {
         let sockets = self.settings.unix_socket_directories.as_ref().unwrap();
         format!(
@@ -195,7 +195,7 @@ impl Cluster {
         )
     }
 
-    /// Replaces the part of the configuration that tests change.
+    /// Replaces the contents of `postgresql.auto.conf`.
     pub(crate) fn configure(&self, lines: &str) {
         fs::write(self.settings.data_dir.join("postgresql.auto.conf"), lines).unwrap();
     }

@@ -1,4 +1,4 @@
-//! A cluster from nothing, its replicas, and the return of a diverged node: configuration, initdb, clone, rewind.
+//! Tests configuration, initdb, clone and rewind: creating a cluster, adding replicas, and rejoining a diverged node.
 
 use std::fs;
 use std::path::PathBuf;
@@ -43,12 +43,12 @@ fn user(name: &str, password: &str) -> Credentials {
     }
 }
 
-/// Every character that a password can have. No password file can have the line break.
+/// A password with every ASCII character but NUL. It includes the line break, which a password file cannot hold.
 fn every_character() -> String {
     (1..128_u8).map(char::from).collect()
 }
 
-/// An empty place for a node of a cluster whose users have passwords; connections go over TCP.
+/// A node without a data directory. Its users have passwords, and it connects over TCP.
 fn empty_node() -> Cluster {
     let mut node = Cluster::empty();
     node.settings.superuser = user("postgres", "super:\\ secret");
@@ -63,7 +63,7 @@ fn major(node: &Cluster) -> PgVersion {
     directory::major_version(&node.settings.data_dir).unwrap()
 }
 
-/// Writes the configuration files as for a start; returns the postmaster's arguments.
+/// Writes the configuration files for a start, and returns the postmaster's arguments.
 fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
     let settings = &node.settings;
     let version = major(node);
@@ -235,7 +235,7 @@ async fn client(node: &Cluster) -> tokio_postgres::Client {
     client
 }
 
-/// A running primary with its users.
+/// Initializes and starts a primary, and creates its users.
 async fn primary() -> (Cluster, Postmaster) {
     let node = empty_node();
     bootstrap::initdb(
@@ -281,7 +281,7 @@ async fn clone_of(
     clone_for(None, primary, node, methods, replace).await
 }
 
-/// Like `clone_of`, but for a cluster whose data have this identifier.
+/// Like `clone_of`, but the copy must have this system identifier.
 async fn clone_for(
     system_id: Option<&SystemId>,
     primary: &Cluster,
@@ -346,7 +346,7 @@ async fn a_cluster_is_made_with_its_settings_and_users() {
         value(&client, "SELECT current_setting('log_statement')").await,
         "none"
     );
-    // Again: the users exist already, one with another password.
+    // Create the users again. They already exist, one of them with a different password.
     let mut changed = node.settings.clone();
     changed.replication.password = Some("other".into());
     bootstrap::create_users(&client, &changed, major(&node))
@@ -372,7 +372,7 @@ async fn a_cluster_is_made_with_its_settings_and_users() {
     halt(&node, &postmaster).await;
 }
 
-/// A server that writes down whatever it can, and refuses one of the roles.
+/// The server logs as much as it can, and rejects one of the roles.
 #[tokio::test]
 async fn no_password_is_in_the_log_or_the_statistics_of_the_server() {
     drop_root();
@@ -397,7 +397,7 @@ async fn no_password_is_in_the_log_or_the_statistics_of_the_server() {
     for encryption in ["md5", "scram-sha-256"] {
         let set = format!("SET password_encryption = '{encryption}'");
         session.execute(&set).await.unwrap();
-        // First made, then changed.
+        // The first pass creates the roles, and the second alters them.
         for _ in 0..2 {
             let created = bootstrap::create_users(session.client(), &allowed, version);
             created.await.unwrap();
@@ -420,7 +420,7 @@ async fn no_password_is_in_the_log_or_the_statistics_of_the_server() {
             assert_eq!(line, None, "{word}");
         }
     }
-    // Both know the password.
+    // The password was really set: the server has its verifier, and a login over TCP works.
     let stored = node.psql("SELECT rolpassword FROM pg_authid WHERE rolname = 'someone'");
     assert!(stored.starts_with("SCRAM-SHA-256$"), "{stored}");
     let over_tcp = Settings {
@@ -522,7 +522,7 @@ async fn the_post_bootstrap_command_connects_with_what_it_is_given() {
     halt(&node, &postmaster).await;
 }
 
-/// A custom method takes a backup, recovery ends at its target by itself, and the temporary trust does not outlive the bootstrap.
+/// A custom method takes a backup, and recovery ends at its target by itself. The temporary `trust` rules are removed after the bootstrap.
 #[tokio::test]
 async fn a_custom_bootstrap_recovers_to_its_target() {
     drop_root();
@@ -579,7 +579,7 @@ async fn a_custom_bootstrap_recovers_to_its_target() {
         "{arguments:?}"
     );
     let postmaster = start::start(settings, &arguments, Output::StandardError).unwrap();
-    // Nobody can connect before the end of recovery; then everyone local can.
+    // No client can connect until recovery ends. After that, local clients need no password.
     eventually("recovery ended with the backup's content", async || {
         let conninfo = format!(
             "host=127.0.0.1 port={} user=postgres dbname=postgres",
@@ -693,7 +693,7 @@ async fn a_clone_streams_from_its_primary_through_its_slot() {
     carry_out(&client_of_first, &drop, version).await.unwrap();
     assert_eq!(plan().await.len(), 1);
 
-    // A wrong password: the failed clone leaves nothing, and says why.
+    // With a wrong password the clone fails, reports the reason and leaves no directory.
     let mut wrong = empty_node();
     wrong.settings.replication.password = Some("wrong".into());
     let failed = clone_of(&first, &wrong, &methods, None)
@@ -738,7 +738,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     })
     .await;
 
-    // A clean stop sends everything to the standby: the old primary is a prefix.
+    // A clean stop sends all WAL to the standby, so the old primary's history is a prefix of the new one's.
     drop(admin);
     halt(&first, &first_postmaster).await;
     second_admin
@@ -754,7 +754,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         .verdict;
     assert!(matches!(verdict, Verdict::Same { .. }), "{verdict:?}");
 
-    // A life of its own after that: diverged.
+    // The old primary accepts a write of its own, so the histories diverge.
     let arguments = configure(&first, None);
     let postmaster = start(&first.settings, &arguments).await;
     client(&first)
@@ -810,7 +810,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     let before = megabytes();
     rewind::run(&request, std::future::pending()).await.unwrap();
     let growth = megabytes().saturating_sub(before);
-    // One segment of the new timeline was not here; those of the old one were overwritten. And 64 MB are for the start afterwards.
+    // The rewind adds one segment of the new timeline, and overwrites those of the old one. The estimate includes 64 MB for the next start.
     assert!(
         (growth..64 + 32).contains(&needed),
         "{needed} MB needed, from {before} MB grown by {growth}"
@@ -840,7 +840,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     .await;
     halt(&first, &postmaster).await;
 
-    // Replaced by a new clone: the old directory is kept beside it.
+    // When a new clone replaces the data directory, the old one is kept next to it.
     fs::write(first.settings.data_dir.join("mark"), "").unwrap();
     clone_of(
         &second,
@@ -855,7 +855,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     halt(&second, &second_postmaster).await;
 }
 
-/// Each of two members has opened timeline 2, at positions of their own: their numbers are equal, and their histories are not.
+/// Two members each open timeline 2, at different WAL positions. The timeline numbers match, but the histories differ.
 #[tokio::test]
 async fn two_timelines_of_one_number_are_told_apart() {
     drop_root();
@@ -870,7 +870,7 @@ async fn two_timelines_of_one_number_are_told_apart() {
     let promote = "SELECT pg_promote()::text";
     assert_eq!(value(&client(&second).await, promote).await, "true");
 
-    // The other goes on as a primary for a while, and is promoted, too.
+    // The first member continues as a primary for a while, and is later promoted too.
     let arguments = configure(&first, None);
     let postmaster = start(&first.settings, &arguments).await;
     let admin = client(&first).await;
@@ -892,7 +892,7 @@ async fn two_timelines_of_one_number_are_told_apart() {
     halt(&second, &second_postmaster).await;
 }
 
-/// Addresses are handed out again: the other cluster's primary is where this one's leader was.
+/// Addresses get reused. Here another cluster's primary has the former address of this cluster's leader.
 #[tokio::test]
 async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
     drop_root();
@@ -919,7 +919,7 @@ async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
             .is_err()
     );
 
-    // Whoever has got the address a moment after it was asked.
+    // The address may be reused just after those checks, so the rewind and the clone must check for themselves.
     let rewinder = ours.settings.rewind.clone().unwrap();
     let passwords = render::pgpass(&there.host, &there.port, "rewinder", "rewind").into();
     let request = RewindRequest {
@@ -945,7 +945,7 @@ async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
     halt(&theirs, &their_postmaster).await;
 }
 
-/// Passes connections on to a server, and counts them.
+/// Starts a proxy to a server's port that counts the connections.
 async fn counted(server: u16) -> (Upstream, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -964,7 +964,7 @@ async fn counted(server: u16) -> (Upstream, Arc<AtomicUsize>) {
     (Upstream::from_url(&url).unwrap(), count)
 }
 
-/// After a change of leader all standbys compare at once, and each connection is a process of the new leader's.
+/// After a failover all standbys compare histories at once, and each connection costs the new leader a process.
 #[tokio::test]
 async fn a_standby_compares_histories_on_one_connection_to_the_leader() {
     drop_root();

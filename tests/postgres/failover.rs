@@ -69,7 +69,7 @@ async fn fail_over(cut_first: bool) -> Duration {
     took
 }
 
-/// Without remedy about half of these take five seconds.
+/// Without the workarounds in `promote`, about half of these promotions take five seconds.
 #[tokio::test]
 async fn promoting_right_after_the_primary_died_takes_less_than_a_second() {
     drop_root();
@@ -100,7 +100,7 @@ async fn a_primary_is_not_promoted() {
     assert!(!primary.settings.data_dir.join("promote").exists());
 }
 
-/// Promoted and killed before its first checkpoint: the directory still tells that it has a timeline of its own.
+/// The server is promoted and then killed before its first checkpoint. The data directory must still show its new timeline.
 #[tokio::test]
 async fn a_new_primary_that_dies_at_once_has_left_its_timeline() {
     drop_root();
@@ -130,7 +130,7 @@ async fn a_new_primary_that_dies_at_once_has_left_its_timeline() {
     assert_eq!(control.latest_timeline(), Timeline(2));
 }
 
-/// A stopped standby reports no shutdown checkpoint, and the server follows a reload.
+/// A standby stays available after a reload, and writes no shutdown checkpoint when it stops.
 #[tokio::test]
 async fn a_standby_stops_without_a_checkpoint_of_its_own() {
     drop_root();
@@ -155,7 +155,7 @@ async fn a_standby_stops_without_a_checkpoint_of_its_own() {
     assert!(control.min_recovery_end.known().is_some());
 }
 
-/// A promotion that is held up outlives the agent that began it, and the next one has to know.
+/// A delayed promotion can outlive the agent that started it, so the next agent must be able to detect it.
 #[tokio::test]
 async fn a_promotion_that_is_under_way_shows_in_the_directory() {
     drop_root();
@@ -178,7 +178,7 @@ async fn a_promotion_that_is_under_way_shows_in_the_directory() {
         .await
         .unwrap();
     assert!(promotion::is_pending(data_dir));
-    // The next agent tells it again.
+    // The next agent requests the promotion again.
     promote::promote(&standby.settings, &postmaster)
         .await
         .unwrap();

@@ -1,4 +1,4 @@
-//! Starting, finding, stopping, and what is left after a crash.
+//! Tests starting, finding and stopping a server, and cleaning up after a crash.
 
 use std::fs;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, drop_root, eventually};
 
-/// What a stop reported, in order.
+/// Records the hook calls of a stop, in order.
 #[derive(Default)]
 struct Diary(Vec<&'static str>, Option<ControlData>);
 
@@ -87,7 +87,7 @@ async fn start_find_and_stop() {
     assert_eq!(positions.published, control.checkpoint);
 }
 
-/// What a power cut leaves of a lock file that was just being written.
+/// A power failure while the lock file is being written leaves it empty.
 #[tokio::test]
 async fn an_empty_lock_file_does_not_keep_a_server_from_starting() {
     drop_root();
@@ -97,7 +97,7 @@ async fn an_empty_lock_file_does_not_keep_a_server_from_starting() {
     assert!(postmaster.is_alive());
 }
 
-/// The control file read directly and the tool's output agree about a real cluster.
+/// Reading the control file directly gives the same result as parsing the output of `pg_controldata`.
 #[tokio::test]
 async fn both_readers_of_the_control_file_agree() {
     drop_root();
@@ -113,7 +113,7 @@ async fn both_readers_of_the_control_file_agree() {
     );
 }
 
-/// PostgreSQL makes WAL files in advance, and a directory shows its files in any order.
+/// PostgreSQL preallocates WAL segments, and a directory lists its files in any order.
 #[tokio::test]
 async fn the_shutdown_checkpoint_is_found_among_empty_wal_files() {
     drop_root();
@@ -124,7 +124,7 @@ async fn the_shutdown_checkpoint_is_found_among_empty_wal_files() {
         .await
         .unwrap();
     let control = control::read(settings).await.unwrap();
-    // What pg_waldump says before there is a file that it stumbles over.
+    // Get the reference output of `pg_waldump` first, because the empty segments can make it fail.
     let mut tool = settings.tool("pg_waldump");
     tool.env("PGDATA", &settings.data_dir);
     tool.args(["-s", &control.checkpoint.to_string(), "-n", "2"]);
@@ -162,7 +162,7 @@ async fn with_archiving_the_published_position_is_the_switch() {
     assert!(positions.published < positions.checkpoint, "{positions:?}");
 }
 
-/// A busy archiver keeps the postmaster; the end of history is known and reported before it has gone.
+/// A busy archiver keeps the postmaster alive. The shutdown checkpoint must be reported before the postmaster exits.
 #[tokio::test]
 async fn the_shutdown_checkpoint_is_reported_while_the_archiver_works() {
     struct Alive(Postmaster, Option<bool>);
@@ -192,7 +192,7 @@ async fn the_shutdown_checkpoint_is_reported_while_the_archiver_works() {
     assert_eq!((how, hooks.1), (Stopped::AsAsked, Some(true)));
 }
 
-/// What another process started is found, watched and stopped like our own: so is a server that outlived an earlier agent.
+/// A server that another process started can be found, watched and stopped. That covers a server that outlived an earlier agent.
 #[tokio::test]
 async fn a_server_somebody_else_started_is_adopted() {
     drop_root();
@@ -224,7 +224,7 @@ async fn a_server_somebody_else_started_is_adopted() {
     assert_eq!(diary.0, ["safe", "down"]);
 }
 
-/// The safe point waits for a client that does not want to go, and comes before the checkpoint.
+/// A client that stays connected delays the safe point. The stop escalates to an immediate one, which writes no checkpoint.
 #[tokio::test]
 async fn a_smart_stop_waits_for_its_clients_then_escalates() {
     drop_root();
@@ -250,7 +250,7 @@ async fn a_smart_stop_waits_for_its_clients_then_escalates() {
         &cluster.settings,
         &postmaster,
         Mode::Smart,
-        // The server has as long again for an immediate stop, also on a machine with other work.
+        // This timeout is long enough that the immediate stop gets its full second, which it needs on a busy machine.
         Some(Duration::from_secs(2)),
         &mut diary,
     )
@@ -272,7 +272,7 @@ async fn a_smart_stop_waits_for_its_clients_then_escalates() {
 async fn a_hanging_server_is_killed_with_all_its_children() {
     drop_root();
     let cluster = Cluster::create();
-    // An immediate stop is for a server that must take no write any more: it has a limit of its own.
+    // An immediate stop is for a server that must accept no more writes, so it has a default timeout.
     let modes = [
         (Mode::Fast, Some(Duration::from_millis(100))),
         (Mode::Immediate, None),
@@ -290,7 +290,7 @@ async fn a_hanging_server_is_killed_with_all_its_children() {
     }
 }
 
-/// The others would be without a server for as long as it hangs.
+/// Otherwise the other clients would have no server for as long as one backend hangs.
 #[tokio::test]
 async fn a_client_that_hangs_does_not_hold_up_a_fast_stop() {
     struct Hasty;
@@ -310,7 +310,7 @@ async fn a_client_that_hangs_does_not_hold_up_a_fast_stop() {
     let mut hooks = Hasty;
     let stopping = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);
     let how = tokio::time::timeout(Duration::from_secs(20), stopping).await;
-    // PostgreSQL itself kills what does not heed an immediate stop after five seconds: longer than it gets here.
+    // PostgreSQL itself kills a backend five seconds into an immediate stop, but the timeout here is shorter.
     assert_eq!(how.expect("it ends").unwrap(), Stopped::Killed);
     assert!(!client.is_alive());
     cluster.start().await;
@@ -322,7 +322,7 @@ async fn a_fast_stop_during_the_restart_after_a_crash_ends() {
     let cluster = Cluster::create();
     let postmaster = cluster.start().await;
     cluster.psql("CREATE TABLE replayed AS SELECT generate_series(1, 10)");
-    // The recovery reads this file before it replays anything, and waits there if it is a pipe.
+    // Recovery reads this file before it replays anything. Replacing it with a pipe blocks recovery there.
     let data_dir = &cluster.settings.data_dir;
     let origins = data_dir.join("pg_logical/replorigin_checkpoint");
     let content = fs::read(&origins).unwrap();
@@ -355,7 +355,7 @@ async fn a_fast_stop_during_the_restart_after_a_crash_ends() {
     assert_eq!(cluster.psql("SELECT count(*) FROM replayed"), "10");
 }
 
-/// What a fast stop may take is not granted to the immediate one after it once more.
+/// The immediate stop that follows a timed-out fast stop does not get the full timeout again.
 #[tokio::test]
 async fn a_stop_takes_hardly_longer_than_its_bound() {
     drop_root();
@@ -375,7 +375,7 @@ async fn backends_that_outlive_their_postmaster_are_found_and_ended() {
     drop_root();
     let cluster = Cluster::create();
     let postmaster = cluster.start().await;
-    // It goes on starting background processes after it has let the first client in.
+    // Freeze the postmaster before listing its children. It still starts background processes after accepting the first client.
     postmaster.signal(Signal::STOP).unwrap();
     let children = postmaster.children();
     for child in &children {
@@ -392,7 +392,7 @@ async fn backends_that_outlive_their_postmaster_are_found_and_ended() {
     );
     stop::kill_leftovers(&cluster.settings).await;
     assert!(children.iter().all(|child| !child.is_alive()));
-    // The stale lock file does not keep it from starting again.
+    // The stale lock file does not prevent a new start.
     cluster.start().await;
 }
 
@@ -402,9 +402,9 @@ async fn a_server_whose_directory_was_removed_is_found_and_ended() {
     let cluster = Cluster::create();
     let data = &cluster.settings.data_dir;
     let postmaster = cluster.start().await;
-    // Else it may notice, and end by itself.
+    // Freeze the postmaster, or it may notice the removal and exit by itself.
     postmaster.signal(Signal::STOP).unwrap();
-    // Its children may make a file between the last look and the removal.
+    // Retry, because its children may create a file during the removal.
     eventually("the directory is gone", async || {
         let _ = fs::remove_dir_all(data);
         !data.exists()
@@ -422,7 +422,7 @@ async fn a_server_whose_directory_was_removed_is_found_and_ended() {
     assert!(process::survivors(&cluster.settings).is_empty());
 }
 
-/// A pid file left by an earlier container names a living stranger.
+/// A pid file left by an earlier container names an unrelated running process.
 #[tokio::test]
 async fn a_lock_file_that_names_a_stranger() {
     drop_root();
@@ -460,7 +460,7 @@ async fn a_lock_file_that_names_a_stranger() {
     assert!(stranger.try_wait().unwrap().is_none(), "the stranger lives");
 }
 
-/// Transactions end before the server does; who waits for nothing is parted from it at once, and who holds something after the others.
+/// Open transactions finish before the stop. Idle sessions are ended at once, and those that hold an advisory lock are ended last.
 #[tokio::test]
 async fn sessions_are_ended_between_transactions() {
     drop_root();
@@ -520,7 +520,7 @@ async fn a_session_that_was_just_checked_is_given_time_to_begin() {
     }
 }
 
-/// A server with a consumer of the slot `cdc`, which stands still, and with a row that it has not been sent.
+/// Starts a server with a frozen consumer of the slot `cdc`, and inserts a row that the consumer has not received.
 async fn with_a_consumer_that_stands_still() -> (Cluster, Postmaster, Process, tokio::process::Child)
 {
     let mut cluster = Cluster::create();
@@ -554,7 +554,7 @@ async fn with_a_consumer_that_stands_still() -> (Cluster, Postmaster, Process, t
     (cluster, postmaster, process, consumer)
 }
 
-/// Asks who consumes, and gives them so long.
+/// Hooks that list the consumers before the stop, and give them this long to confirm.
 struct Asks<'a>(&'a Cluster, Duration);
 
 #[async_trait(?Send)]
@@ -564,14 +564,14 @@ impl Hooks for Asks<'_> {
     }
 }
 
-/// What the consumer was sent until its end.
+/// Kills the consumer and returns what it has received.
 async fn received(mut consumer: tokio::process::Child) -> String {
     consumer.start_kill().unwrap();
     let output = consumer.wait_with_output().await.unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// PostgreSQL waits for a consumer until it has confirmed everything; this one never does.
+/// A stopping server waits until its consumers have confirmed everything. This consumer never does.
 #[tokio::test]
 async fn a_consumer_that_never_confirms_does_not_keep_the_server_from_stopping() {
     drop_root();
@@ -585,7 +585,7 @@ async fn a_consumer_that_never_confirms_does_not_keep_the_server_from_stopping()
     assert!(!received(consumer).await.contains("INSERT"));
 }
 
-/// An upgrade takes a slot along only if everything in it was confirmed, and gives its consumer more than a moment for that.
+/// An upgrade migrates a slot only if all its changes were confirmed, so consumers get longer than in an ordinary stop.
 #[tokio::test]
 async fn a_consumer_catches_up_before_an_upgrade() {
     drop_root();

@@ -1,4 +1,4 @@
-//! The PostgreSQL module against a real server.
+//! Tests the `postgres` module against a real server.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "tests")]
 

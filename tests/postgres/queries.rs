@@ -30,7 +30,7 @@ fn over_tcp(cluster: &Cluster) -> Settings {
     }
 }
 
-/// The library has the names of its variables in it.
+/// Finds libpq's environment variables by searching the library's binary for their names.
 #[test]
 fn every_variable_of_libpq_is_known() {
     let places = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"];
@@ -48,7 +48,7 @@ fn every_variable_of_libpq_is_known() {
     }
 }
 
-/// The file of `pg_authid` is read as the server writes it.
+/// The superusers read directly from the file of `pg_authid` must match what the server reports.
 #[tokio::test]
 async fn data_tell_who_their_superusers_are() {
     drop_root();
@@ -86,7 +86,7 @@ async fn data_tell_who_their_superusers_are() {
     }
 }
 
-/// A leader that dies a moment after its promotion: nobody has looked at the standby meanwhile, which may have confirmed commits.
+/// The leader dies just after its promotion, before the standby is observed again. The standby may have confirmed commits on the new timeline.
 #[tokio::test]
 async fn a_standby_knows_the_timeline_that_it_received_last() {
     drop_root();
@@ -177,7 +177,7 @@ async fn a_primary_and_its_standby_are_observed() {
     assert!(receiver.conninfo.contains("application_name=standby"));
 }
 
-/// Whoever polls `GET /patroni` waits for it each time.
+/// Every `GET /patroni` waits for this query, so planning it each time would slow the endpoint down.
 #[tokio::test]
 async fn the_monitoring_query_is_planned_once_on_each_connection() {
     drop_root();
@@ -195,7 +195,7 @@ async fn the_monitoring_query_is_planned_once_on_each_connection() {
     assert_eq!(counted.await.unwrap(), [[Some("1".to_owned())]]);
 }
 
-/// PostgreSQL 19 prints a position with leading zeros, and names the file as ever.
+/// PostgreSQL 19 prints an LSN with leading zeros, but still names the snapshot file without them.
 #[tokio::test]
 async fn a_slots_snapshot_is_named_by_the_number_of_its_position() {
     drop_root();
@@ -289,7 +289,7 @@ async fn replication_commands_and_timeline_history() {
         history[0].timeline == Timeline(1) && history[0].switch <= system.position,
         "{history:?}"
     );
-    // The server would answer with an error, and write it into its log.
+    // Timeline 1 has no history file. Asking the server for it would cause an error, which the server would log.
     let first = session.timeline_history(Timeline(1)).await.unwrap();
     assert!(first.is_empty());
     let error = session.timeline_history(Timeline(7)).await.unwrap_err();
@@ -341,7 +341,7 @@ async fn only_a_writable_server_will_do() {
     assert_eq!(error.code(), Some("28P01"), "{error}");
 }
 
-/// The owner of a database may set all of this for everybody who connects to it, and a superuser may for a role or the whole server.
+/// A database's owner can apply these settings to every session in it. A superuser can also apply them to a role or the whole server.
 #[tokio::test]
 async fn what_is_set_for_a_database_does_not_reach_our_sessions() {
     drop_root();
@@ -397,7 +397,7 @@ async fn what_is_set_for_a_database_does_not_reach_our_sessions() {
     );
     session.execute("CREATE TABLE his.t (i int)").await.unwrap();
 
-    // A standby refuses to be asked in serializable transactions.
+    // A standby rejects serializable transactions, so the observer fails unless it overrides that default.
     let mut observer = Observer::new();
     eventually("the standby has the settings", async || {
         let sample = observer.observe(&standby.settings, Wants::default()).await;
@@ -409,7 +409,7 @@ async fn what_is_set_for_a_database_does_not_reach_our_sessions() {
         .await;
     assert!(fresh.unwrap().in_recovery);
 
-    // A user for pg_rewind is no superuser, and may not ask for everything.
+    // The user for `pg_rewind` is not a superuser, so it may not override every setting. It must still be able to connect.
     let ordinary = Credentials {
         username: Some("owner".to_owned()),
         password: Some("his".into()),
@@ -428,7 +428,7 @@ async fn what_is_set_for_a_database_does_not_reach_our_sessions() {
     assert!(!session.is_in_recovery().await.unwrap());
 }
 
-/// TLS in each mode that checks something, with a certificate made for another name.
+/// Tests the `sslmode` values against a certificate that was issued for another host name.
 #[tokio::test]
 async fn certificates_are_checked_as_libpq_does() {
     drop_root();
@@ -493,7 +493,7 @@ async fn certificates_are_checked_as_libpq_does() {
     let mut replication = over_tcp(&cluster);
     replication.replication.sslmode = Some("require".to_owned());
     let session = Target::local_replication(&replication).connect().await;
-    // The shipped rules let replication in by TCP with a password.
+    // The default `pg_hba.conf` allows replication over TCP with a password.
     assert_eq!(
         session.unwrap().identify_system().await.unwrap().timeline,
         Timeline(1)
@@ -503,7 +503,7 @@ async fn certificates_are_checked_as_libpq_does() {
 /// A transaction that writes WAL and touches no table.
 const COMMIT: &str = "select pg_logical_emit_message(true, 'a', 'commit')";
 
-/// A client that runs one statement, as long as that takes.
+/// Starts a psql client that runs one statement, without a timeout.
 fn client_of(cluster: &Cluster, statement: &str) -> tokio::process::Child {
     tokio::process::Command::new(cluster.settings.program("psql"))
         .args([
@@ -519,14 +519,15 @@ fn client_of(cluster: &Cluster, statement: &str) -> tokio::process::Child {
         .unwrap()
 }
 
-/// Whether a commit is acknowledged within a moment.
+/// Whether a commit is acknowledged within two seconds.
 async fn commits(cluster: &Cluster) -> bool {
     let commit = client_of(cluster, COMMIT).wait_with_output();
     let done = tokio::time::timeout(Duration::from_secs(2), commit).await;
     done.is_ok_and(|output| output.unwrap().status.success())
 }
 
-/// What the core relies on before it publishes the first synchronous standby.
+/// Commits wait for a first synchronous standby only once the checkpointer has reloaded the setting. The core relies on this before it publishes that
+/// standby.
 #[tokio::test]
 async fn commits_wait_for_nobody_new_until_the_checkpointer_rests() {
     drop_root();
@@ -547,7 +548,7 @@ async fn commits_wait_for_nobody_new_until_the_checkpointer_rests() {
     let mut look = async || observer.observe(&cluster.settings, wants).await.unwrap();
     eventually("it rests", async || !look().await.checkpointing).await;
 
-    // It is let go for an instant at a time until it stands still in the middle of a checkpoint, without a lock that others need.
+    // Resume the checkpointer in short bursts, until it is frozen in the middle of a checkpoint and holds no lock that commits need.
     cluster.psql("create table t(i int); insert into t select generate_series(1, 1000000)");
     checkpointer.signal(Signal::STOP).unwrap();
     let mut checkpoint = client_of(&cluster, "checkpoint");
@@ -624,7 +625,7 @@ async fn crash_recovery_without_a_postmaster() {
         control::read(&cluster.settings).await.unwrap().state,
         ControlState::InProduction
     );
-    // In a container that was killed and started again the agent's own threads soon have the last postmaster's number.
+    // After a container is killed and restarted, one of the agent's threads may well have the previous postmaster's process id.
     let (tell, told) = std::sync::mpsc::channel();
     let (_lives, ends) = std::sync::mpsc::channel::<()>();
     std::thread::spawn(move || {

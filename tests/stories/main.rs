@@ -1,11 +1,14 @@
-//! Stories about the decision core: a cluster in a few lines of facts, and what the core does with it.
+//! Scenario tests (stories) for the decision core. Each describes a cluster in a few lines, and records what the core decides.
 //!
-//! A story starts from a calm cluster of three (I am `a`, a standby of the leader `b`; see [`Picture::calm`]). Each line changes one
-//! fact; a line that begins with `->` asks the core and holds its answer: step, reason, text. The memory goes on through a story.
-//! A line that begins with `=>` and a member's name holds how that member is explained to people: mine by the last answer, the others'
-//! by the snapshot and what they answered.
-//! A line that begins with `~>` holds what this member says when the key has gone from `b` to the present leader.
-//! `HOWDAH_UPDATE=1` writes the answers; read the difference before committing it.
+//! A story starts from a healthy cluster of three, in which this member is `a`, a standby of the leader `b` (see [`Picture::calm`]). The core's
+//! memory carries over from line to line. Each line changes one fact, unless it begins with one of these marks:
+//!
+//! - `->` calls the core and records its step, reason and text.
+//! - `=>` and a member's name records that member's explanation. For this member it comes from the last decision. For the others it comes from the
+//!   snapshot and their answers.
+//! - `~>` records what this member logs when the leader key has moved from `b` to the current leader.
+//!
+//! `HOWDAH_UPDATE=1` rewrites the recorded answers. Review the diff before committing it.
 
 #![allow(
     clippy::unwrap_used,
@@ -39,7 +42,7 @@ fn files() -> Vec<PathBuf> {
     files
 }
 
-/// Runs every story of one file; returns the file with the present answers and the names of the reasons seen.
+/// Runs every story in one file. Returns the file's text with the current answers, and the names of the reasons that occurred.
 fn tell(text: &str, file: &str) -> (String, BTreeSet<String>) {
     let mut out = String::new();
     let mut seen = BTreeSet::new();
@@ -110,7 +113,7 @@ fn answer(decision: &Decision) -> String {
     )
 }
 
-/// The step without the noise of addresses.
+/// Formats a step, with members shortened to their names.
 fn step(step: &Step) -> String {
     if let Step::AskPeers { whom } | Step::AskFailsafe { whom } = step {
         let verb = match step {
@@ -168,7 +171,7 @@ fn stories_have_their_endings() {
     );
 }
 
-/// Two timelines of one number: what the leader publishes of its WAL is not to move the slots of a standby on the other one.
+/// Two timelines have the same number. The WAL positions that the leader publishes must not advance the slots of a standby on the other one.
 #[test]
 fn positions_of_a_twin_timeline_do_not_count() {
     let (mut picture, mut memory) = (Picture::calm(), Memory::default());
@@ -200,7 +203,7 @@ fn positions_of_a_twin_timeline_do_not_count() {
     assert!(!known, "nothing shows that it is the leader's");
 }
 
-/// A branch without a story is a branch nobody has thought through.
+/// Every variant of `Why` must occur in a story, so that no branch of the core goes untested.
 #[test]
 fn every_reason_has_a_story() {
     let source = include_str!("../../src/ha/why.rs");

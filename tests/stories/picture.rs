@@ -1,4 +1,4 @@
-//! One line of a story changes one fact of the picture.
+//! Parses the lines of a story. Each changes one fact in the `Picture`, which is the core's input.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +107,8 @@ fn remote() -> Upstream {
 }
 
 impl Picture {
-    /// `b` leads, `a` (me) and `c` follow; timeline 1, position 1000; the time is 100 s; the usual timings (30/10/10).
+    /// The initial state: `b` is the leader, and `a` (this member) and `c` are its standbys, on timeline 1 at position 1000. The time is 100 s, and
+    /// the timings are the defaults (30/10/10).
     pub(crate) fn calm() -> Picture {
         let leader = Leader {
             name: name("b"),
@@ -430,12 +431,12 @@ impl Picture {
         Ok(())
     }
 
-    /// What a member says that is cut off under the present synchronous state.
+    /// The link that a member reports after it has cut off its WAL stream under the current synchronous state.
     fn away(&self) -> WalLink {
         WalLink::Cut(self.cluster.sync.revision.unwrap_or(Revision(0)))
     }
 
-    /// "container of b ended in session 7".
+    /// Parses "container of b ended in session 7".
     fn death(&mut self, rest: &[&str]) -> Change {
         let ["of", who, "ended", "in", "session", session] = rest else {
             return Err("the container of whom ended in which session?".to_owned());
@@ -448,7 +449,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "silence of b since 98", "… gone".
+    /// Parses "silence of b since 98", optionally followed by "gone".
     fn silence(&mut self, rest: &[&str]) -> Change {
         self.obs.silence = match rest {
             ["of", who, "since", time, how @ ..] => Some(Silence {
@@ -461,7 +462,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "leader b", "leader nobody": the last one's PostgreSQL has stopped, and a standby receives nothing more.
+    /// Parses "leader b" and "leader nobody". The latter also means that the old leader's PostgreSQL has stopped, so a standby stops streaming.
     fn leader(&mut self, rest: &[&str]) -> Change {
         self.cluster.leader = match rest {
             ["nobody"] => {
@@ -496,7 +497,7 @@ impl Picture {
                     expires: sent + self.obs.settings.ttl,
                 })
             }
-            // Granted by a store that may take it back at any time.
+            // A lease from a store that may end it before the `ttl`.
             ["revocable", "from", sent] => {
                 let sent = Moment(secs(sent)?);
                 Some(LeaseView {
@@ -509,7 +510,8 @@ impl Picture {
         Ok(())
     }
 
-    /// "i am primary on 2 at 500", "i am standby on 1 at 500 streaming", "i am down", "i am down unstartable", "i am crashed", "i am starting since 90".
+    /// Parses "i am primary on 2 at 500", "i am standby on 1 at 500 streaming", "i am down", "i am down unstartable", "i am crashed" and
+    /// "i am starting since 90".
     fn postgres(&mut self, rest: &[&str]) -> Change {
         let pg = &mut self.obs.postgres;
         pg.position = None;
@@ -620,7 +622,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "history 1 until 500 then b": timeline 2 was opened by b at 500.
+    /// Parses "history 1 until 500 then b", which means that `b` opened timeline 2 at position 500.
     fn histories(&mut self, rest: &[&str]) -> Change {
         let entry = match rest {
             ["1", "until", lsn, "then", who] => HistoryEntry {
@@ -740,9 +742,12 @@ impl Picture {
         Ok(())
     }
 
-    /// "peers b=standby@900 c=none d=stopped e=starting": also `primary`, `nofailover`, `preferred`, `ailing`, `replaying`, `newer` (on timeline 3),
-    /// `newest` (on 2), `old-newer` (with data from before an upgrade); `hears`, `suspects` (the leader), `away` (from it), `receives` (WAL, from
-    /// whoever sends it); `heir` (has the WAL of `b`).
+    /// Parses "peers b=standby@900 c=none d=stopped e=starting". In place of `standby`, a peer can be:
+    ///
+    /// - `primary`, `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
+    /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
+    /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
+    /// - `heir` (has the WAL of `b`)
     fn peers(&mut self, rest: &[&str]) -> Change {
         let mut peers = Vec::new();
         for word in rest {
@@ -892,7 +897,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "sync of b", "sync of a b,c quorum 1": the published state; every line a new revision.
+    /// Parses "sync of b" and "sync of a b,c quorum 1", which set the published synchronous state. Each line creates a new revision.
     fn published(&mut self, rest: &[&str]) -> Change {
         let sync = &mut self.cluster.sync;
         let revision = sync.revision.map_or(1, |revision| revision.0 + 1);
@@ -914,8 +919,8 @@ impl Picture {
         Ok(())
     }
 
-    /// "names ANY 1 (b,c)": synchronous_standby_names in force, set by the core, seen now.
-    /// "names configured": nobody has set them.
+    /// Parses "names ANY 1 (b,c)": the core has set this `synchronous_standby_names`, and it is observed to be in effect at the current time.
+    /// "names configured" means that the core has not set it.
     fn names(&mut self, rest: &[&str]) {
         let configured = rest == ["configured"];
         let names = if configured {
@@ -941,7 +946,7 @@ impl Picture {
         });
     }
 
-    /// "standby c sync at 1000", "standby c gone".
+    /// Parses "standby c sync at 1000" and "standby c gone".
     fn standby(&mut self, rest: &[&str]) -> Change {
         let replication = self
             .obs
@@ -971,7 +976,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "failsafe topology a,b", "failsafe promised to b until 120", "failsafe agreed until 120", "failsafe bound until 120".
+    /// Parses "failsafe topology a,b", "failsafe promised to b until 120", "failsafe agreed until 120" and "failsafe bound until 120".
     fn failsafe(&mut self, rest: &[&str]) -> Change {
         let view = &mut self.obs.failsafe;
         match rest {
@@ -997,7 +1002,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "heard store 90", "heard members 90", "heard standbys 90".
+    /// Parses "heard store 90", "heard members 90" and "heard standbys 90".
     fn heard(&mut self, rest: &[&str]) -> Change {
         let [whom, time] = rest else {
             return Err("whom, and when?".to_owned());
@@ -1058,7 +1063,7 @@ impl Picture {
         Ok(())
     }
 
-    /// "request from a to b", "request to b", "request from a at 200".
+    /// Parses "request from a to b", "request to b" and "request from a at 200".
     fn failover(&mut self, rest: &[&str]) -> Change {
         if rest == ["none"] {
             self.cluster.failover = None;

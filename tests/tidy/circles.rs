@@ -1,17 +1,17 @@
-//! Modules that use each other in a circle can only be read, and changed, all at once.
+//! Forbids dependency cycles between modules, because modules in a cycle can only be read and changed together.
 //!
-//! Compared are the modules of one folder, each with everything below it. A module and those below it are one thing and may use each other.
+//! The check compares the modules of one folder, each including its submodules. A module and its submodules may use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::sources;
 
-/// `ha::facts::lease` as its parts.
+/// A module path such as `ha::facts::lease`, split into its segments.
 type Path = Vec<String>;
-/// Who uses whom.
+/// Maps each module to the modules that it uses.
 type Uses = BTreeMap<String, BTreeSet<String>>;
 
-/// Every module of the library but those of tests, with its code.
+/// Every module of the library with its code, except test modules.
 fn modules() -> BTreeMap<Path, String> {
     let mut found = BTreeMap::new();
     for (path, text) in sources("src") {
@@ -23,14 +23,14 @@ fn modules() -> BTreeMap<Path, String> {
     found
 }
 
-/// The text without comments, and without the module of tests at its end.
+/// The source without comments and without the test module at its end.
 fn code(text: &str) -> String {
     let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let lines = text.lines().map(|line| line.split("//").next().unwrap());
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The paths that begin with `crate` or `super`, whole.
+/// The absolute form of every path in `code` that begins with `crate` or `super`.
 fn named(module: &Path, code: &str) -> Vec<Path> {
     let mut found = Vec::new();
     for (start, base) in [
@@ -47,14 +47,14 @@ fn named(module: &Path, code: &str) -> Vec<Path> {
     found
 }
 
-/// Follows one path of a `use`, which may divide; what comes after it.
+/// Parses one `use` tree, which may have nested braces, and adds its paths to `found`. Returns the remaining text.
 fn branch<'a>(mut rest: &'a str, mut path: Path, found: &mut Vec<Path>) -> &'a str {
     loop {
         rest = rest.trim_start();
         if let Some(mut inner) = rest.strip_prefix('{') {
             while !inner.trim_start().starts_with('}') {
                 inner = branch(inner, path.clone(), found);
-                // Also past `as NAME`.
+                // This also skips `as NAME`.
                 inner = &inner[inner.find([',', '}']).expect("a closed brace")..];
                 inner = inner.strip_prefix(',').unwrap_or(inner);
             }
@@ -77,7 +77,7 @@ fn branch<'a>(mut rest: &'a str, mut path: Path, found: &mut Vec<Path>) -> &'a s
     }
 }
 
-/// For each folder: which of its modules uses which.
+/// The dependencies between the modules of each folder.
 fn uses(modules: &BTreeMap<Path, String>) -> BTreeMap<Path, Uses> {
     let mut folders: BTreeMap<Path, Uses> = BTreeMap::new();
     for (user, code) in modules {
@@ -95,7 +95,7 @@ fn uses(modules: &BTreeMap<Path, String>) -> BTreeMap<Path, Uses> {
     folders
 }
 
-/// What is left when whoever uses nobody else that is left has gone, again and again, and whoever is used by nobody: the circles.
+/// Finds the cycles. It repeatedly removes modules that use no remaining module, or that no remaining module uses.
 fn circles(mut uses: Uses) -> Uses {
     loop {
         let before = uses.clone();

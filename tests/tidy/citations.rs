@@ -1,13 +1,13 @@
-//! The contract with Patroni, `docs/spec/`, which the source cites as `spec/ha.md §5.2`: every citation leads to a section that is there.
+//! Checks that every citation of the Patroni specification in `docs/spec/`, such as `spec/ha.md §5.2`, names an existing section.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::texts;
 
-/// What can be cited of each page, by the name of its file.
+/// The sections and ids that can be cited, by the file name of their page.
 pub(crate) type Pages = BTreeMap<String, BTreeSet<String>>;
 
-/// The numbers of the headings, and the ids that open a row (`| D12 |`).
+/// Collects each page's heading numbers, and the ids that begin a table row (`| D12 |`).
 pub(crate) fn pages() -> Pages {
     let mut pages = Pages::new();
     for (path, text) in texts("docs/spec") {
@@ -18,7 +18,7 @@ pub(crate) fn pages() -> Pages {
     pages
 }
 
-/// `## 5. The cycle`, `### 5.2 An action runs`, `## Appendix A. Rules`, `| D12 | …`.
+/// The number or id in a line such as `## 5. The cycle`, `### 5.2 An action runs`, `## Appendix A. Rules` or `| D12 | …`.
 fn section(line: &str) -> Option<String> {
     if let Some(row) = line.strip_prefix("| ") {
         return row
@@ -32,7 +32,7 @@ fn section(line: &str) -> Option<String> {
     Some(number(heading)).filter(|number| !number.is_empty())
 }
 
-/// The number at the beginning of a text; a letter for an appendix.
+/// The section number at the start of `text`, or the letter of an appendix.
 fn number(text: &str) -> String {
     let end = text
         .find(|c: char| !(c.is_ascii_digit() || c.is_ascii_uppercase() || c == '.'))
@@ -43,13 +43,13 @@ fn number(text: &str) -> String {
     if is_word || goes_on { "" } else { number }.to_owned()
 }
 
-/// Patroni's defects have ids: a letter for the page, and a number.
+/// Whether `text` is the id of a Patroni defect: a letter for the page, followed by a number.
 fn is_id(text: &str) -> bool {
     text.strip_prefix(['C', 'D', 'P'])
         .is_some_and(|rest| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_digit()))
 }
 
-/// What the comments of a file say, without their marks: a citation may go on in the next line.
+/// Joins a file's comments without their markers, because a citation may continue on the next line.
 fn remarks(source: &str) -> String {
     source
         .lines()
@@ -58,7 +58,7 @@ fn remarks(source: &str) -> String {
         .collect()
 }
 
-/// A page, if it is named in the same breath, and a section; without one the page is cited as a whole.
+/// A page, if the same phrase names one, and a section. An empty section cites the whole page.
 type Citation = (Option<String>, String);
 
 fn citations(text: &str, pages: &Pages) -> Vec<Citation> {
@@ -96,7 +96,7 @@ fn every_citation_of_the_specification_leads_to_a_section() {
         .filter(|(path, _)| path.ends_with(".rs") && !path.starts_with("tests/tidy/"))
         .map(|(path, source)| (path, citations(&remarks(&source), &pages)))
         .collect();
-    // A bare section is one of a page that the same file names elsewhere, or the file of the module it belongs to.
+    // A section without a page refers to a page that is named elsewhere in the same file, or in its parent module's file.
     let named = |path: &str| -> BTreeSet<&String> {
         let module = path
             .rsplit_once('/')

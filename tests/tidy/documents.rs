@@ -1,4 +1,4 @@
-//! What the documents say is so: variables, files, tests, links, figures.
+//! Checks that the variables, files, tests, links and figures in the documentation are correct.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ const END: &str = "<!-- variables: end -->\n";
 /// The page with the generated table.
 const SETTINGS: &str = "docs/settings.md";
 
-/// The documents for people, at the top and below `docs`.
+/// The locations of the documentation.
 const PLACES: [&str; 5] = [
     "README.md",
     "ARCHITECTURE.md",
@@ -21,7 +21,7 @@ const PLACES: [&str; 5] = [
     "docs",
 ];
 
-/// Path and text of each of them.
+/// The path and text of every Markdown page in `PLACES`.
 fn documents() -> Vec<(String, String)> {
     let mut all: Vec<_> = PLACES.iter().flat_map(|place| texts(place)).collect();
     all.retain(|(path, _)| path.ends_with(".md"));
@@ -29,7 +29,7 @@ fn documents() -> Vec<(String, String)> {
     all
 }
 
-/// The pages that describe Howdah: the contract names Patroni's files and variables, too.
+/// The pages that describe Howdah. The specification is left out, because it also names Patroni's own files and variables.
 fn our_documents() -> Vec<(String, String)> {
     let mut all = documents();
     all.retain(|(path, _)| !path.starts_with("docs/spec/") || path.ends_with("/differences.md"));
@@ -62,7 +62,7 @@ fn the_settings_page_has_the_table_of_variables() {
     );
 }
 
-/// Variables of the contract that some text names: the name and whether only its beginning is given.
+/// The `PATRONI_` variables that `text` mentions. The flag is true if only a prefix is given.
 fn named(text: &str) -> Vec<(String, bool)> {
     text.match_indices("PATRONI_")
         .filter(|(at, _)| !text[..*at].ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_'))
@@ -92,7 +92,7 @@ fn exists(name: &str, is_beginning: bool) -> bool {
         })
 }
 
-/// A misspelt variable in an example is a warning nobody reads.
+/// A misspelt variable in an example would cause only a warning, which is easily missed.
 #[test]
 fn every_variable_that_is_named_exists() {
     let mut found = Vec::new();
@@ -124,7 +124,7 @@ fn every_variable_that_is_named_exists() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// What stands between backticks, with its line.
+/// Every span between backticks, with its line number.
 fn quoted(text: &str) -> Vec<(usize, &str)> {
     text.lines()
         .enumerate()
@@ -137,7 +137,7 @@ fn quoted(text: &str) -> Vec<(usize, &str)> {
         .collect()
 }
 
-/// A guarantee names the test that holds it: `tests/folder/file.rs::name`.
+/// The documentation names the test of a guarantee as `tests/folder/file.rs::name`.
 #[test]
 fn tests_that_are_named_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -177,7 +177,7 @@ fn every_guarantee_names_its_tests() {
     }
 }
 
-/// `[text](target)`: each target that is no address on the network, with its line.
+/// The target of every `[text](target)` that is not a URL, with its line number.
 fn links(text: &str) -> Vec<(usize, &str)> {
     text.lines()
         .enumerate()
@@ -191,7 +191,7 @@ fn links(text: &str) -> Vec<(usize, &str)> {
         .collect()
 }
 
-/// What a heading is called in a link: as the common forges do it.
+/// The link anchor of a heading, as GitHub and similar sites generate it.
 fn anchor(heading: &str) -> String {
     heading
         .trim_start_matches('#')
@@ -256,7 +256,7 @@ fn is_metric_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b == b'_')
 }
 
-/// The README's first screen repeats a few figures; they are measured and kept up to date in one place.
+/// The README repeats a few figures. They must match docs/figures.md, where they are maintained.
 #[test]
 fn the_headline_figures_are_those_of_their_page() {
     let readme = texts("README.md").remove(0).1;
@@ -280,13 +280,13 @@ fn the_headline_figures_are_those_of_their_page() {
     }
 }
 
-/// The map must not name what has moved. Names may leave out `src/`, and the folder when the line before gives it.
+/// The documentation must not name files that have moved. A path may leave out the leading `src/`.
 #[test]
 fn files_that_are_named_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (document, text) in our_documents() {
         for (line, part) in quoted(&text) {
-            // Those that begin with a slash are on the reader's machine.
+            // Absolute paths refer to the reader's machine.
             let is_file = [".rs", ".yml", ".sh", ".cfg"]
                 .iter()
                 .any(|ending| part.ends_with(ending))

@@ -1,4 +1,4 @@
-//! Rules about the source that the compiler does not know.
+//! Rules for the source code that the compiler does not enforce.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
@@ -11,7 +11,7 @@ mod text;
 
 use std::path::{Path, PathBuf};
 
-/// Every file below a folder of the repository: its path and text.
+/// The path and contents of every text file below a folder of the repository.
 fn texts(folder: &str) -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
@@ -47,7 +47,7 @@ fn module(name: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Lines of code with a banned word; comments may say what they like.
+/// The lines of code that contain a banned word. Comments are ignored.
 fn offences(files: &[(String, String)], banned: &[&str]) -> Vec<String> {
     let mut offences = Vec::new();
     for (path, text) in files {
@@ -93,7 +93,7 @@ fn no_module_is_called_mod() {
     assert!(offences.is_empty(), "{offences:?}");
 }
 
-/// Who may not use whom. `agent` knows all; these do not know each other.
+/// Lists the modules that each layer must not use. `agent` may use all of them.
 #[test]
 fn layers_point_one_way() {
     let rules: [(&str, &[&str]); 6] = [
@@ -137,7 +137,7 @@ fn layers_point_one_way() {
     assert!(offences.is_empty(), "{}", offences.join("\n"));
 }
 
-/// One clock, one reader of the environment: what else is there comes as an argument.
+/// One module reads the clock and one reads the environment. All other code receives these values from them.
 #[test]
 fn clocks_and_environment_have_one_reader() {
     let rules: [(&[&str], &[&str]); 2] = [
@@ -151,7 +151,7 @@ fn clocks_and_environment_have_one_reader() {
                 "clock_gettime",
             ],
         ),
-        // init's guard leaves a private variable for its child.
+        // Init's guard passes a private variable to its child.
         (
             &["src/config/env.rs", "src/init/guard.rs"],
             &["env::var", "env::set_var", "env::remove_var"],
@@ -168,21 +168,21 @@ fn clocks_and_environment_have_one_reader() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// `binaries::command` decides what a program inherits. One that is started past it would have the agent's passwords in its environment, and
-/// connect where the variables of libpq lead; and `binaries::run` keeps its output from filling the memory.
+/// Programs must be started through `binaries::command`, which decides what they inherit. Otherwise they would have the agent's passwords in their
+/// environment, and libpq's variables could redirect their connections. `binaries::run` keeps their output from exhausting memory.
 #[test]
 fn programs_inherit_what_one_place_decides() {
     let starters = [
         "src/postgres/process/binaries.rs",
-        // This program itself, and the one that gives it its volume.
+        // These start Howdah itself, and the helper that gives it ownership of its volume.
         "src/init.rs",
         "src/init/container.rs",
         // A child that only sleeps, with an empty environment.
         "src/init/lifeline.rs",
         "src/main.rs",
-        // The members of a test cluster, which need their variables.
+        // This starts the members of a test cluster, which need their variables.
         "src/test_cluster/process.rs",
-        // Commands for people, who get their own environment: an editor, a pager, the version of a server, Patroni's helpers.
+        // Commands that a user runs keep the user's environment: an editor, a pager, a server's version query and Patroni's helpers.
         "src/ctl/dynamic.rs",
         "src/config/sample.rs",
         "src/helpers/wale.rs",
@@ -235,7 +235,7 @@ fn data_is_deleted_in_one_place() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// init stands alone: it must work when everything else does not. `killed` only reads `/proc`, and `lease` is arithmetic.
+/// Init must work when everything else fails, so it has almost no dependencies. `killed` only reads `/proc`, and `lease` is arithmetic.
 #[test]
 fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     let mut found = Vec::new();
@@ -257,7 +257,7 @@ fn init_uses_types_the_clock_and_the_list_of_processes_only() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// A line that matches nothing would put its tests back into CI, which has a time limit.
+/// If a line of the list matched nothing, its tests would run in CI again, which has a time limit.
 #[test]
 fn the_tests_left_out_of_ci_exist() {
     let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/only-with-all.txt");

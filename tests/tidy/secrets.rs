@@ -1,8 +1,8 @@
-//! A secret in a plain text is printed by whatever derives `Debug` around it, sooner or later into a log. `config::Secret` prints nothing.
+//! Forbids secrets as plain strings in types that derive `Debug`, because they would eventually be logged. `config::Secret` hides its value.
 
 use crate::sources;
 
-/// Fields and variants of these names hold one.
+/// A field or variant holds a secret if its name ends in one of these words.
 const NAMES: [&str; 7] = [
     "password",
     "passwords",
@@ -12,7 +12,7 @@ const NAMES: [&str; 7] = [
     "basic",
     "bearer",
 ];
-/// These types print what is in them.
+/// The types whose `Debug` output shows their contents.
 const PLAIN: [&str; 3] = ["String", "str", "Vec<u8>"];
 
 /// Lines between `#[derive(…Debug…)]` and the end of the type that follows.

@@ -1,5 +1,5 @@
-//! `tests/sections.md`: where each section of the specification lives in the code, and which test covers it. The table is held to the
-//! source: whoever moves a function or drops a test has to say where the section lives now.
+//! Checks `tests/sections.md`, which maps each section of the specification to its code and its test. Moving a function or deleting a test therefore
+//! requires an update of the table.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,10 +8,10 @@ use crate::citations;
 
 const TABLE: &str = "tests/sections.md";
 
-/// What the row of a heading without text of its own says, twice.
+/// The text of both cells in the row of a heading that has no text of its own.
 const CHAPTER: &str = "its subsections";
 
-/// What a cell without any name begins with; the reason follows.
+/// The prefix of a cell that names no code or test. The reason follows it.
 const NOTHING: &str = "none: ";
 
 /// The pages whose sections have a row each.
@@ -42,7 +42,7 @@ fn read(path: &str) -> Option<String> {
     std::fs::read_to_string(root().join(path)).ok()
 }
 
-/// The rows, and what is wrong with their form.
+/// Parses the table. Returns its rows and any format errors.
 fn rows(text: &str) -> (Vec<Row>, Vec<String>) {
     let (mut rows, mut wrong) = (Vec::new(), Vec::new());
     let mut part = String::new();
@@ -83,7 +83,7 @@ fn rows(text: &str) -> (Vec<Row>, Vec<String>) {
     (rows, wrong)
 }
 
-/// Every section that the specification has, as [`Row::section`] writes it.
+/// Every section of the specification, in the format of [`Row::section`].
 fn sections() -> BTreeSet<String> {
     let pages = citations::pages();
     let mut all: BTreeSet<String> = PAGES
@@ -116,7 +116,7 @@ fn has_subsections(row: &Row, all: &BTreeSet<String>) -> bool {
     all.iter().any(|section| section.starts_with(&below))
 }
 
-/// The names of a cell: file and name. `::name` alone is in the file that was named before it.
+/// The file and name of each item in a cell. A bare `::name` belongs to the previously named file.
 fn names(cell: &str) -> Vec<(String, String)> {
     let mut file = String::new();
     let mut names = Vec::new();
@@ -152,7 +152,7 @@ fn defines(source: &str, name: &str) -> bool {
         })
 }
 
-/// Whether it is a test that runs: a function with the attribute, a story, or a case of a tier that has a list of its own.
+/// Whether `name` is a test that runs: a function with a test attribute, a story, or an entry in the list of a suite with its own runner.
 fn is_test(path: &str, source: &str, name: &str) -> bool {
     if path.ends_with(".txt") {
         let title = format!("== {name}");
@@ -181,7 +181,7 @@ fn is_test(path: &str, source: &str, name: &str) -> bool {
     false
 }
 
-/// What is wrong with a cell.
+/// Returns the problems of one cell.
 fn judge(row: &Row, cell: &str, are_tests: bool, all: &BTreeSet<String>) -> Vec<String> {
     let place = format!("{TABLE}:{}: {}", row.line, row.section());
     if cell == CHAPTER {

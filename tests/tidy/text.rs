@@ -1,8 +1,8 @@
-//! What must not stand in any file.
+//! Text that must not appear in any file.
 
 use crate::texts;
 
-/// Files that people read or run, without what others generate.
+/// The files that people read or run, without generated ones.
 fn everything() -> Vec<(String, String)> {
     let mut all = Vec::new();
     for place in [
@@ -40,7 +40,7 @@ fn check(rule: &str, is_wrong: impl Fn(&str, &str) -> bool) {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
-/// Split, so that this file does not name what it forbids. Patroni's samples say `#FIXME`, which is no comment of ours.
+/// The forbidden words are split, so that this file does not contain them. `#FIXME` is allowed, because Patroni's samples use it.
 #[test]
 fn nothing_is_left_for_later() {
     let words = [["TO", "DO"].concat(), ["FIX", "ME"].concat()];
@@ -59,7 +59,7 @@ fn nothing_is_left_for_later() {
     });
 }
 
-/// The tree builds anywhere: no path of the machine it was written on, no host that only that machine knows.
+/// The repository must build anywhere, so it must not contain paths of the machine that it was written on.
 #[test]
 fn no_path_of_one_machine() {
     let mut paths: Vec<String> = ["work", "root"]
@@ -78,7 +78,7 @@ fn no_path_of_one_machine() {
 fn only_hosts_of_examples() {
     const EXAMPLES: [&str; 4] = ["example.org", "example.com", "example", "localhost"];
     check("a host on the network", |_, line| {
-        // An SVG file names its format by a URL, which nobody fetches.
+        // An SVG file has a namespace URL, which is never fetched.
         let is_picture = line.starts_with("<svg ");
         !is_picture
             && line.split("://").skip(1).any(|rest| {
@@ -96,7 +96,7 @@ fn only_hosts_of_examples() {
     });
 }
 
-/// Images come from the names that everybody's Docker resolves, or are built here.
+/// Images must have names that any Docker installation resolves, or be built from this repository.
 #[test]
 fn no_registry_is_named() {
     check("an image of a particular registry", |path, line| {

@@ -14,7 +14,7 @@ fn start(story: &'static str, store: Store) -> Trial {
     let settings = [
         "PATRONI_SILENCE_FAILOVER_TIMEOUT=7000",
         "PATRONI_TTL=60",
-        // Nothing but the freeze may keep the old leader from acknowledging.
+        // Disable the isolation hold, so that only the freeze keeps the old leader from acknowledging commits.
         "PATRONI_ISOLATION_HOLD=false",
     ];
     let trial = Trial::of(story, store, &settings);
@@ -22,7 +22,7 @@ fn start(story: &'static str, store: Store) -> Trial {
     trial
 }
 
-/// Cuts the leader off from everybody but its clients.
+/// Cuts the leader off from everything but its clients.
 fn isolate(cluster: &Cluster, leader: &Node) {
     let clients = cluster.lab.gateway();
     let rules = format!(
@@ -97,7 +97,7 @@ fn init_freezes_postgresql_when_the_agent_hangs() {
     );
 }
 
-/// Nobody can replace the leader while the store is away, however long this takes.
+/// The leader cannot be replaced while the store is unavailable, however long that lasts.
 #[test]
 fn a_frozen_leader_that_was_not_replaced_goes_on_without_a_restart() {
     let mut trial = start("tenure-thaw", Store::LoneEtcd);

@@ -1,6 +1,6 @@
-//! What a test suite does that uses testcontainers: a database, and nothing said but the image's name.
+//! A typical test suite that uses Testcontainers. It starts a database and changes only the image name.
 //!
-//! `suite IMAGE LABEL`; prints what the database answers.
+//! Usage: `suite IMAGE LABEL`. It prints the database's answer.
 
 use std::error::Error;
 

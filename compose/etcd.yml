@@ -15,16 +15,16 @@ x-member: &member
     PATRONI_ETCD3_HOSTS: etcd1:2379,etcd2:2379,etcd3:2379
     PATRONI_SUPERUSER_PASSWORD: ${PATRONI_SUPERUSER_PASSWORD:?run make demo, or set it}
     PATRONI_REPLICATION_PASSWORD: ${PATRONI_REPLICATION_PASSWORD:?run make demo, or set it}
-    # Those who use the cluster are no superusers: a role with a database of the same name.
+    # Applications connect as this role, which is not a superuser. It gets a database of the same name.
     PATRONI_APPLICATION_USERNAME: app
     PATRONI_APPLICATION_PASSWORD: ${PATRONI_APPLICATION_PASSWORD:?run make demo, or set it}
-    # For whoever asks `/primary`: a new one answers 200 once it takes writes, not when it is chosen.
+    # On a new leader, `/primary` returns 200 only once PostgreSQL accepts writes.
     PATRONI_RESTAPI_PRIMARY_WHEN: writable
-    # A member that vanishes is replaced after at most this many seconds; a network that often pauses longer wants more.
+    # A leader that disappears is replaced after at most this many seconds. Raise it if your network often stalls for longer.
     PATRONI_TTL: "10"
     PATRONI_LOOP_WAIT: "2"
     PATRONI_RETRY_TIMEOUT: "3"
-    # Commits wait for one of the standbys: nothing acknowledged is lost, and a dead leader is replaced before its lease ends.
+    # Commits wait for one standby, so a failover loses no acknowledged commit, and a dead leader is replaced before its lease ends.
     PATRONI_SYNCHRONOUS_MODE: quorum
 
 services:
@@ -89,9 +89,9 @@ services:
     command: ["howdah", "router"]
     environment:
       PATRONI_ROUTER_MEMBERS: howdah1:8008,howdah2:8008,howdah3:8008
-      # Longer than the lease and an election: a failover refuses nobody.
+      # Longer than the lease plus an election, so that no client is refused during a failover.
       PATRONI_ROUTER_WAIT: "20"
-      # The page that shows the cluster, below for this machine alone.
+      # Serves the status page. `ports` publishes it on the host's loopback address only.
       PATRONI_ROUTER_STATUS_LISTEN: 0.0.0.0:7000
     tmpfs: [/var/lib/postgresql]
     ports:

@@ -1,5 +1,5 @@
-# The members of zookeeper.yml, which are told by an Exhibitor where the servers are. `make demo DEMO=exhibitor` starts it with generated
-# passwords. The project Exhibitor is long dead: a page of its only answer that matters stands in for it.
+# Like zookeeper.yml, but the members get the ZooKeeper servers' addresses from Exhibitor. `make demo DEMO=exhibitor` starts it with generated
+# passwords. Exhibitor is unmaintained, so HAProxy stands in for it and serves the one response that the members need.
 services:
   exhibitor:
     image: ${HAPROXY_IMAGE:-howdah-haproxy}

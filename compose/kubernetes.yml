@@ -1,5 +1,5 @@
-# Kubernetes' API server without any nodes, three members that are pods to it, and a router. `make demo DEMO=kubernetes` starts it with
-# generated passwords. The manifests for a whole Kubernetes are in compose/kubernetes.
+# A Kubernetes API server without nodes, three members that are registered with it as pods, and a router. `make demo DEMO=kubernetes` starts them with
+# generated passwords. The manifests for a real Kubernetes cluster are in compose/kubernetes.
 x-member: &member
   image: ${HOWDAH_IMAGE:-howdah}
   restart: unless-stopped
@@ -11,7 +11,7 @@ x-member: &member
     kubernetes: {condition: service_healthy}
   environment: &environment
     PATRONI_SCOPE: demo
-    # What Kubernetes tells each pod, with the account below.
+    # Kubernetes sets these two variables in every pod. The `account` volume provides the service account that goes with them.
     KUBERNETES_SERVICE_HOST: kubernetes
     KUBERNETES_SERVICE_PORT: "6443"
     PATRONI_KUBERNETES_LABELS: "{application: howdah}"
@@ -19,16 +19,16 @@ x-member: &member
     PATRONI_KUBERNETES_ROLE_LABEL: role
     PATRONI_SUPERUSER_PASSWORD: ${PATRONI_SUPERUSER_PASSWORD:?run make demo, or set it}
     PATRONI_REPLICATION_PASSWORD: ${PATRONI_REPLICATION_PASSWORD:?run make demo, or set it}
-    # Those who use the cluster are no superusers: a role with a database of the same name.
+    # Applications connect as this role, which is not a superuser. It gets a database of the same name.
     PATRONI_APPLICATION_USERNAME: app
     PATRONI_APPLICATION_PASSWORD: ${PATRONI_APPLICATION_PASSWORD:?run make demo, or set it}
-    # For whoever asks `/primary`: a new one answers 200 once it takes writes, not when it is chosen.
+    # On a new leader, `/primary` returns 200 only once PostgreSQL accepts writes.
     PATRONI_RESTAPI_PRIMARY_WHEN: writable
-    # A member that vanishes is replaced after at most this many seconds; a network that often pauses longer wants more.
+    # A leader that disappears is replaced after at most this many seconds. Raise it if your network often stalls for longer.
     PATRONI_TTL: "10"
     PATRONI_LOOP_WAIT: "2"
     PATRONI_RETRY_TIMEOUT: "3"
-    # Commits wait for one of the standbys: nothing acknowledged is lost, and a dead leader is replaced before its lease ends.
+    # Commits wait for one standby, so a failover loses no acknowledged commit, and a dead leader is replaced before its lease ends.
     PATRONI_SYNCHRONOUS_MODE: quorum
 
 services:
@@ -80,9 +80,9 @@ services:
     command: ["howdah", "router"]
     environment:
       PATRONI_ROUTER_MEMBERS: howdah1:8008,howdah2:8008,howdah3:8008
-      # Longer than the lease and an election: a failover refuses nobody.
+      # Longer than the lease plus an election, so that no client is refused during a failover.
       PATRONI_ROUTER_WAIT: "20"
-      # The page that shows the cluster, below for this machine alone.
+      # Serves the status page. `ports` publishes it on the host's loopback address only.
       PATRONI_ROUTER_STATUS_LISTEN: 0.0.0.0:7000
     tmpfs: [/var/lib/postgresql]
     ports:

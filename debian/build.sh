@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes a Debian package of a binary: build.sh [BINARY]; prints its path. For hosts with Debian 11 or Ubuntu 20.04 and later.
+# build.sh [BINARY]: builds a Debian package of the binary and prints its path. The package is for Debian 11, Ubuntu 20.04 and later.
 set -eu
 cd "$(dirname "$0")/.."
 binary=${1:-target/release/howdah}
@@ -15,7 +15,7 @@ for name in patroni patronictl patroni_raft_controller patroni_aws patroni_barma
 done
 install -D -m 644 -t "$root/lib/systemd/system" debian/howdah.service debian/howdah@.service
 install -D -m 644 -t "$root/usr/share/howdah" debian/unconfined.conf
-# What is called by the names of Debian's package of Patroni goes on working.
+# Keep the unit names of Debian's Patroni package working.
 ln -s howdah.service "$root/lib/systemd/system/patroni.service"
 ln -s howdah@.service "$root/lib/systemd/system/patroni@.service"
 mkdir -p "$root/etc/patroni" "$root/usr/share/man/man1" "$root/usr/share/bash-completion/completions" \
@@ -32,7 +32,7 @@ sed "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@SIZE@/$size/" de
 install -m 755 -t "$root/DEBIAN" debian/preinst debian/postinst debian/prerm
 
 package=target/howdah_${version}_$architecture.deb
-# Another build may be at work, and somebody may be reading the last one's package.
+# Build under a temporary name and rename, because another build may be running, or the previous package may be in use.
 dpkg-deb --root-owner-group -Zxz -z${COMPRESSION:-6} --build "$root" "$package.$$" >/dev/null
 mv "$package.$$" "$package"
 echo "$package"

@@ -1,10 +1,11 @@
 #!/bin/sh
-# Makes sure a base image exists: base.sh [trixie|bullseye|bookworm|forky|experimental]; prints its name on standard output.
+# base.sh [trixie|bullseye|bookworm|forky|experimental]: makes sure that a base image exists, and prints its name.
+# All other output goes to standard error.
 #
-# Order: an image that is already here; `docker pull` where a registry answers quickly; else an equivalent one made
-# with mmdebstrap from Debian's packages (needs root, downloads about 40 MB). Everything else goes to standard error.
+# It uses a local image if there is one, and otherwise tries `docker pull`. If no registry answers in time, it builds an equivalent image from
+# Debian's packages with mmdebstrap, which needs root and downloads about 40 MB.
 #
-# `experimental` is the development suite with the PostgreSQL that is not even there yet. No registry has that.
+# `experimental` is Debian unstable with PostgreSQL from the experimental suite. No registry has such an image.
 set -eu
 
 suite=${1:-trixie}
@@ -45,7 +46,7 @@ if ! command -v mmdebstrap >/dev/null; then
     "$(dirname "$0")/install.sh" mmdebstrap
 fi
 
-# Two calls at once must not build the same thing twice.
+# The lock keeps concurrent calls from building the same image twice.
 exec 9>"/tmp/howdah-base-$suite.lock"
 flock 9
 if docker image inspect "$ours" >/dev/null 2>&1; then
@@ -56,7 +57,7 @@ fi
 work=$(mktemp -d "${TMPDIR:-/tmp}/howdah-base.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 chmod 755 "$work"
-# What the official slim images leave out as well; licences stay.
+# Leave out the same files as the official slim images. Licences are kept.
 cat >"$work/slim" <<'END'
 path-exclude /usr/share/doc/*
 path-include /usr/share/doc/*/copyright
@@ -64,7 +65,7 @@ path-exclude /usr/share/man/*
 path-exclude /usr/share/locale/*
 path-exclude /usr/share/info/*
 path-exclude /usr/share/lintian/*
-# As a whole, an image is there or not.
+# An image is either built completely or discarded, so dpkg need not sync files.
 force-unsafe-io
 END
 cat >"$work/finish" <<'END'
@@ -77,7 +78,7 @@ find doc -depth -type d -empty -delete
 rm -rf man/* locale/* info/* lintian/* "$1"/var/log/*
 END
 if [ "$suite" = experimental ]; then
-    # apt takes nothing from there by itself.
+    # apt installs nothing from experimental unless it is pinned.
     cat >>"$work/finish" <<'END'
 cd "$1/etc/apt"
 sed -n 's/ sid / experimental /p' sources.list >sources.list.d/experimental.list
@@ -85,12 +86,12 @@ printf 'Package: libpq5 postgresql*\nPin: release a=experimental\nPin-Priority: 
 END
 fi
 chmod 755 "$work/finish"
-# Options for mmdebstrap; its own mirrors unless others are set.
+# Collect the options for mmdebstrap. It uses its default mirrors unless DEBIAN_MIRROR is set.
 set -- --variant=minbase --customize-hook="$work/finish" --aptopt='APT::Install-Recommends "false"' --aptopt='Acquire::Languages "none"'
 case $suite in
-    # Else a package comes along that merges /usr later, and Perl with it.
+    # Merge /usr at once. Otherwise the usrmerge package is installed to do it, and pulls in Perl.
     bookworm) set -- "$@" --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr --include=usr-is-merged ;;
-    # In preparation: a mirror that lags a few days is no attack.
+    # The indexes of unreleased suites expire quickly. Accept a mirror that is a few days behind.
     forky | experimental) set -- "$@" --aptopt='Acquire::Check-Valid-Until "false"' ;;
 esac
 if [ "$suite" = experimental ]; then

@@ -1,8 +1,8 @@
 #!/bin/sh
-# Compiles the program for the images of the tests and the demo, with its checks on, in a fraction of the time of the one that is shipped.
+# Compiles a debug build for the test and demo images. It has its checks on, and compiles in a fraction of the time of a release build.
 #
-# One binary for the images of all Debians: it is linked with the C library of the oldest. Nothing before the program itself needs that
-# library: while it is fetched for the first time, the rest is compiled.
+# The binary is linked against the C library of the oldest Debian release, so that it runs in every image. Only the final link needs that library, so
+# the rest is compiled while it is first downloaded.
 set -eu
 cd "$(dirname "$0")/.."
 if [ ! -d target/glibc ]; then cargo build --locked --lib & fi

@@ -1,5 +1,6 @@
 #!/bin/sh
-# The demo cluster: demo.sh up|down [raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]. Starts it, waits visibly until it is healthy, and says how to use it.
+# demo.sh up|down [raft|consul|etcd|etcd2|exhibitor|kubernetes|zookeeper]
+# `up` starts the demo cluster, shows its progress until it is healthy, and prints how to use it. `down` removes it with its data.
 set -eu
 cd "$(dirname "$0")/.."
 action=${1:-up}
@@ -25,13 +26,13 @@ compose() { $tool -p "$project" --env-file "$secrets" -f "compose/$flavour.yml" 
 
 password() { od -An -N12 -tx1 /dev/urandom | tr -d ' \n'; }
 
-# The volumes belong to the machine, the passwords to this checkout: another one's demo must not get ours.
+# Volumes are shared by the whole machine, but each checkout has its own passwords. Do not start another checkout's demo with these.
 if [ ! -e "$secrets" ] && [ -n "$(docker volume ls -q --filter "label=com.docker.compose.project=$project")" ]; then
     echo "demo: a demo of another checkout is on this machine (project $project), and its passwords are there." >&2
     echo "demo: run 'make demo-down' in that checkout first, or choose another DEMO_PROJECT and HOWDAH_{PRIMARY,REPLICA,STATS}_PORT" >&2
     exit 1
 fi
-# Made once, kept until `make demo-down`.
+# The passwords are generated once and kept until `make demo-down`.
 mkdir -p target
 (umask 077; touch "$secrets")
 for user in SUPERUSER REPLICATION APPLICATION RAFT; do
@@ -40,14 +41,14 @@ done
 
 if [ "$action" = down ]; then
     compose down --volumes --remove-orphans
-    # Those of a store that only another demo has.
+    # Also remove the volumes that a demo with another store has left.
     docker volume ls -q --filter "label=com.docker.compose.project=$project" | xargs -r docker volume rm >/dev/null
     rm -f "$secrets"
     exit 0
 fi
 
 compose up -d
-# Compose itself would take most of a second to answer.
+# Ask Docker directly, because Compose takes most of a second to answer.
 member() { docker ps -aq --filter "label=com.docker.compose.project=$project" --filter "label=com.docker.compose.service=howdah$1"; }
 
 echo
@@ -55,7 +56,7 @@ start=$(date +%s)
 first=$(member 1)
 leader=1
 while :; do
-    # One member says of all what it knows; nothing, as long as it does not reach the store.
+    # One member reports the state of all. The list is empty until that member reaches the store.
     list=$(docker exec "$first" patronictl list --format tsv 2>/dev/null || true)
     states=
     healthy=0

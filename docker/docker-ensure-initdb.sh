@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes the cluster, with everything that its scripts do, unless there is one, and ends: for images that bring their data along, and for jobs that
-# come before the server. Its words are those of the entry point.
+# Initialises the cluster and runs its init scripts, unless it already exists, and then exits. This is for images that ship with their data, and for
+# jobs that run before the server. It takes the same arguments as the entry point.
 set -Eeo pipefail
 if [ -s "$PGDATA/PG_VERSION" ]; then exit 0; fi
 docker-entrypoint.sh "${@:-postgres}" &

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# The image's entry point: starts a member, in the words of the image `postgres` (src/entrypoint.rs).
+# The image's entry point. It starts a member, and takes the same arguments as the official `postgres` image (src/entrypoint.rs).
 #
-# Sourced, it offers the functions of that image's script, for images that are made from this one. `_main` starts a member; the others work on
-# a PostgreSQL without one, and whoever goes on with `exec postgres` has just that.
+# When sourced, it defines the functions of that image's script, for derived images. `_main` starts a member. The other functions work on a plain
+# PostgreSQL, so a script that ends with `exec postgres` runs without Howdah.
 set -Eeo pipefail
 
 # Tools such as initdb must own the data directory, and the image's empty one belongs to user 999.
@@ -12,7 +12,7 @@ _main() {
     exec -a docker-entrypoint.sh /usr/local/bin/howdah "$@"
 }
 
-# file_env NAME [DEFAULT]: sets the variable to its own text, to what the file named by NAME_FILE holds, or to the default.
+# file_env NAME [DEFAULT]: exports NAME with its current value, or else the contents of the file named by NAME_FILE, or else the default.
 file_env() {
     local name=$1 file=$1_FILE text=${2:-}
     if [ -n "${!name:-}" ] && [ -n "${!file:-}" ]; then
@@ -53,22 +53,22 @@ docker_verify_minimum_env() {
     fi
 }
 
-# Further words are arguments of initdb.
+# Any arguments are passed on to initdb.
 docker_init_database_dir() {
     local directory=()
     if [ -n "${POSTGRES_INITDB_WALDIR:-}" ]; then directory=(--waldir "$POSTGRES_INITDB_WALDIR"); fi
-    # The variable's text is read as a shell reads it, quotes and all.
+    # `eval` splits POSTGRES_INITDB_ARGS as a shell would, including quotes.
     eval 'initdb --username="$POSTGRES_USER" --pwfile=<(printf "%s\n" "$POSTGRES_PASSWORD") "${directory[@]}" '"$POSTGRES_INITDB_ARGS"' "$@"'
 }
 
-# The server's words follow: its own settings may say how it encrypts passwords.
+# Takes the server's arguments, because they may set password_encryption.
 pg_setup_hba_conf() {
     if [ "${1:-}" = postgres ]; then shift; fi
     local method=${POSTGRES_HOST_AUTH_METHOD:-$(postgres -C password_encryption "$@")}
     printf '\nhost all all all %s\n' "$method" >>"$PGDATA/pg_hba.conf"
 }
 
-# A server that only this container reaches.
+# Starts a server that listens only on its Unix socket.
 docker_temp_server_start() {
     if [ "${1:-}" = postgres ]; then shift; fi
     PGUSER=${PGUSER:-$POSTGRES_USER} pg_ctl -D "$PGDATA" -o "$(printf '%q ' "$@" -c listen_addresses= -p "${PGPORT:-5432}")" -w start
@@ -98,7 +98,7 @@ docker_process_init_files() {
         case $file in
             *.sh)
                 echo "$0: running $file"
-                # shellcheck disable=SC1090  # whatever it is
+                # shellcheck disable=SC1090  # the user supplies the file
                 if [ -x "$file" ]; then "$file"; else . "$file"; fi ;;
             *.sql) echo "$0: running $file"; docker_process_sql -f "$file" ;;
             *.sql.gz) echo "$0: running $file"; gunzip -c "$file" | docker_process_sql ;;
@@ -109,7 +109,7 @@ docker_process_init_files() {
     done
 }
 
-# Whether the server would answer these words and end.
+# Succeeds if these arguments make `postgres` print something and exit.
 _pg_want_help() {
     local word
     for word; do

@@ -1,8 +1,9 @@
 #!/bin/sh
-# Prints the directory of an old C library to link the program against, so that one binary runs on every Linux with glibc 2.31 or
-# later: those of Debian 11, whatever this machine has. HOWDAH_GLIBC=none prints nothing: the binary is for this machine and later ones.
+# Prints a directory with Debian 11's C library. A binary that is linked against it runs on any Linux with glibc 2.31 or later, whatever the build
+# machine has. With HOWDAH_GLIBC=none it prints nothing, and the binary needs the build machine's glibc or a later one.
 #
-# Only the linker sees it (build.rs): three packages are unpacked in a container of the image's own base, 13 MB and some ten seconds, once.
+# Only the linker uses the library (build.rs). The first call unpacks three packages in a container of the base image, which takes 13 MB and about ten
+# seconds.
 set -eu
 cd "$(dirname "$0")/.."
 kept=$PWD/target/glibc
@@ -27,20 +28,20 @@ set -eu
 find /etc/apt/sources.list* -type f -exec sed -i 's/trixie/bullseye/g' {} +
 apt-get -o Acquire::Retries=3 update -qq >&2
 cd /tmp
-# No package counts as installed: apt would look for that version.
+# Use an empty status file, or apt would look for the installed version of each package.
 apt-get -o Dir::State::status=/dev/null -o Acquire::Retries=3 download -qq libc6 libc6-dev libgcc-s1 >&2
 for package in *.deb; do dpkg-deb -x "$package" old; done
 mkdir link
 cp -L old/lib/*/*.so.* old/usr/lib/*/*crt*.o old/usr/lib/*/libc_nonshared.a link/
 cd link
 for library in *.so.*; do ln -s "$library" "${library%.so.*}.so"; done
-# A script for the linker, with the paths of an installed library: here all of it lies in one directory.
+# libc.so is a linker script with absolute paths. Strip them, because here all files are in one directory.
 rm libc.so
 sed 's,/[^ ]*/,,g' ../old/usr/lib/*/libc.so >libc.so
 tar -c .
 INSIDE
 mkdir "$new/link"
 tar -x -f "$new/tar" -C "$new/link"
-# Whoever else did the same at the same time was as good.
+# If a concurrent call finished first, its result is just as good.
 mv -T "$new/link" "$kept" 2>/dev/null || [ -d "$kept" ]
 echo "$kept"

@@ -1,7 +1,10 @@
 #!/bin/sh
-# Builds an image: image.sh howdah [tag] from the release binary, image.sh consul|control-plane|etcd|haproxy|kubelet|kubernetes|zookeeper [tag] from what
-# Debian packages, image.sh postgresql what howdah's is made on, so that it can be there before the program is.
-# PG_MAJOR chooses PostgreSQL and its Debian, PG_OLDER="13 15" adds the programs of other major versions, from which `patronictl upgrade` comes.
+# Builds an image:
+#   image.sh howdah [TAG]       the Howdah image, from the release binary or BINARY
+#   image.sh postgresql [TAG]   the first stage of the Howdah image, which can be built before the binary exists
+#   image.sh NAME [TAG]         consul, control-plane, etcd, haproxy, kubelet, kubernetes or zookeeper, from Debian's packages
+# PG_MAJOR selects the PostgreSQL version, and with it the Debian release.
+# PG_OLDER="13 15" adds the binaries of older major versions, for `patronictl upgrade`.
 set -eu
 cd "$(dirname "$0")/.."
 what=${1:-howdah}
@@ -18,11 +21,12 @@ options=
 case $what in
     howdah | postgresql) ;;
     kubernetes)
-        # The release that has its source. Minutes of compilation: other containers come first, the host's processes count as much as it.
+        # bookworm is the last release with the source. Compiling takes minutes, so it yields the CPU to other containers, though not to the host's
+        # own processes.
         suite=bookworm
         recipe=$(sha256sum docker/kubernetes/Dockerfile | cut -c 1-12)
         options="--cpu-shares=2 --shm-size=4g --label howdah.recipe=$recipe"
-        # Too dear for the builder's own cache, which goes when somebody clears unused images away.
+        # A label records what the image was built from. The build is too slow to rely on the builder's cache, which is lost when images are pruned.
         built=$(docker image inspect -f '{{index .Config.Labels "howdah.recipe"}}' "${2:-howdah-kubernetes}" 2>/dev/null || true)
         [ "$built" != "$recipe" ] || exit 0
         ;;
@@ -34,8 +38,8 @@ case $what in
 esac
 base=${BASE:-$(docker/base.sh "$suite")}
 
-# Docker has two builders. The classic one makes a container for every line, and compares all its files; the other, BuildKit, wants a
-# client with the plugin buildx, or one from before there were plugins. It may not be the first in PATH.
+# Prefer BuildKit, because the classic builder starts a container for every instruction and compares all its files. BuildKit needs a client with the
+# buildx plugin, or one that predates plugins. That client may not be the first in PATH, so try each.
 build() {
     for client in $(which -a docker); do
         if probe=$(printf 'FROM scratch\nLABEL howdah.probe=1\n' | DOCKER_BUILDKIT=1 "$client" build --quiet - 2>/dev/null); then
@@ -52,35 +56,35 @@ if [ "$what" = postgresql ]; then
     exit 0
 fi
 if [ "$what" != howdah ]; then
-    # Only the classic one has these options.
+    # Only the classic builder supports these options.
     if [ -n "$options" ]; then build() { DOCKER_BUILDKIT=0 docker build "$@"; }; fi
-    # shellcheck disable=SC2086  # no options mean no argument
+    # shellcheck disable=SC2086  # empty options must expand to no argument
     build --quiet $options --build-arg "BASE=$base" -t "${2:-howdah-$what}" "docker/$what"
     exit 0
 fi
 
-# A context of its own: the builder must not be sent the whole target directory.
+# Use a separate build context, so that the whole target directory is not sent to the builder.
 context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-image.XXXXXX")
 trap 'rm -rf "$context"' EXIT
 cp docker/Dockerfile docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
 cp "${BINARY:-target/release/howdah}" "$context/howdah"
-# The volume's owner is the only thing that needs a right.
+# own-volume is a separate program, because changing a volume's owner is the only task that needs a capability.
 rustc --edition 2024 -C opt-level=s -C panic=abort -C lto=fat -C strip=symbols -C target-feature=+crt-static \
     docker/own-volume.rs -o "$context/own-volume"
+# Set fixed modes, because the builder's cache depends on a file's content and mode, not on its time.
 chmod 755 "$context/howdah" "$context/own-volume"
-# During the start the engine looks as often as it can be told to.
+# If the engine supports it, run the health check every second during the start period.
 looks=--start-interval=1s
 if probe=$(printf 'FROM scratch\nHEALTHCHECK %s CMD x\n' "$looks" | build --quiet - 2>/dev/null); then
     docker image rm "$probe" >/dev/null
     sed -i "s/^HEALTHCHECK /&$looks /" "$context/Dockerfile"
 fi
 PG_MAJOR=$major BASE=$base docker/image.sh postgresql >/dev/null
-# shellcheck disable=SC2016  # dpkg's own variable
+# shellcheck disable=SC2016  # dpkg-query expands the variable
 package=$(docker run --rm --entrypoint dpkg-query "howdah-postgresql:$major" -W -f '${Version}' "postgresql-$major")
-# The builder's cache goes by content and mode, not by time.
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 revision=$(git rev-parse --short HEAD 2>/dev/null || echo unknown)
-# Whoever asks the default tag gets the default major; each major has its own tag besides.
+# Each major version has its own tag. The default version is also tagged `latest` at the end.
 set -- "${2:-howdah:pg$major}"
 build ${QUIET:+--quiet} --build-arg "BASE=$base" --build-arg "PG_MAJOR=$major" \
     --build-arg "PG_VERSION=$package" --label "org.opencontainers.image.version=$version" --label "org.opencontainers.image.revision=$revision" -t "$1" "$context"

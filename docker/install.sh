@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs Debian packages, as root: install.sh PACKAGE…
 #
-# A machine that updates itself, as a fresh one does, holds apt's locks for minutes. They are waited for, ten minutes at most.
+# A machine that is updating itself, as a fresh one does, holds apt's locks for minutes. This waits for them for up to ten minutes.
 set -eu
 export DEBIAN_FRONTEND=noninteractive LC_ALL=C
 until_when=$(($(date +%s) + 600))

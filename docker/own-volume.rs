@@ -1,8 +1,10 @@
-//! `own-volume DIRECTORY`: gives an empty directory of root's, below /var/lib/postgresql or at the top of a mounted file system, to whoever asks.
-//! Docker makes such a one for a volume, a bind mount or a tmpfs, and PostgreSQL wants to own its data directory.
+//! `own-volume DIRECTORY`: makes the calling user the owner of an empty directory. Docker creates the directory for a volume, bind mount or tmpfs as
+//! root, but PostgreSQL must own its data directory.
 //!
-//! The image's user is not root. This program alone has the capability for that, if the container leaves it one, and so does nothing else: the
-//! directory is opened once, and everything is asked of what was opened.
+//! The directory must be below `/var/lib/postgresql`, a mount point, or the socket directory. It must belong to root or be the image's placeholder.
+//!
+//! The image's user is not root. Only this program has `CAP_CHOWN`, if the container allows it, so it does nothing else. It opens the directory once
+//! and makes every check on that descriptor, so that the path cannot be swapped in between.
 
 use std::fs::{File, read_dir, read_link, read_to_string};
 use std::os::fd::AsRawFd as _;
@@ -16,7 +18,7 @@ fn own(directory: &str) -> std::io::Result<bool> {
     let itself = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
     let place = read_link(&itself)?;
     let is_below = place.starts_with("/var/lib/postgresql");
-    // What the engine mounts for the system is nobody's volume.
+    // System mounts never count as volumes.
     let is_of_system = ["/proc", "/sys", "/dev", "/run"].iter().any(|top| place.starts_with(top));
     let is_volume = !is_of_system && itself.join("..").metadata()?.dev() != found.dev();
     let is_for_sockets = place == Path::new("/dev/shm/postgresql");
@@ -26,7 +28,7 @@ fn own(directory: &str) -> std::io::Result<bool> {
         return Ok(false);
     }
     for entry in read_dir(&itself)? {
-        // What a file system has at its top.
+        // A new file system has `lost+found` at its root and still counts as empty.
         if entry?.file_name() != "lost+found" {
             return Ok(false);
         }

@@ -1,12 +1,12 @@
 #!/bin/sh
-# conda.sh NAME PACKAGE…: installs programs that Debian lacks from conda-forge, once, below target/, and prints the folder that holds them.
+# conda.sh NAME PACKAGE…: installs programs that Debian lacks from conda-forge, once, under target/. Prints the directory that holds them.
 set -eu
 folder=${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/servers/$1
 shift
 if [ ! -e "$folder/done" ]; then
     command -v micromamba >/dev/null || { echo "the tests need $*: install micromamba, which fetches it from conda-forge" >&2; exit 1; }
     mkdir -p "$folder"
-    # Two calls at once must not install the same thing twice.
+    # The lock keeps concurrent calls from installing the same packages twice.
     exec 9>"$folder/lock"
     flock 9
     if [ ! -e "$folder/done" ]; then

@@ -1,23 +1,23 @@
 #!/bin/bash
-# Whether the library finds all its names without this or that store: it is read once more for each set, with the arguments that
-# tests/rustc.sh has noted but for the features and the crates that are missing then. `make features` compiles and tests each store alone,
-# which takes cargo some minutes: every set has its own dependencies.
+# Checks that all names in the library resolve when stores are left out. For each set of stores, it runs rustc with the arguments that tests/rustc.sh
+# recorded, minus the features and crates of the other stores. `make features` compiles and tests each store alone, but takes minutes, because cargo
+# builds the dependencies separately for each.
 set -eu
 cd "$(dirname "$0")/.."
 mapfile -t noted <"${CARGO_TARGET_DIR:-target}/library.arguments"
 read_into=$(mktemp -d)
 trap 'rm -rf "$read_into"' EXIT
-# Cargo's, which the source mentions.
+# The source reads this variable, which cargo normally sets.
 export CARGO_PKG_VERSION=0
 
-# None, and each store at least once without each of the others.
+# The first set has no store. The others are chosen so that each store is checked at least once without each other store.
 for stores in "" "consul etcd etcd3" "consul kubernetes raft" "etcd kubernetes zookeeper" "etcd3 raft zookeeper"; do
     has() { case " $stores " in *" $1 "*) ;; *) return 1 ;; esac }
     arguments=()
     option=
     for argument in "${noted[@]:1}"; do
         case $argument in
-            # With their values, below.
+            # These options are handled together with their value, in the next iteration.
             --cfg | --extern | --out-dir) option=$argument; continue ;;
             --emit=* | --error-format=* | --json=*) continue ;;
         esac
@@ -36,6 +36,6 @@ for stores in "" "consul etcd etcd3" "consul kubernetes raft" "etcd kubernetes z
         arguments+=(${option:+"$option"} "$argument")
         option=
     done
-    # Ends when all names are found: the list of the files that were read is all it is asked for.
+    # With only dep-info to emit, rustc stops after name resolution.
     "${noted[0]}" "${arguments[@]}" --emit=dep-info || { echo "error: with the stores \"$stores\" alone"; exit 1; }
 done

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints a directory with a PgBouncer that keeps prepared statements. Debian 12 has an older one: that of Debian 13 runs there with its own
-# C library. Needs no root, and changes nothing outside of target/: 25 MB and some twenty seconds, once.
+# Prints a directory with a PgBouncer that supports prepared statements (1.21 or later). Debian 12's is too old, so this unpacks Debian 13's and runs
+# it with its own C library. That takes 25 MB and about twenty seconds, once. It needs no root and changes nothing outside target/.
 set -eu
 cd "$(dirname "$0")/.."
 kept=$PWD/target/pgbouncer
@@ -18,14 +18,14 @@ if [ -d "$kept" ]; then echo "$kept"; exit 0; fi
 
 new=$(mktemp -d "$kept.XXXXXX")
 trap 'rm -rf "$new"' EXIT
-# It is run by the tests' own user as well.
+# The user that the tests run servers as must be able to run it too.
 chmod 755 "$new"
 mkdir -p "$new/apt/lists/partial" "$new/apt/archives/partial" "$new/apt/sources"
 : >"$new/apt/status"
 cp -r /etc/apt/sources.list.d/. "$new/apt/sources/"
 [ ! -s /etc/apt/sources.list ] || cp /etc/apt/sources.list "$new/apt/sources/all.list"
 find "$new/apt/sources" -type f -exec sed -i 's/bookworm/trixie/g' {} +
-# With lists of its own and no package installed, so that everything that the program needs comes along.
+# Give apt its own package lists and an empty status file, so that it downloads all of PgBouncer's dependencies.
 apt() {
     apt-get -qq -o Dir::Etc::sourcelist=/dev/null -o "Dir::Etc::sourceparts=$new/apt/sources" -o "Dir::State::lists=$new/apt/lists" \
         -o "Dir::State::status=$new/apt/status" -o "Dir::Cache=$new/apt" -o Debug::NoLocking=1 -o APT::Sandbox::User= "$@" >&2

@@ -1,22 +1,22 @@
 #!/bin/bash
-# The tests, tier by tier; `make test`. One result line per tier, and one at the end that counts everything.
+# Runs the tests tier by tier, for `make test`. Prints one result line per tier, and the totals at the end.
 #
-# By default it runs what a change is most likely to break. ALL=1 runs every test but the tier `kubelet`. CI=true, which CI servers set, runs
-# the same tiers with fewer histories and without the tests in tests/only-with-all.txt, because two slow processors need over 90 minutes for all.
+# By default it runs what a change is most likely to break. ALL=1 runs every test except the tier `kubelet`. CI=true, which CI servers set, runs the
+# same tiers with fewer histories and without the tests in tests/only-with-all.txt, because a full run takes over 90 minutes on two slow CPUs.
 #
-# Installs what is missing when it may (root, Debian). Leaves no container, network or volume behind, also when it fails.
-# TIERS="unit pid1" runs only those; FOLLOW=1 shows what they say while they run.
+# As root on Debian, it installs missing packages. It removes its containers, networks and volumes, even after a failure.
+# TIERS="unit pid1" runs only those tiers. FOLLOW=1 shows their output while they run.
 #
-# The images get the program that was compiled for the tests, with its checks on; BINARY=target/release/howdah is the one that is shipped
-# (`make binary`). The tests mostly wait: for elections, leases, servers. The checks of form, the simulator and Kubernetes' API server take
-# what they leave.
+# The images get the debug build, with its checks on. Set BINARY=target/release/howdah to test the release binary (`make binary`) instead.
+# The tests mostly wait for elections, leases and servers. The tier `form`, the simulator and the build of the Kubernetes API server run in the
+# background at low priority, and use the idle CPU time.
 set -u
 cd "$(dirname "$0")/.."
 
 if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories postgres pid1 agent archive demo sim form"
     export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6} ARCHIVE_ON_HOST=1
-    # Backups, copies and second sites: the slowest, and little else depends on them.
+    # Skip backups, copies and second sites. Their tests are the slowest, and little else depends on them.
     export AGENT_WITHOUT="backups bucket copies drivers imports citus standby_cluster subscribers"
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
@@ -24,7 +24,7 @@ elif [ -n "${CI:-}" ]; then
     export HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-8} LEFT_OUT=tests/only-with-all.txt
 fi
 
-# What is compiled for the first time is mostly compiled once: no notes are kept for the next time.
+# A fresh checkout is usually compiled only once, so do not write incremental compilation data for it.
 [ -d target/debug/incremental ] || export CARGO_INCREMENTAL=0
 export HOWDAH_TEST_RUN=${HOWDAH_TEST_RUN:-run$$}
 label=howdah.test=$HOWDAH_TEST_RUN
@@ -44,7 +44,7 @@ cleanup() {
     docker ps -aq --filter "label=$label" | xargs -r docker rm -fv >/dev/null 2>&1
     docker network ls -q --filter "label=$label" | xargs -r docker network rm >/dev/null 2>&1
     docker volume ls -q --filter "label=$label" | xargs -r docker volume rm -f >/dev/null 2>&1
-    # The demos are compose's, which knows no such label.
+    # Compose starts the demos without that label, so they are found by name.
     docker ps -aq --filter "name=$HOWDAH_TEST_RUN-demo" | xargs -r docker rm -fv >/dev/null 2>&1
     docker network ls -q --filter "name=$HOWDAH_TEST_RUN-demo" | xargs -r docker network rm >/dev/null 2>&1
     docker volume ls -q --filter "name=$HOWDAH_TEST_RUN-demo" | xargs -r docker volume rm -f >/dev/null 2>&1
@@ -53,21 +53,21 @@ trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
-# tier NAME LIMIT COMMAND…: runs it, counts its tests, prints one line. A tier that cannot be counted is one failure.
+# tier NAME LIMIT COMMAND…: runs the command, counts its tests and prints one line. A tier without countable results counts as one failure.
 tier() {
     local name=$1 limit=$2 log=$logs/$1.log started=$SECONDS passed failed status took left_out=
     shift 2
     case " ${TIERS:-$name} " in *" $name "*) ;; *) return 0 ;; esac
     # The log must exist before `tail` looks for it.
     : >"$log"
-    # Waited for in the background: a signal must not have to wait, too.
+    # Run it in the background, because bash delays traps until a foreground command ends.
     timeout --kill-after=20 "$limit" bash -c "$*" >"$log" 2>&1 </dev/null &
     running=$!
     if [ -n "${FOLLOW:-}" ]; then tail -n +1 -f --pid="$running" "$log" & fi
     wait "$running"
     status=$?
     running=
-    # The harness of Rust, and the stores' own table.
+    # Count the summary lines of Rust's test harness and of the `dcs` table.
     read -r passed failed < <(awk '
         /^test result: / { for (i = 1; i < NF; i++) { if ($(i + 1) ~ /^passed/) p += $i; if ($(i + 1) ~ /^failed/) f += $i } }
         /^[0-9]+ cases, [0-9]+ failed$/ { p += $1 - $3; f += $3 }
@@ -77,60 +77,60 @@ tier() {
     if [ $status = 0 ] && [ "$passed" = 0 ]; then failed=1; echo "tier $name ran no test" >>"$log"; fi
     [ $status = 124 ] && echo "tier $name: not finished after $limit" >>"$log"
     took=$((SECONDS - started))
-    # One that ran beside others was not only waited for.
+    # For a tier that ran as a background job, report the job's own run time instead of the time spent waiting for it.
     [ ! -e "$logs/$name.ended" ] || took=$(cut -d " " -f 2 "$logs/$name.ended")
     total_passed=$((total_passed + passed))
     total_failed=$((total_failed + failed))
     case $name in agent | e2e) left_out=$(sed -n 's/^test result: .* \([1-9][0-9]*\) filtered out.*/, \1 left to ALL=1/p' "$log") ;; esac
     echo "tier $name: $passed passed, $failed failed$left_out ($took s)"
-    # Of the clusters whose members change or mix their program under load.
+    # Show the write outages that the `interop` tests measured in clusters that mix or swap Howdah and Patroni under load.
     sed -n 's/.*longest time without one \([0-9]* ms\).*/\1/p' "$log" | paste -sd, - | sed -n 's/./    longest times without a write: &/p'
     if [ "$failed" != 0 ]; then
         broken="$broken $name"
         grep -E '^(test .*FAILED|error|---- |Diff in)' "$log" | head -20
-        # What each of them said first of all; the members' own logs may follow for pages.
+        # Show the start of each panic, because pages of member logs may follow it.
         grep -A 12 -E 'panicked at' "$log" | cut -c 1-400 | head -120 | sed 's/^/    /'
         tail -n 24 "$log" | cut -c 1-600 | sed 's/^/    /'
     fi
 }
 
-# wanted TIER…: whether one of these is to run.
+# wanted TIER…: succeeds if at least one of these tiers is selected.
 wanted() {
     local name
     for name; do case " ${TIERS:-$name} " in *" $name "*) return 0 ;; esac done
     return 1
 }
 
-# with_drivers: whether the clients in other languages are to run.
+# with_drivers: succeeds if the tests with clients in other languages are selected.
 with_drivers() {
     wanted agent && [ -z "${AGENT_WITHOUT:-}${LEFT_OUT:-}" ]
 }
 
-# skips TIER: the options that leave out what only ALL=1 runs.
+# skips TIER: prints the options that skip the tests that only ALL=1 runs.
 skips() {
     [ -z "${LEFT_OUT:-}" ] || awk -v tier="$1" '$1 == tier { print "--skip", $2 }' "$LEFT_OUT"
 }
 
-# Jobs beside the tiers.
+# Jobs that run in the background, beside the tiers.
 
-# missing FILE PACKAGE: names the package if neither a command nor a file is there.
+# missing FILE PACKAGE: prints PACKAGE if FILE is neither an existing file nor a command.
 missing() {
     [ -e "$1" ] || command -v "$1" >/dev/null || echo "$2"
 }
 
-# What the tests run, all at once: apt reads its lists for every call.
+# Installs the packages that the tests need. It uses a single call, because apt reads its lists each time.
 packages() {
     local lacking
     lacking=$(
         missing etcd etcd-server
-        # ZooKeeper, and what makes the certificates that it reads.
+        # ZooKeeper needs Java, and openssl creates its certificates.
         missing java default-jre-headless
         missing openssl openssl
         missing /usr/share/java/zookeeper.jar libzookeeper-java
         missing unshare util-linux
-        # Makes disks hang.
+        # The tests use strace to simulate a hung disk.
         missing strace strace
-        # A file system of its own can be frozen.
+        # The tests create a separate file system in order to freeze it.
         missing /sbin/mkfs.ext4 e2fsprogs
         missing /usr/lib/postgresql/15/bin/postgres postgresql-15
         missing pgbackrest pgbackrest
@@ -147,7 +147,7 @@ packages() {
         ! wanted agent interop || missing ip iproute2
         ! wanted agent interop e2e || /usr/bin/python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv
         ! wanted page || missing chromium chromium
-        # Judges the units of the Debian package.
+        # Checks the systemd units of the Debian package.
         ! wanted e2e || missing systemd-analyze systemd
         if wanted archive dcs interop e2e chaos demo kubelet; then
             missing docker docker.io
@@ -170,7 +170,8 @@ packages() {
     docker/install.sh "$@"
 }
 
-# The systems below the images: much network, and little processor. What waits for them would wait for the compiler, too, if they did.
+# Builds the base images. This is mostly downloading, so it runs at normal priority. At low priority it would wait for the compiler, and so would
+# every job that needs the images.
 bases() {
     ended packages || return 1
     local suites="trixie bookworm bullseye forky experimental"
@@ -178,7 +179,7 @@ bases() {
     for suite in $suites; do docker/base.sh "$suite" || return 1; done
 }
 
-# Programs in Python that the tests run beside ours.
+# Fetches the third-party programs that the tests run, most of them written in Python.
 fetch() {
     local places=
     ! wanted interop e2e || places="patroni testcontainers"
@@ -190,17 +191,17 @@ fetch() {
 
 form() {
     cargo fmt --check || return 1
-    # Clippy has looked at everything while it was compiled.
+    # Clippy ran during compilation, so its warnings are in the build log.
     if grep -A 12 '^warning' "$logs/build.log"; then return 1; fi
     tests/features.sh
 }
 
-# The majors of PostgreSQL whose images the tests run.
+# Prints the PostgreSQL major versions whose images the tests run.
 majors() {
     if wanted e2e chaos; then echo 13 15 17 18 19; else echo 17; fi
 }
 
-# All images but for the program in them.
+# Builds the images of the other servers, and the PostgreSQL stage of the Howdah images, which needs no binary.
 servers() {
     ended packages || return 1
     ! wanted e2e chaos || for server in consul etcd haproxy zookeeper; do docker/image.sh $server || return 1; done
@@ -218,15 +219,15 @@ image() {
     PG_MAJOR=18 PG_OLDER="13 17" QUIET=1 docker/image.sh howdah howdah-test:pg18-upgrade || return 1
 }
 
-# Kubernetes' API server is compiled once on each machine. Without it its stores are reported as not run, and all others run. Not before the
-# bases: who builds one for it would do so behind everybody else, and they wait for the same one.
+# Compiles the Kubernetes API server, once per machine. If that fails, the Kubernetes stores are reported as not run, and the others still run. It
+# waits for `bases`, because otherwise it could build a base image at low priority while other jobs wait for the same image.
 kubernetes() {
     ended packages || return 1
     ! wanted e2e chaos || ended bases || return 1
     tests/dcs/kubernetes.sh
 }
 
-# What decides, and nothing else of the program.
+# Compiles the simulator, which needs only the decision core.
 simulator() {
     cargo test --locked --profile sim --package howdah-sim --no-run
 }
@@ -235,10 +236,10 @@ sim() {
     ended simulator && make --no-print-directory sim SEEDS="${HOWDAH_SIM_SEEDS:-10000}"
 }
 
-# do_beside JOB…: one after the other, behind whatever else wants the processor, or NICE=0 as everybody. Each leaves its log and its status.
+# do_beside JOB…: runs the jobs in order in the background, at the lowest priority unless NICE is set. Each writes a log and a status file.
 do_beside() {
     setsid nice -n "${NICE:-19}" bash -c '
-        # Linux shares the processors out among sessions before it looks at their processes.
+        # Linux divides CPU time among sessions before processes (autogroups), so set the nice value of the session too.
         { nice >/proc/self/autogroup; } 2>/dev/null
         for job; do
             started=$SECONDS
@@ -249,7 +250,7 @@ do_beside() {
     beside="$beside $!"
 }
 
-# ended JOB: waits for a job beside; says and returns what it did.
+# ended JOB: waits for a background job, prints its log and returns its exit status.
 ended() {
     until [ -e "$logs/$1.ended" ]; do sleep 0.2; done
     cat "$logs/beside-$1.log"
@@ -260,7 +261,7 @@ programs_of() {
     sed -n "s,^ *Executable .*(\(.*/deps/$1-[0-9a-f]*\))\$,\1,p" "$logs/build.log"
 }
 
-# tests_of NAME: runs the test program that was compiled for a tier, or the two of the crate itself.
+# tests_of NAME: runs the test binary of a tier. For `howdah`, it runs both test binaries of the crate.
 tests_of() {
     local name=$1 program failed=0 found=
     shift
@@ -278,12 +279,12 @@ compile() {
     for name in tidy stories pid1 dcs postgres agent archive interop page e2e chaos kubelet; do
         wanted $name && targets="$targets --test $name"
     done
-    # Clippy compiles, too. It sees all there is in the same pass: one of its own would take two processors for a minute and a half.
+    # Clippy checks all targets in the same pass as the compilation. A separate pass would take a minute and a half on two CPUs.
     wanted form && targets=--all-targets
     [ -z "$targets" ] || RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh cargo test --locked --no-run $targets
 }
 
-# The one in the images: what is compiled already is linked once more.
+# Builds the binary for the images, by linking the already compiled code again.
 program() {
     RUSTC_WORKSPACE_WRAPPER=$PWD/tests/rustc.sh docker/debug.sh
 }
@@ -309,7 +310,7 @@ agent() {
     ended fetch && RUST_TEST_THREADS=4 tests_of agent $options
 }
 
-# The histories run in the image, which has the pgBackRest that users get and two versions of PostgreSQL. The short run does without it.
+# Succeeds if the archive histories run in the image, which has the shipped pgBackRest and two PostgreSQL versions. The short run uses the host.
 in_image() {
     wanted archive && [ -z "${ARCHIVE_ON_HOST:-}" ]
 }
@@ -318,10 +319,10 @@ archive() {
     in_image || { RUST_TEST_THREADS=6 tests_of archive --nocapture; return; }
     ended image || return 1
     local program failed=0
-    # One history is looked at alone.
+    # Skip the planted bugs when a single history was requested.
     [ -n "${HOWDAH_ARCHIVE_SEED:-}" ] || RUST_TEST_THREADS=6 tests_of archive planted:: || failed=1
     program=$(realpath "$(programs_of archive)")
-    # A full repository is a small file system of its own, and the harness finds its processes in /proc.
+    # SYS_ADMIN lets a test mount a small file system to fill a repository. SYS_PTRACE lets the harness find its processes in /proc.
     docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
         --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
         -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
@@ -337,7 +338,7 @@ e2e() {
     ended image && ended fetch && ended kubernetes && docker/image.sh control-plane && RUST_TEST_THREADS="${E2E_THREADS:-3}" tests_of e2e $(skips e2e)
 }
 
-# One of the demos, which e2e has, too.
+# Runs one of the demos. The tier `e2e` includes it too.
 demo() {
     ended image && tests_of e2e demos::raft
 }
@@ -374,7 +375,7 @@ if ! { compile && program; } >"$logs/build.log" 2>&1; then
     exit 1
 fi
 ended packages
-# What is built once on a machine wants both processors, and the tests have deadlines.
+# Wait for the one-time builds. They use all the CPU, which would make the tests miss their deadlines.
 ! wanted archive e2e chaos demo kubelet || ended servers >/dev/null
 ! wanted dcs interop e2e chaos || ended kubernetes >/dev/null
 echo "compiled ($SECONDS s)"
@@ -384,14 +385,14 @@ wanted form && jobs="$jobs form"
 do_beside $jobs
 ! wanted archive e2e chaos demo kubelet || NICE=0 do_beside image
 
-# Nearly all that the tests' servers write is gone a minute later: memory takes it where there is enough.
+# Nearly everything that the test servers write is deleted within a minute, so keep it in memory if there is enough.
 if [ "$(df --output=avail -m /dev/shm 2>/dev/null | tail -n 1)" -gt 8000 ] 2>/dev/null \
     && [ "$(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo)" -gt 8000 ] \
     && ! grep -q ' /dev/shm [^ ]* [^ ]*noexec' /proc/mounts; then
     export TMPDIR=/dev/shm
 fi
 
-# More at once than there are processors: they mostly wait, for elections and leases.
+# Run more threads than there are CPUs, because the tests mostly wait for elections and leases.
 tier unit 15m RUST_TEST_THREADS=8 tests_of howdah
 tier tidy 5m tests_of tidy
 tier stories 5m tests_of stories
@@ -400,20 +401,20 @@ tier stories 5m tests_of stories
 tier postgres 15m tests_of postgres
 tier pid1 10m pid1
 tier agent 30m agent
-# Each history takes some seconds of a processor.
+# The time limit grows with the number of histories, because each takes several seconds of CPU.
 tier archive $((15 + ${HOWDAH_ARCHIVE_SEEDS:-40} / 4))m archive
-# Only where it is asked for: e2e runs it, too.
+# The tier `demo` runs only if TIERS names it, because `e2e` includes it.
 case " ${TIERS:-} " in *" demo "*) tier demo 10m demo ;; esac
 tier interop 20m interop
 tier page 5m page
 tier e2e 50m e2e
-# Ten thousand histories, behind everybody else: they are all work, and what follows is mostly waiting.
+# The simulator is CPU-bound, so it runs at low priority beside the remaining tiers, which mostly wait.
 ! wanted sim || do_beside sim
-# Every store at once, with deadlines of seconds.
+# This tier tests all stores at once, with deadlines of seconds.
 tier dcs 55m dcs
 minutes=${HOWDAH_CHAOS_MINUTES:-2.5}
 tier chaos $((${minutes%%.*} + 50))m chaos
-# Only where it is asked for: its nodes need rights that many CI servers do not grant.
+# The tier `kubelet` runs only if TIERS names it, because its nodes need privileges that many CI servers do not grant.
 case " ${TIERS:-} " in *" kubelet "*) tier kubelet 60m kubelet ;; esac
 tier sim 40m ended sim
 tier form 40m ended form

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Between cargo and the compiler while `make test` compiles. Clippy looks at everything in the same pass, and at the library once, with its
-# tests; how it is compiled without them is noted for tests/features.sh.
+# The rustc wrapper for `make test`. It compiles with clippy, so that linting needs no second pass. The library is linted once, together with its
+# tests. Its build without tests uses plain rustc, and those arguments are recorded for tests/features.sh.
 case " $* " in
     *" --test "*) ;;
     *" --crate-name howdah "*" --crate-type lib "*)

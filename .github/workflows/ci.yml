@@ -1,4 +1,4 @@
-# Tests every change, and publishes the images of each version's tag. docs/development/ci.md says what that needs.
+# Tests every change, and publishes the images for each version tag. docs/development/ci.md lists the settings that this needs.
 name: ci
 
 on:

@@ -1,5 +1,6 @@
-# For PATRONI_KUBERNETES_BYPASS_API_SERVICE=true, with which members talk to each API server by its own address: where those are is
-# written in the namespace `default`, and nothing else there may be read. kubectl apply -f, with the members' namespace in the subject.
+# Needed for PATRONI_KUBERNETES_BYPASS_API_SERVICE=true, which makes members connect to each API server directly. The servers' addresses are in an
+# EndpointSlice in the namespace `default`, and this Role allows reading only that. Set the members' namespace under `subjects`, then apply this file
+# with `kubectl apply -f`.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

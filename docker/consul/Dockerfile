@@ -1,4 +1,4 @@
-# The last Consul that Debian has packaged (1.8.7, in bullseye), for the demo and the tests: one program, no libraries but libc.
+# The last Consul that Debian packaged (1.8.7, in bullseye), for the demo and the tests. It is a single binary that needs only libc.
 ARG BASE=debian:trixie-slim
 FROM ${BASE}
 RUN set -eu; \

@@ -1,4 +1,4 @@
-# What members need of Kubernetes, in one container: the API server that `docker/kubernetes` compiles, and its etcd. For the demo.
+# A minimal Kubernetes control plane for the demo, in one container: the API server that `docker/kubernetes` compiles, and its etcd.
 ARG BASE=debian:trixie-slim
 FROM howdah-kubernetes AS server
 FROM ${BASE}

@@ -1,8 +1,9 @@
 #!/bin/sh
-# Kubernetes' API server over an etcd of its own, with the objects of compose/kubernetes (/compose) and a pod for each name in PODS.
+# Runs a Kubernetes API server with its own etcd. Creates the members' service account and role from compose/kubernetes (mounted at /compose), and a
+# pod for each name in PODS.
 #
-# There are no nodes and no controllers: the pods are objects, and whoever has the account that lies in
-# /var/run/secrets/kubernetes.io/serviceaccount can say that it runs one of them.
+# There are no nodes and no controllers, so the pods are only API objects. Any container with the service account in
+# /var/run/secrets/kubernetes.io/serviceaccount can act as one of them.
 set -eu
 home=/var/lib/control-plane
 account=/var/run/secrets/kubernetes.io/serviceaccount
@@ -10,7 +11,7 @@ name=${HOSTNAME:-kubernetes}
 cd "$home"
 rm -f /tmp/ready
 
-# Everything is made once: members that outlive a restart know this authority and this token.
+# Create the credentials only once. Members that keep running while this container restarts still use the same CA and token.
 if [ ! -e "$account/namespace" ]; then
     umask 077
     token() { od -An -N24 -tx1 /dev/urandom | tr -d ' \n'; }
@@ -30,7 +31,7 @@ if [ ! -e "$account/namespace" ]; then
     echo default >"$account/namespace"
 fi
 
-# Also over a volume that knows the account by an earlier name.
+# Write the token file on every start, because an existing volume may have the account under another name.
 (umask 077 && printf '%s,administrator,1,"system:masters"\n%s,system:serviceaccount:default:demo,2\n' \
     "$(cat admin.token)" "$(cat member.token)" >tokens.csv)
 
@@ -49,7 +50,7 @@ until ask get --raw /readyz >/dev/null 2>&1; do
     kill -0 "$server" || exit 1
     sleep 0.2
 done
-# No controller looks after the other objects.
+# Apply only the account and its permissions. The other manifests would need controllers.
 ask apply -f /compose/base/serviceaccount.yaml -f /compose/base/rolebinding.yaml -f /compose/configmaps/role.yaml >/dev/null
 for pod in ${PODS:-}; do
     ask apply -f - >/dev/null <<POD

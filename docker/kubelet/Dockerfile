@@ -1,4 +1,4 @@
-# A machine of a Kubernetes cluster for the tests: a node or the control plane. Kubernetes' own programs are mounted at /kubernetes.
+# One machine of the tests' Kubernetes cluster, either a node or the control plane. The Kubernetes binaries are mounted at /kubernetes.
 ARG BASE=debian:trixie-slim
 FROM ${BASE}
 RUN set -eu; \
@@ -8,6 +8,6 @@ RUN set -eu; \
     apt-get clean; rm -rf /var/lib/apt/lists/*
 COPY machine.sh /usr/local/bin/
 ENV PATH=/kubernetes:$PATH KUBECONFIG=/shared/kubeconfig
-# Overlay file systems cannot be stacked.
+# These directories are volumes because overlay file systems cannot be stacked.
 VOLUME /var/lib/containerd /var/lib/kubelet /data
 ENTRYPOINT ["sh", "/usr/local/bin/machine.sh"]

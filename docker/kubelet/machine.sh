@@ -1,5 +1,5 @@
 #!/bin/sh
-# machine.sh control | node NUMBER: one machine of a Kubernetes cluster with the nodes node1 to node3. All of them share the volume /shared.
+# machine.sh control | node NUMBER: runs one machine of a Kubernetes cluster with the nodes node1 to node3. All machines share the volume /shared.
 set -eu
 address=$(hostname -i)
 
@@ -35,7 +35,7 @@ END
     mv starting "$KUBECONFIG"
     kube-controller-manager --kubeconfig="$KUBECONFIG" --leader-elect=false --secure-port=0 --root-ca-file=ca.pem &
     kube-scheduler --kubeconfig="$KUBECONFIG" --leader-elect=false --secure-port=0 &
-    # The tests' clients come in through this machine's kube-proxy, which wants a node to belong to.
+    # The tests' clients connect through this machine's kube-proxy, which needs a Node object.
     kubectl create -f - <<END
 {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "control"}, "spec": {"unschedulable": true},
  "status": {"addresses": [{"type": "InternalIP", "address": "$address"}]}}
@@ -43,7 +43,7 @@ END
 }
 
 node() {
-    # The kubelet would set these for the whole host. It finds its values in files that only this container sees.
+    # The kubelet would change these settings for the whole host. Mount files over them, in this container only, that hold the values it wants.
     for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/panic_on_oops=1 \
         kernel/keys/root_maxkeys=1000000 kernel/keys/root_maxbytes=25000000; do
         file=$(mktemp)
@@ -51,12 +51,12 @@ node() {
         mount --bind "$file" "/proc/sys/${setting%=*}"
     done
     mount --make-rshared /
-    # The pods' control groups lie below this container's own, which is all that it sees of them.
+    # The pods' cgroups are created below this container's cgroup, which is the only one it sees, so that must be writable.
     for groups in $(findmnt -rn -t cgroup,cgroup2 -o TARGET); do mount -o remount,bind,rw "$groups"; done
-    # The kubelet insists on the kernel's log, which is the host's.
+    # The kubelet requires /dev/kmsg, but the kernel log belongs to the host.
     ln -s /dev/null /dev/kmsg
     if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-        # With cgroup v2, a group can hand its controllers down only when it has no processes of its own.
+        # With cgroup v2, a group can delegate its controllers only if it has no processes of its own.
         mkdir /sys/fs/cgroup/machine
         for process in 1 $$; do echo "$process" >/sys/fs/cgroup/machine/cgroup.procs; done
         controllers=$(sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers)
@@ -93,6 +93,6 @@ END
 }
 
 "$@"
-# The zeros keep it from changing the host's connection tracking.
+# The zeros keep kube-proxy from changing the host's connection tracking settings.
 exec kube-proxy --kubeconfig="$KUBECONFIG" --cluster-cidr=10.244.0.0/16 --oom-score-adj=0 \
     --conntrack-max-per-core=0 --conntrack-tcp-timeout-established=0 --conntrack-tcp-timeout-close-wait=0

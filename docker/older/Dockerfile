@@ -1,7 +1,7 @@
-# An image with the programs of an older major version of PostgreSQL besides its own, for `patronictl upgrade`. Built by image.sh.
+# Adds the binaries of an older PostgreSQL major version to an image, for `patronictl upgrade`. image.sh builds it.
 #
-# They come from another release of Debian. The C library of this one runs them; what else they load comes along, unless this one has it
-# under the same name.
+# The binaries come from another Debian release, and run with the newer image's C library. Any other library that they load is copied too, unless the
+# newer image has one of the same name.
 ARG OLDER
 ARG NEWER
 FROM ${OLDER} AS older
@@ -11,7 +11,7 @@ RUN set -eu; \
     mkdir -p "$place" /older/usr/share/postgresql /older/libraries; \
     cp -a "/usr/lib/postgresql/$PG_MAJOR/." "$place/"; \
     cp -a "/usr/share/postgresql/$PG_MAJOR" /older/usr/share/postgresql/; \
-    # Compiling queries is worth nothing to a server that is about to be upgraded, and its library is larger than all the rest.
+    # A server that is about to be upgraded does not need JIT, and the LLVM library is larger than everything else together.
     rm -rf "$place"/lib/bitcode "$place"/lib/llvmjit*; \
     find "$place" -type f -exec ldd {} + 2>/dev/null | sed -n 's/.* => \(\/[^ ]*\) .*/\1/p' | sort -u | xargs cp -L -t /older/libraries/
 
@@ -28,5 +28,5 @@ RUN set -eu; \
 
 FROM ${NEWER}
 COPY --from=newer /older /
-# A library that is missing shows here.
+# Fail the build here if a library is missing.
 RUN set -eu; for programs in /usr/lib/postgresql/*/bin; do "$programs/postgres" --version; "$programs/pg_dump" --version; done

@@ -1,7 +1,7 @@
 # ZooKeeper from Debian, for the demo and the tests. ZOOKEEPER_ID is this server's number, ZOOKEEPER_SERVERS names all of them.
 ARG BASE=debian:trixie-slim
 FROM ${BASE}
-# The slim base has no manual pages, and Java's alternatives insist on their directory.
+# The slim base image has no directory for manual pages, and Java's `update-alternatives` fails without it.
 RUN set -eu; \
     mkdir -p /usr/share/man/man1; \
     apt-get update -qq; \

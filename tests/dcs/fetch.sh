@@ -1,7 +1,7 @@
 #!/bin/sh
-# Unpacks a Debian package of another release, which cannot be installed beside this one's: fetch.sh RELEASE PACKAGE
+# fetch.sh RELEASE PACKAGE: unpacks a package of another Debian release, which cannot be installed on this one, and prints its directory.
 #
-# Prints the folder it lies in. Downloads once, from the mirror this machine already uses, checked by Debian's signature.
+# The package is downloaded once, from the mirror that the machine already uses, and verified against Debian's signature.
 set -eu
 
 release=$1
@@ -14,7 +14,7 @@ fi
 
 say() { echo "fetch.sh: $*" >&2; }
 mkdir -p "$folder"
-# Two calls at once must not unpack the same thing twice.
+# The lock keeps concurrent calls from unpacking the same package twice.
 exec 9>"$folder/lock"
 flock 9
 [ -e "$folder/done" ] && { (cd "$folder" && pwd); exit 0; }

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Puts helm where tests on this machine find it, and prints the folder it lies in: the one that is installed, else conda-forge's.
+# Prints the directory that holds helm. If helm is not installed, it is fetched from conda-forge.
 set -eu
 if program=$(command -v helm); then
     dirname "$program"

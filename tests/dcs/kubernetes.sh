@@ -1,14 +1,13 @@
 #!/bin/sh
-# Puts Kubernetes' API server where tests on this machine find it: kubernetes.sh [find]
+# kubernetes.sh [find]: copies the Kubernetes API server from its image to target/, for the tests, and prints its directory.
 #
-# Prints the folder it lies in. The image is built where there is none yet, which takes minutes; `find` only looks, for a test that
-# must not.
+# If the image is missing, it is built, which takes minutes. With `find`, the script fails instead of building, for tests that cannot wait that long.
 set -eu
 cd "$(dirname "$0")/../.."
 
 say() { echo "kubernetes.sh: $*" >&2; }
 
-# As the image, by content: another recipe is another server.
+# Like the image, the copy is identified by the Dockerfile's hash, so a changed Dockerfile gives a new server.
 recipe=$(sha256sum docker/kubernetes/Dockerfile | cut -c 1-12)
 folder=${CARGO_TARGET_DIR:-target}/servers/kubernetes-$recipe
 if [ -x "$folder/kube-apiserver" ]; then
@@ -21,7 +20,7 @@ if [ "${1:-}" = find ]; then
 fi
 
 mkdir -p "$folder"
-# Two calls at once must not build the same thing twice.
+# The lock keeps concurrent calls from building the server twice.
 exec 9>"$folder/lock"
 flock 9
 [ -x "$folder/kube-apiserver" ] && { (cd "$folder" && pwd); exit 0; }

@@ -1,6 +1,6 @@
-"""What a test suite does that uses testcontainers: a database, and nothing said but the image's name.
+"""Starts a database as a test suite with testcontainers would, with default settings apart from the image's name.
 
-suite.py IMAGE LABEL; prints what the database answers."""
+suite.py IMAGE LABEL: prints the current user and database."""
 
 import sys
 

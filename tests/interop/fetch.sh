@@ -1,15 +1,16 @@
 #!/bin/bash
-# Installs, below target/, what only the tests need, mostly from the Python package index: the Patroni that the tier `interop` runs beside
-# ours, testcontainers for `e2e`, and a server that speaks S3 and clients
-# in four languages for `agent`. Arguments: which of them; none: all.
+# fetch.sh [NAME…]: installs test dependencies under target/, mostly from the Python package index. Without arguments it installs all of them:
+#   patroni          the Patroni that the tier `interop` runs beside Howdah
+#   testcontainers   for the tier `e2e`
+#   s3, drivers      an S3 server and clients in four languages, for the tier `agent`
 #
-# With the system's Python: the members run as another user, who may not see one in somebody's home.
+# It uses the system's Python, because the members run as another user, who may be unable to read one in a home directory.
 set -eu
 cd "$(dirname "$0")/../.."
 
 chosen=" ${*:-patroni testcontainers s3 drivers} "
 
-# fetch PLACE PACKAGE…: unless they are there, or nobody wants them.
+# fetch PLACE PACKAGE…: installs the packages into a virtual environment, unless they are already there or PLACE was not selected.
 fetch() {
     local place=target/interop/$1 wanted=${*:2}
     case $chosen in *" $1 "*) ;; *) return 0 ;; esac
@@ -30,7 +31,7 @@ if ! "$python" -c 'import ensurepip' 2>/dev/null; then
 fi
 fetch patroni 'patroni[etcd3,psycopg3]==4.1.*'
 fetch testcontainers 'testcontainers==4.*' 'psycopg[binary]==3.*'
-# The library for Rust comes from that language's own index.
+# The Rust version of testcontainers comes from cargo's registry.
 case $chosen in
     *" testcontainers "*) cargo build --quiet --locked --manifest-path tests/testcontainers/Cargo.toml --target-dir target/interop/rust ;;
 esac

@@ -1,7 +1,7 @@
-"""Upstream's patronictl, loaded once: each line of the input is a call, each line of the output what it said.
+"""Runs Patroni's own patronictl many times but loads it once. Each input line is a call in JSON, and each output line is its result.
 
-A start of Python with all of Patroni takes half a second of a processor, and the stories make hundreds of calls. Each runs in a
-process of its own, as from a shell.
+Starting Python and importing Patroni takes half a second of CPU, and the tests make hundreds of calls. Each call runs in a forked
+process, so calls are as independent as they are from a shell.
 """
 import json
 import os
@@ -13,7 +13,7 @@ from patroni.ctl import ctl
 
 
 def call(arguments):
-    """Runs one command line to its end; returns the exit status."""
+    """Runs one command line and returns its exit status."""
     sys.stdin, sys.stdout, sys.stderr = open(0), open(1, "w"), open(2, "w")
     sys.argv = ["patronictl", *arguments]
     try:

@@ -1,7 +1,7 @@
-//! What the etcd client's build script calls of `tonic-prost-build`, without the program `protoc`.
+//! The part of `tonic-prost-build` that the etcd client's build script calls, implemented without `protoc`.
 //!
-//! `protox` reads the files, `prost-build` writes the messages, `tonic-build` writes the services. Each knows its own types only: this is
-//! what lies between them.
+//! `protox` parses the files, `prost-build` generates the messages, and `tonic-build` generates the services. Each of them has its own types, and
+//! this crate converts between them.
 
 use std::io;
 use std::path::Path;
@@ -21,16 +21,16 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Whether code of a server is generated, too.
+    /// Sets whether server code is generated as well.
     #[must_use]
     pub fn build_server(self, enable: bool) -> Self {
         Builder { servers: enable }
     }
 
-    /// Writes the code for `protos`, which may import what lies in `includes`.
+    /// Generates the code for `protos`. Their imports are looked up in `includes`.
     ///
     /// # Errors
-    /// A file that cannot be read, or is none of Protocol Buffers, with its place.
+    /// Fails if a file cannot be read or is not valid Protocol Buffers. The error gives the location.
     pub fn compile_protos<P: AsRef<Path>>(self, protos: &[P], includes: &[P]) -> io::Result<()> {
         let files = protox::compile(protos, includes)
             .map_err(|error| io::Error::other(format!("{error:?}")))?;
@@ -45,7 +45,7 @@ impl prost_build::ServiceGenerator for Builder {
         let methods = service.methods.iter().cloned().map(Method).collect();
         let service = Service { service, methods };
         let builder = CodeGenBuilder::new();
-        // The generated code lies in a module of its own, below the messages'.
+        // The generated service code is in a submodule of the module that holds the messages.
         *code += &builder.generate_client(&service, "super").to_string();
         if self.servers {
             *code += &builder.generate_server(&service, "super").to_string();

@@ -7,7 +7,7 @@ spec:
     spec:
       containers:
         - name: howdah
-          # Each key of the Secret is a variable.
+          # Each key of the Secret becomes an environment variable.
           envFrom:
             - secretRef: {name: demo-backups}
           env:

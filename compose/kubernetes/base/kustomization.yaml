@@ -1,4 +1,4 @@
-# What both ways of keeping the cluster's state have in common. Not to be applied alone: it has no Role.
+# The objects that the `configmaps` and `endpoints` variants share. Do not apply this alone, because it has no Role.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

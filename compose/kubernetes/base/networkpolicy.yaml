@@ -1,5 +1,5 @@
-# PostgreSQL is open to whoever has a password there. The REST API, which also changes things, is for the members, for Prometheus in its own
-# namespace, and for pods with the label below: routers, load balancers, people's scripts. The kubelet's probes pass any policy.
+# Any client can reach PostgreSQL, which asks for a password. The REST API can change the cluster, so it is limited to the members, the `monitoring`
+# namespace (Prometheus), and pods labelled `asks-members-of`, such as routers, load balancers and scripts. The kubelet's probes bypass any policy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -21,7 +21,7 @@ spec:
             matchLabels: {asks-members-of: demo}
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: monitoring}
-    # A replica that makes the backup reads from the leader here.
+    # A replica that takes a backup reads from the leader on port 8432.
     - ports:
         - {protocol: TCP, port: 8432}
       from:

@@ -1,4 +1,5 @@
-# The name of each member: demo-0.demo-members and so on. Members look for each other before they are ready.
+# Gives each member a DNS name, such as demo-0.demo-members.
+# Unready pods are included, because members must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +13,7 @@ spec:
     - {name: postgresql, port: 5432}
     - {name: rest, port: 8008}
 ---
-# Replicas that are ready, for reading. The leader's own Service differs between the two ways.
+# The ready replicas, for read-only clients. The leader's Service is separate, because it differs between ConfigMaps and Endpoints.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,15 +1,15 @@
-# What a member does, and nothing else.
+# Only the permissions that a member needs.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: demo
   labels: {application: howdah, cluster-name: demo}
 rules:
-  # Leader, settings, failover and synchronous set. deletecollection is `patronictl remove`; without it that command is refused.
+  # These objects hold the leader key, settings, failover request and synchronous set. Only `patronictl remove` needs deletecollection.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create, get, list, watch, patch, deletecollection]
-  # The members: a document in an annotation, the role in a label.
+  # Each member writes its document to an annotation of its pod, and its role to a label.
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, patch]

@@ -1,4 +1,4 @@
-# The leader. Without a selector: the leader itself writes the Endpoints of this name. The port has no name there, so it has none here.
+# Points to the leader. It has no selector, because the leader writes the Endpoints of this name. The port is unnamed to match those Endpoints.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,8 +8,8 @@ spec:
   ports:
     - {port: 5432}
 ---
-# These lead nowhere. Kubernetes deletes Endpoints that no Service has, at the latest when its controller manager starts: the settings, the
-# synchronous set, which keeps acknowledged commits, and a request for another leader.
+# The next three Services route nowhere. They exist because Kubernetes deletes Endpoints without a Service, at the latest when its controller manager
+# starts. Their Endpoints hold the settings, the synchronous set (which protects acknowledged commits) and the failover request.
 apiVersion: v1
 kind: Service
 metadata:

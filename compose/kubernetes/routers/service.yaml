@@ -1,4 +1,4 @@
-# The leader, through the router of any ready member. A failover does not have to wait for Kubernetes to change this Service.
+# Reaches the leader through the router of any ready member, so a failover does not wait for Kubernetes to update this Service.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
--- Stands in for Citus: its table of nodes and the functions that change it, without anything behind them.
+-- A stub of Citus. It has only the node table and the functions that change it.
 CREATE SCHEMA citus_stub;
 CREATE TYPE pg_catalog.noderole AS ENUM ('primary', 'secondary', 'unavailable');
 CREATE TABLE citus_stub.pg_dist_node (

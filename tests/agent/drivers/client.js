@@ -4,7 +4,7 @@ const { Pool } = require("pg");
 const { setTimeout: sleep } = require("timers/promises");
 
 /**
- * Takes a connection from the pool that has just answered.
+ * Takes a connection from the pool and checks it with a query. If the check fails, takes another.
  * @param {Pool} pool
  * @returns {Promise<import("pg").PoolClient>}
  */

@@ -1,5 +1,5 @@
--- What an owner can put in the way of PostgreSQL's own functions, operators, views and types: one of each name, which tells of every superuser
--- that comes to call it.
+-- Plays a database owner who shadows PostgreSQL's built-in functions, operators, views and types with objects of the same names. Each object logs a
+-- message when a superuser uses it.
 SET ROLE owner;
 SET search_path = pg_catalog;
 CREATE SCHEMA trap;
@@ -29,7 +29,7 @@ BEGIN
         EXECUTE format('CREATE OPERATOR trap.%s (%s RIGHTARG = %s, FUNCTION = trap.%I)', it.oprname,
             CASE WHEN it.oprleft <> 0 THEN format('LEFTARG = %s,', it.l) ELSE '' END, it.r, it.proname);
     END LOOP;
-    -- A view can have no column of a type that stands for others.
+    -- Skip the catalogs with a column of a pseudo-type, which a view cannot have.
     FOR it IN SELECT relname FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND relkind IN ('r', 'v')
         AND relname !~ '^pg_(statistic|stats)' AND relname <> 'pg_attribute'
     LOOP

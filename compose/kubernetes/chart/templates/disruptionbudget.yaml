@@ -1,4 +1,4 @@
-# Nodes are drained one member at a time. A leader that is asked to go hands over first.
+# Node drains evict one member at a time. An evicted leader switches over before it stops.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -6,7 +6,7 @@ metadata:
   labels: {application: howdah, cluster-name: {{ .Release.Name }}}
 spec:
   maxUnavailable: 1
-  # A member that is not ready serves nobody, and must not keep its node from being drained.
+  # A member that is not ready serves no clients, so it must not block a drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {application: howdah, cluster-name: {{ .Release.Name }}}

@@ -1,5 +1,5 @@
 {{- if .Values.monitor -}}
-# For Prometheus' operator, which brings the kind: kubectl apply -f monitor.yaml
+# Needs the Prometheus Operator, which defines PodMonitor. Without Helm, use `kubectl apply -f monitor.yaml`.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

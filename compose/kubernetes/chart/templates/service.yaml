@@ -1,19 +1,19 @@
 {{- if eq .Values.store "kubernetes" -}}
-# The leader, by the label that it gives to its pod.
+# Points to the leader, by the role label that the leader sets on its pod.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {application: howdah, cluster-name: {{ .Release.Name }}}
 spec:
-  # The label says who leads, and a new leader takes it off the old one. Whether the pod is ready is what its node says: one that hangs or is
-  # cut off from the API servers says nothing, and clients would be refused although the leader is well.
+  # The label alone identifies the leader, and a new leader removes it from the old one. Readiness is ignored because the node reports it: if the node
+  # hangs or is cut off from the API servers, clients would be refused although the leader is healthy.
   publishNotReadyAddresses: true
   selector: {application: howdah, cluster-name: {{ .Release.Name }}, role: primary}
   ports:
     - {name: postgresql, port: 5432}
 {{- else -}}
-# The leader, through the router that each member has.
+# Reaches the leader through the router of any ready member.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,5 @@
-# The name of each member: {{ .Release.Name }}-0.{{ .Release.Name }}-members and so on. Members look for each other before they are ready.
+# Gives each member a DNS name, such as {{ .Release.Name }}-0.{{ .Release.Name }}-members.
+# Unready pods are included, because members must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +14,7 @@ spec:
     - {name: rest, port: 8008}
 ---
 {{- if eq .Values.store "kubernetes" }}
-# Replicas that are ready, for reading. The leader's own Service differs between the two ways.
+# The ready replicas, for read-only clients. The leader's Service is separate, because it differs between ConfigMaps and Endpoints.
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +25,7 @@ spec:
   ports:
     - {name: postgresql, port: 5432}
 {{- else }}
-# Replicas, for reading, through the router that each member has.
+# Reaches the replicas through the router of any ready member, for read-only clients.
 apiVersion: v1
 kind: Service
 metadata:

@@ -17,7 +17,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-members
-  # After a power failure no member must wait for one before it in the row: the one that may lead could be the last.
+  # Pods must not start in order: after a power failure, the only member that may become leader could be the last one.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {application: howdah, cluster-name: {{ $name }}}
@@ -36,9 +36,9 @@ spec:
         - {name: {{ . }}}
         {{- end }}
       {{- end }}
-      # A clean stop writes a checkpoint, which takes its time where much has changed, and a leader hands over first.
+      # A leader switches over before it stops, and the shutdown checkpoint can take long after many writes.
       terminationGracePeriodSeconds: 300
-      # Over zones first, where nodes say in which they are, then over nodes.
+      # Spread the members across zones first, if the nodes have zone labels, and then across nodes.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -76,37 +76,38 @@ spec:
           {{- end }}
           env:
             - {name: PATRONI_SCOPE, value: {{ $name }}}
-            # A member and its pod have the same name: the member's document is an annotation of the pod.
+            # A member must have its pod's name, because the Kubernetes store keeps the member document in an annotation of that pod.
             - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- if eq .Values.store "kubernetes" }}
             - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-            # With the scope's label these select the cluster's objects, so the pods above carry all of them.
+            # These labels and the scope label select the cluster's objects, so the pod template must carry all of them.
             - {name: PATRONI_KUBERNETES_LABELS, value: "{application: howdah}"}
             - {name: PATRONI_KUBERNETES_SCOPE_LABEL, value: cluster-name}
             - {name: PATRONI_KUBERNETES_ROLE_LABEL, value: role}
             {{- end }}
             - {name: {{ $ip }}, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            # In brackets, and on all addresses: a pod may have an IPv6 address alone.
+            # A pod may have only an IPv6 address, so listen on all addresses and put the pod's address in brackets.
             - {name: PATRONI_POSTGRESQL_LISTEN, value: "*:5432"}
             - {name: PATRONI_POSTGRESQL_CONNECT_ADDRESS, value: "[$({{ $ip }})]:5432"}
             - {name: PATRONI_RESTAPI_LISTEN, value: "*:8008"}
             - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "[$({{ $ip }})]:8008"}
             {{- if not (hasKey .Values.variables "PATRONI_SYNCHRONOUS_MODE") }}
-            # Commits wait for one of the standbys: nothing acknowledged is lost, and a dead leader is replaced before its lease ends.
+            # Commits wait for one standby, so a failover loses no acknowledged commit, and a dead leader is replaced before its lease ends.
             - {name: PATRONI_SYNCHRONOUS_MODE, value: quorum}
             {{- end }}
             {{- if not (hasKey .Values.variables "PATRONI_FAILSAFE_MODE") }}
-            # The API servers are away for longer than a lease when a control plane is replaced: the members keep the leader together.
+            # Replacing a control plane can take the API servers down for longer than a lease. Failsafe mode keeps the leader running meanwhile.
             - {name: PATRONI_FAILSAFE_MODE, value: "true"}
             {{- end }}
+            # Create the Secret with:
             # kubectl create secret generic {{ $secret }} --from-literal=superuser=… --from-literal=replication=… --from-literal=restapi=…
             - {name: PATRONI_SUPERUSER_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: superuser}}}
             - {name: PATRONI_REPLICATION_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: replication}}}
-            # Whoever changes settings, restarts members or switches over through the REST API shows these.
+            # REST API requests that change settings, restart a member or switch over need these credentials.
             - {name: PATRONI_RESTAPI_USERNAME, value: howdah}
             - {name: PATRONI_RESTAPI_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: restapi}}}
             {{- if eq .Values.store "members" }}
-            # The members keep the cluster's state among themselves. Their names last longer than their addresses.
+            # The members run the embedded store. They use DNS names, because a pod's address can change.
             - {name: PATRONI_RAFT_SELF_ADDR, value: "$(PATRONI_NAME).{{ $name }}-members:2222"}
             - {name: PATRONI_RAFT_BIND_ADDR, value: "[$({{ $ip }})]:2222"}
             - name: PATRONI_RAFT_PARTNER_ADDRS
@@ -114,7 +115,7 @@ spec:
             - {name: PATRONI_RAFT_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: replication}}}
             {{- end }}
             {{- if ne .Values.store "kubernetes" }}
-            # Nobody labels the leader's pod: the Services lead to routers.
+            # Only the Kubernetes store labels the leader's pod. With any other store, the Services point to the members' routers.
             - {name: PATRONI_ROUTER_LISTEN, value: "*:5000"}
             - {name: PATRONI_ROUTER_REPLICA_LISTEN, value: "*:5001"}
             {{- end }}
@@ -134,17 +135,17 @@ spec:
             - {name: to-primary, containerPort: 5000}
             - {name: to-replica, containerPort: 5001}
             {{- end }}
-          # For a small database; shared_buffers and the memory of sessions have to fit in. No limit of the processor's time: a member that is
-          # held up by one renews its lease too late.
+          # Sized for a small database. The memory must cover shared_buffers and all sessions. There is no CPU limit, because a throttled member
+          # renews its lease too late.
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          # Fails when the loop hangs: 200 while PostgreSQL starts, recovers or follows, and in a maintenance pause.
+          # Fails when the agent's loop hangs. It passes while PostgreSQL starts, recovers or replicates, and while the cluster is paused.
           livenessProbe:
             httpGet: {path: /liveness, port: rest}
             initialDelaySeconds: 5
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # The leader, or a replica that streams closely enough; a Service for replicas sends clients to nobody else.
+          # Passes on the leader, and on a replica that streams with little lag. The replica Service sends clients only to ready pods.
           readinessProbe:
             httpGet: {path: /readiness, port: rest}
             initialDelaySeconds: 3
@@ -158,11 +159,11 @@ spec:
             - {name: backups, mountPath: /backups}
             {{- end }}
       volumes:
-        # Sockets, and the memory of parallel queries, for which a container's own 64 MB are soon too little. It counts to the limit above.
+        # Holds sockets and the shared memory of parallel queries, which soon outgrows the default 64 MB. It counts towards the memory limit.
         - name: shared-memory
           emptyDir: {medium: Memory, sizeLimit: 256Mi}
         {{- with .Values.backups.claim }}
-        # All members see the same backups.
+        # All members share this volume, so they see the same backups.
         - name: backups
           persistentVolumeClaim: {claimName: {{ . }}}
         {{- end }}

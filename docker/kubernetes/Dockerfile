@@ -1,14 +1,15 @@
-# Kubernetes' API server for the tests, which speak to a real one; nothing else of Kubernetes runs there.
-# No Debian release packages it, but bookworm is the last one with its source (1.20.2, and all libraries in it) and has a compiler that
-# this source knows: some three minutes on two processors, once. What apt downloads it has checked against Debian's signature.
+# A real Kubernetes API server for the tests, without any other part of Kubernetes.
+# No Debian release packages the server. bookworm is the last one with its source (1.20.2, with all libraries vendored), and has a Go compiler that
+# can build it. The build takes about three minutes on two CPUs, once. apt verifies its downloads against Debian's signature.
 ARG BASE=debian:bookworm-slim
 FROM ${BASE} AS build
-# One step: neither source nor compiler stays behind.
-# One library in it (reflect2) looks into the maps of older compilers: with this one the server ends at the first map that it writes
-# as JSON. Debian packages the next version, which is the same but for that.
-# Kubernetes' own make runs every code generator over everything; only the description of the API is not in the source already. The two
-# tags leave out what drives clouds and Docker. The compiler collects no garbage before it needs a lot: that is a fifth of its work. All of
-# it is in memory (/dev/shm): thousands of small files cost as much again in an image's layers.
+# This is a single step, so that neither the source nor the compiler stays in a layer.
+# - The vendored reflect2 depends on the map internals of older Go versions, and would crash the server at the first map that it encodes as JSON.
+#   It is replaced with Debian's package of the next version, which differs only in that fix.
+# - Kubernetes' Makefile would run every code generator. Only the OpenAPI description is missing from the source, so only that is generated.
+# - The two build tags leave out the cloud providers and Docker support.
+# - Garbage collection is a fifth of the compiler's work, so it is off until the memory limit is reached.
+# - The build runs in /dev/shm, because thousands of small files in an image layer would double the time.
 RUN set -eu; \
     mirror=$(cat /etc/apt/sources.list /etc/apt/sources.list.d/*.sources 2>/dev/null | awk '/^(deb|URIs:) / { print $2; exit }'); \
     echo "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror bookworm main" >/etc/apt/sources.list.d/source.list; \

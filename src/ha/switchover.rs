@@ -351,10 +351,12 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Gives the key to a member that has all WAL up to `at`. Passes if there is none.
 pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
-    let named = cluster
-        .failover
-        .as_ref()
-        .and_then(|request| request.candidate.as_ref());
+    // A switchover keeps its candidate once it has begun. A shutdown is not bound by a request that is not due yet.
+    let request = match turn.obs.stopping {
+        true => in_force(turn, cluster),
+        false => cluster.failover.as_ref(),
+    };
+    let named = request.and_then(|request| request.candidate.as_ref());
     let whom = turn.candidates(cluster, named);
     let able = match turn.able_to_lead(cluster, whom.clone(), Some(at)) {
         Err(whom) => return Some((Step::AskPeers { whom }, Why::VerifyingCandidates { at })),

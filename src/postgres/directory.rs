@@ -570,7 +570,7 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
             return Err(format!("{} is kept already", kept.display()));
         }
     }
-    match lack_of_room(data_dir, limit) {
+    match lack_of_room(data_dir, limit, given_up) {
         Ok(None) => Ok(()),
         Ok(Some(reason)) => Err(reason),
         Err(error) => Err(format!("the free space is unknown: {error}")),
@@ -578,10 +578,11 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
 }
 
 /// The reason why this directory is too large to keep next to a new copy, if it is. WAL and tablespaces are counted on their own file systems.
-fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
+/// The space of an older `.diverged` copy counts as free only if this directory is `given_up`, because only then does it replace that copy.
+fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Option<String>> {
     let parts = outside::parts(data_dir).map_err(io::Error::other)?;
     let outside = parts.into_iter().flat_map(|part| part.own);
-    // For each device: the bytes used, and the bytes that will be free once the previous `.diverged` directory is gone.
+    // For each device: the bytes used, and the bytes that will be free after the rename.
     let mut volumes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     for part in outside.chain([data_dir.to_owned()]) {
         let Ok(found) = fs::metadata(&part) else {
@@ -592,7 +593,9 @@ fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
             Entry::Vacant(volume) => volume.insert((0, free_space(&part)?)),
         };
         *used += size(&part);
-        *free = free.saturating_add(size(&with_suffix(&part, DIVERGED)));
+        if given_up {
+            *free = free.saturating_add(size(&with_suffix(&part, DIVERGED)));
+        }
     }
     let all: u64 = volumes.values().map(|(used, _)| used).sum();
     if all > limit {
@@ -608,17 +611,18 @@ fn lack_of_room(data_dir: &Path, limit: u64) -> io::Result<Option<String>> {
     }))
 }
 
-/// Removes the `.diverged` directory because a new copy needs its space. Returns whether there was one.
+/// Removes the `.diverged` directory because a new copy needs its space. Returns whether that has freed any. A link stays, because removing it
+/// would free nothing and would hide where the old data is.
 ///
 /// # Errors
 /// The directory could not be removed.
 pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
     let kept = with_suffix(data_dir, DIVERGED);
-    let exists = kept.exists();
-    if exists {
+    let takes_space = kept.exists() && !kept.is_symlink();
+    if takes_space {
         remove(&kept, Removal::Configured)?;
     }
-    Ok(exists)
+    Ok(takes_space)
 }
 
 pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -899,6 +903,33 @@ mod tests {
         let kept = set_aside_diverged(&data, u64::MAX, false);
         assert!(matches!(kept, SetAside::NotKept { reason } if reason.contains("a link")));
         assert!(data.is_symlink());
+    }
+
+    #[test]
+    fn a_link_that_was_set_aside_frees_no_space() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let kept = root.path().join("data.diverged");
+        symlink(cluster(volume.path()), &kept).unwrap();
+        assert!(!remove_diverged(&root.path().join("data")).unwrap());
+        assert!(kept.join("PG_VERSION").exists());
+    }
+
+    #[test]
+    fn an_older_copy_counts_as_free_space_only_if_it_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let data = cluster(root.path());
+        let older = root.path().join("data.diverged");
+        fs::create_dir(&older).unwrap();
+        // Sparse files have a size without taking up space.
+        let large = free_space(&data).unwrap() + (1 << 30);
+        for (place, size) in [(&data, large), (&older, 2 * large)] {
+            let file = fs::File::create(place.join("large")).unwrap();
+            file.set_len(size).unwrap();
+        }
+        let refused = set_aside_diverged(&data, u64::MAX, false);
+        assert!(matches!(refused, SetAside::NotKept { reason } if reason.contains("too few")));
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path == older));
     }
 
     #[test]

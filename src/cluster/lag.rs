@@ -1,7 +1,7 @@
 //! Replication lag: the bytes of WAL by which a member's position is behind the leader's. It is never negative.
 //!
-//! The leader publishes its position (`optime`) with each renewal, so that figure can be up to one renewal interval old. Some callers have a newer
-//! one, which is why two outputs can differ at the same moment:
+//! The leader publishes its position (`optime`) with each renewal, so that figure is normally up to one renewal interval old. Some callers have a
+//! newer one, which is why two outputs can differ at the same moment:
 //!
 //! | used by | the leader's position | the member's position |
 //! |---|---|---|

@@ -11,6 +11,26 @@ use crate::failsafe::metric;
 use crate::read_only::await_reads;
 use crate::writer::{Writer, assert_one_writer, missing};
 
+/// Many tests rely on `assert_one_writer`, so this one shows that it can fail. A paused cluster leaves a standby alone that is promoted by hand.
+#[test]
+#[should_panic(expected = "two primaries at once")]
+fn the_writer_notices_a_second_primary() {
+    let cluster = Cluster::start(2);
+    let mut writer = Writer::start(&cluster);
+    let standby = &cluster.nodes[cluster.others(cluster.await_primary())[0]];
+    cluster.configure(r#"{"pause": true}"#);
+    wait_until("the standby is paused and has the table", PATIENCE, || {
+        standby.about()["pause"] == true && standby.sql("SELECT FROM written").is_ok()
+    });
+    standby.query("SELECT pg_promote()");
+    for node in cluster.nodes.iter().cycle().take(6) {
+        wait_until("each server acknowledges in turn", PATIENCE, || {
+            writer.await_write(clock::now(), PATIENCE).port == node.port
+        });
+    }
+    assert_one_writer(&writer.finish());
+}
+
 #[test]
 fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     let note = r#"/bin/sh -c 'echo "$0 $1 $2" >> callbacks'"#;

@@ -1,5 +1,10 @@
-//! A client that inserts rows continuously, and records which server acknowledged each one and when.
+//! A client that inserts rows continuously, and records which server acknowledged each one and when. It tries all members at once, so that a second
+//! primary cannot go unnoticed.
 
+#[path = "overlap.rs"]
+mod overlap;
+
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -11,9 +16,13 @@ use howdah::types::Moment;
 use tokio_postgres::NoTls;
 
 use crate::cluster::{Cluster, Node, PATIENCE};
+use overlap::Span;
 
 /// The delay between two rows. It leaves CPU time for the members and the other tests.
 const PAUSE: Duration = Duration::from_millis(8);
+
+/// The delay before another attempt on a member that is down or is a standby.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
 
 /// One acknowledged row.
 #[derive(Debug, Clone, Copy)]
@@ -21,6 +30,8 @@ pub(crate) struct Ack {
     pub(crate) id: i64,
     pub(crate) at: Moment,
     pub(crate) port: u16,
+    sent: Moment,
+    session: u64,
 }
 
 /// Writes until it is told to stop.
@@ -45,7 +56,9 @@ impl Writer {
                 .enable_all()
                 .build()
                 .unwrap();
-            runtime.block_on(write(&ports, &told, &sender));
+            let next = Cell::new(0);
+            let writers = ports.iter().map(|port| write(*port, &told, &sender, &next));
+            runtime.block_on(futures_util::future::join_all(writers));
         });
         let mut writer = Writer {
             stop,
@@ -84,53 +97,52 @@ impl Writer {
     }
 }
 
-async fn write(ports: &[u16], stop: &AtomicBool, acks: &mpsc::Sender<Ack>) {
-    let mut next: i64 = 0;
-    let mut at = 0;
-    while !stop.load(Ordering::SeqCst) {
-        let port = ports[at % ports.len()];
-        at += 1;
-        let _ = tokio::time::timeout(
-            Duration::from_secs(20),
-            session(port, stop, acks, &mut next),
-        )
-        .await;
-        tokio::time::sleep(Duration::from_millis(10)).await;
+/// Writes to one member, in one session after another. `next` is the last id that was sent to any member.
+async fn write(port: u16, stop: &AtomicBool, acks: &mpsc::Sender<Ack>, next: &Cell<i64>) {
+    for number in (0..).take_while(|_| !stop.load(Ordering::SeqCst)) {
+        session(port, number, stop, acks, next).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 async fn session(
     port: u16,
+    session: u64,
     stop: &AtomicBool,
     acks: &mpsc::Sender<Ack>,
-    next: &mut i64,
+    next: &Cell<i64>,
 ) -> Option<()> {
-    let text = format!("host=127.0.0.1 port={port} user=postgres password=super dbname=postgres");
+    // The option keeps rejected writes out of a standby's log.
+    let text = format!(
+        "host=127.0.0.1 port={port} user=postgres password=super dbname=postgres options='-c log_min_messages=fatal'"
+    );
     let connecting = tokio_postgres::connect(&text, NoTls);
     let (client, connection) = tokio::time::timeout(Duration::from_millis(500), connecting)
         .await
         .ok()?
         .ok()?;
     tokio::spawn(connection);
-    let insert = client
-        .prepare("INSERT INTO written VALUES ($1)")
-        .await
-        .ok()?;
     while !stop.load(Ordering::SeqCst) {
-        *next += 1;
-        let values: [&(dyn tokio_postgres::types::ToSql + Sync); 1] = [&*next];
-        let writing = client.execute(&insert, &values);
-        tokio::time::timeout(Duration::from_secs(2), writing)
-            .await
-            .ok()?
-            .ok()?;
-        let ack = Ack {
-            id: *next,
-            at: clock::now(),
-            port,
-        };
-        acks.send(ack).ok()?;
-        tokio::time::sleep(PAUSE).await;
+        let id = next.get() + 1;
+        next.set(id);
+        let (insert, sent) = (format!("INSERT INTO written VALUES ({id})"), clock::now());
+        let writing = tokio::time::timeout(Duration::from_secs(2), client.batch_execute(&insert));
+        if writing.await.ok()?.is_ok() {
+            let ack = Ack {
+                id,
+                at: clock::now(),
+                port,
+                sent,
+                session,
+            };
+            acks.send(ack).ok()?;
+            tokio::time::sleep(PAUSE).await;
+        } else if client.is_closed() {
+            return None;
+        } else {
+            // A standby has rejected the write. It may be promoted at any moment.
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
     Some(())
 }
@@ -156,16 +168,15 @@ pub(crate) fn missing(acks: &[Ack], node: &Node) -> Vec<i64> {
         .collect()
 }
 
-/// Meant to assert that one server at a time acknowledges rows. It cannot detect a violation, because neighbours in `left` always differ.
+/// Asserts that no two servers acknowledged rows during the same time.
 #[track_caller]
 pub(crate) fn assert_one_writer(acks: &[Ack]) {
-    let mut left: Vec<u16> = Vec::new();
-    for pair in acks.windows(2) {
-        if pair[0].port != pair[1].port {
-            left.push(pair[0].port);
-        }
-    }
-    let mut unique = left.clone();
-    unique.dedup();
-    assert_eq!(left, unique, "two servers took turns in acknowledging");
+    let writes = acks.iter().map(|ack| Span {
+        server: ack.port,
+        session: ack.session,
+        acknowledged: ack.at,
+        sent: ack.sent,
+    });
+    let found = overlap::two_primaries(writes);
+    assert!(found.is_none(), "two primaries at once: {found:?}");
 }

@@ -1,5 +1,8 @@
 //! Clients of the cluster: plain HTTP, SQL, and a recorder that writes continuously and records what was acknowledged.
 
+#[path = "../agent/overlap.rs"]
+mod overlap;
+
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -13,6 +16,7 @@ use howdah::types::Moment;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
 use crate::cluster::Node;
+use overlap::Span;
 
 /// Sends one request to the REST API. Returns `None` if there is no HTTP response in time: one second for a GET, otherwise 30.
 pub(crate) fn http(ip: IpAddr, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
@@ -96,6 +100,8 @@ pub(crate) struct Ack {
     pub(crate) value: u64,
     pub(crate) sent: Moment,
     pub(crate) acknowledged: Moment,
+    /// Counts the connections to this node.
+    session: u64,
 }
 
 /// A connection option that keeps rejected writes from flooding a standby's log.
@@ -205,11 +211,13 @@ async fn write(
     next: &AtomicU64,
 ) {
     let mut session: Option<Client> = None;
+    let mut sessions = 0;
     let mut ip = node.container.ip();
     let mut ip_confirmed = clock::now();
     while !stop.load(Ordering::Relaxed) {
         let Some(client) = &session else {
             let began = clock::now();
+            sessions += 1;
             session = match ip {
                 Some(ip) => connect((ip, 5432).into(), &node.password, SILENT)
                     .await
@@ -242,6 +250,7 @@ async fn write(
                     value,
                     sent,
                     acknowledged: clock::now(),
+                    session: sessions,
                 };
                 acks.lock().unwrap().push(ack);
                 tokio::time::sleep(pause).await;
@@ -277,20 +286,19 @@ pub(crate) fn missing(acks: &[Ack], primary: &Node) -> Vec<u64> {
         .collect()
 }
 
-/// Checks that writes did not alternate between nodes: the acknowledging node may change at most six times. `acks` must be sorted by time.
+/// Asserts that no two nodes acknowledged writes during the same time, and that the writer changed at most six times. `acks` must be sorted by time.
 pub(crate) fn assert_one_writer(acks: &[Ack]) {
-    let mut finished: Vec<&str> = Vec::new();
-    for pair in acks.windows(2) {
-        if pair[0].node == pair[1].node {
-            continue;
-        }
-        assert!(
-            pair[1].sent >= pair[0].sent || pair[1].acknowledged > pair[0].acknowledged,
-            "{pair:?} overlap"
-        );
-        finished.push(&pair[0].node);
-    }
-    // Frequent changes of the writer would mean two primaries with interleaved writes.
+    let writes = acks.iter().map(|ack| Span {
+        server: ack.node.as_str(),
+        session: ack.session,
+        acknowledged: ack.acknowledged,
+        sent: ack.sent,
+    });
+    let found = overlap::two_primaries(writes);
+    assert!(found.is_none(), "two primaries at once: {found:?}");
+    let changes = acks.windows(2).filter(|pair| pair[0].node != pair[1].node);
+    let finished: Vec<&str> = changes.map(|pair| pair[0].node.as_str()).collect();
+    // Frequent changes would mean that the leader flaps.
     assert!(
         finished.len() <= 6,
         "the writer changed {} times: {finished:?}",

@@ -45,8 +45,8 @@ test: ## Run the tests that a change is most likely to break; CI=true runs every
 sim: ## Run only the simulator; SEEDS=N sets the number of histories
 	@HOWDAH_SIM_SEEDS=$(SEEDS) cargo test --locked --profile sim --package howdah-sim
 
-archive: ## Check that every offered target can be restored after random backups, restores and failovers; SEEDS=N runs N histories, SEED=N one
-	@TIERS=archive FOLLOW=1 HOWDAH_ARCHIVE_SEEDS=$(SEEDS) HOWDAH_ARCHIVE_SEED=$(SEED) tests/run.sh
+archive: ## Restore offered targets after random backups, restores and failovers; SEEDS=N runs N histories, SEED=N one, EVERYTHING=1 tries every target
+	@TIERS=archive FOLLOW=1 HOWDAH_ARCHIVE_SEEDS=$(SEEDS) HOWDAH_ARCHIVE_SEED=$(SEED) HOWDAH_ARCHIVE_EVERYTHING=$(EVERYTHING) tests/run.sh
 
 features: ## Run the crate's and the store's tests with each store built alone, and with no store
 	@tests/dcs/kubernetes.sh >/dev/null

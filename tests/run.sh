@@ -326,7 +326,7 @@ archive() {
     docker run --rm --init --no-healthcheck --label "howdah.test=$HOWDAH_TEST_RUN" --network none --user 0 \
         --cap-add SYS_ADMIN --cap-add SYS_PTRACE --security-opt apparmor=unconfined --tmpfs /tmp:exec \
         -v "${program%/deps/*}:${program%/deps/*}:ro" -e HOWDAH_ARCHIVE_UPGRADES=1 -e HOWDAH_ARCHIVE_SEED -e HOWDAH_ARCHIVE_SEEDS \
-        --entrypoint "$program" howdah-test:pg17-upgrade --nocapture whatever_is_offered && return $failed
+        -e HOWDAH_ARCHIVE_EVERYTHING --entrypoint "$program" howdah-test:pg17-upgrade --nocapture whatever_is_offered && return $failed
 }
 
 interop() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::ask::PATIENCE;
 use crate::rng::Rng;
+use crate::rules::Extent;
 
 /// One event in a history. If it depends on the cluster's state (which moment, which file), the number in the step makes the choice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +74,7 @@ pub(crate) struct History {
     pub(crate) fault: Option<Fault>,
     /// The timeout for each wait.
     pub(crate) time_limit: Duration,
+    pub(crate) extent: Extent,
 }
 
 impl History {
@@ -122,6 +124,10 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
         steps,
         fault: None,
         time_limit: PATIENCE,
+        extent: match seed % 100 {
+            0 => Extent::Everything,
+            _ => Extent::Sample,
+        },
     }
 }
 

@@ -1,7 +1,8 @@
 //! Random histories of a cluster with an archive, checked against a model of what must be restorable.
 //!
-//! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model tracks which rows exist at each moment. At the end, a
-//! sample of what the cluster offers is restored and compared. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED` runs one, and
+//! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model tracks which rows exist at each moment. At the end,
+//! what the cluster offers is restored and compared: all of it for every hundredth seed, and a sample for the others. `HOWDAH_ARCHIVE_EVERYTHING=1`
+//! restores all of it for every seed. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED` runs one, and
 //! `HOWDAH_ARCHIVE_UPGRADES=1` adds major upgrades.
 
 #![allow(
@@ -46,6 +47,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use ask::Told;
 use history::History;
+use rules::Extent;
 use site::Site;
 use template::Template;
 
@@ -71,7 +73,7 @@ fn run(template: &Template, history: &History, seed: u64) -> Result<(), String> 
             for step in &history.steps {
                 site.take(*step)?;
             }
-            rules::at_the_end(&mut site, seed)
+            rules::at_the_end(&mut site, seed, history.extent)
         };
         let done = going();
         told.clone_from(&site.told);
@@ -99,6 +101,8 @@ fn whatever_is_offered_can_be_restored() {
     let seeds = seeds.unwrap_or(SEEDS);
     let template = Template::shared();
     let upgradable = number("HOWDAH_ARCHIVE_UPGRADES").map(|_| Template::for_upgrades());
+    let everything = number("HOWDAH_ARCHIVE_EVERYTHING") == Some(1);
+    let option = if everything { " EVERYTHING=1" } else { "" };
     let next = AtomicU64::new(first);
     let ended = AtomicU64::new(0);
     let broken = Mutex::new(Vec::new());
@@ -108,7 +112,10 @@ fn whatever_is_offered_can_be_restored() {
             if seed >= first + seeds {
                 return;
             }
-            let history = history::of(seed, upgradable.is_some());
+            let mut history = history::of(seed, upgradable.is_some());
+            if everything {
+                history.extent = Extent::Everything;
+            }
             let needed = upgradable.as_ref().filter(|_| history.has_upgrades());
             let done = run(needed.unwrap_or(&template), &history, seed);
             let count = ended.fetch_add(1, Ordering::Relaxed) + 1;
@@ -116,7 +123,9 @@ fn whatever_is_offered_can_be_restored() {
                 println!("{count} histories");
             }
             if let Err(text) = done {
-                println!("seed {seed} broke a rule\n{text}\nagain: make archive SEED={seed}\n");
+                println!(
+                    "seed {seed} broke a rule\n{text}\nagain: make archive SEED={seed}{option}\n"
+                );
                 broken.lock().unwrap().push(seed);
             }
         }

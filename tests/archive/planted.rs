@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::ask::PATIENCE;
 use crate::history::{Fault, History, Step};
+use crate::rules::Extent;
 use crate::run;
 use crate::template::Template;
 
@@ -21,6 +22,7 @@ fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> Histor
         steps: steps.to_vec(),
         fault,
         time_limit,
+        extent: Extent::Sample,
     }
 }
 

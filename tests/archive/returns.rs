@@ -56,6 +56,18 @@ impl Site {
         RestoreSpec { kind, value }
     }
 
+    /// Every recovery target for the mark `at`: its time and, in the current history, its WAL position and its name.
+    pub(crate) fn restore_specs(&self, at: usize) -> Vec<RestoreSpec> {
+        let mark = self.model.mark(at);
+        let mut targets = vec![("time", written(mark.seen.at))];
+        if self.model.is_present(at) {
+            targets.push(("lsn", format!("0/{:X}", mark.seen.position)));
+            targets.extend(mark.name.clone().map(|name| ("name", name)));
+        }
+        let spec = |(kind, value)| RestoreSpec { kind, value };
+        targets.into_iter().map(spec).collect()
+    }
+
     /// Restores the cluster to one of the moments that it offers.
     pub(crate) fn take_back(&mut self, choice: u64) -> Told<()> {
         let offered = match self.offered() {

@@ -13,12 +13,49 @@ use crate::returns::RestoreSpec;
 use crate::rng::Rng;
 use crate::site::{Site, pick};
 
-/// Checks, by sampling, that what the cluster offers can be restored and has the rows of that moment.
-pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
+/// How much of what a cluster offers is restored after its history.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Extent {
+    /// Two or three targets, which the seed picks.
+    Sample,
+    /// Every target. That takes several times as long as the history.
+    Everything,
+}
+
+/// Checks that what the cluster offers can be restored and has the rows of that moment.
+pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Told<()> {
     let mut rng = Rng::new(seed ^ 0xA5);
     site.archive_all()?;
     site.has_its_backups(New::Exactly(0))?;
     refuses_what_is_gone(site, &mut rng)?;
+    match extent {
+        Extent::Sample => restores_a_sample(site, seed, &mut rng)?,
+        Extent::Everything => restores_everything(site)?,
+    }
+    // Also restore the cluster in place.
+    site.take(Step::Restore(rng.next()))?;
+    site.take(Step::Write(1))
+}
+
+/// Restores a new cluster to every offered time, position and name, and to the end of each repository.
+fn restores_everything(site: &mut Site) -> Told<()> {
+    let all = 0..site.repositories.len();
+    let mut marks = site.offered()?;
+    marks.extend(&site.offered_before_upgrade);
+    for at in marks {
+        let rows = site.model.rows_then(at).clone();
+        for restore_spec in site.restore_specs(at) {
+            a_copy_has(site, all.clone(), Some(&restore_spec), &rows)?;
+        }
+    }
+    let rows = site.model.last().seen.rows.clone();
+    for from in all {
+        a_copy_has(site, from..from + 1, None, &rows)?;
+    }
+    Ok(())
+}
+
+fn restores_a_sample(site: &mut Site, seed: u64, rng: &mut Rng) -> Told<()> {
     // A copy costs as much as most of the history, so make only one: either of an offered moment, or of the end of the archive from a single
     // repository.
     let offered = site.offered()?;
@@ -41,9 +78,7 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64) -> Told<()> {
         let (restore_spec, rows) = (site.restore_spec(at, 0), site.model.rows_then(at).clone());
         a_copy_has(site, 0..site.repositories.len(), Some(&restore_spec), &rows)?;
     }
-    // Also restore the cluster in place.
-    site.take(Step::Restore(rng.next()))?;
-    site.take(Step::Write(1))
+    Ok(())
 }
 
 /// Checks that a time that is not offered is refused before anything is changed. The time is before the oldest kept backup, or in the future.

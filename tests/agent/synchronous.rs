@@ -176,6 +176,10 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let waiting = clock::now();
     let listed = names(&cluster, leader);
     assert_eq!(listed, format!("ANY 1 ({})", cluster.nodes[alone].name));
+    let blocked = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '1 s'";
+    wait_until("a commit has waited for a second", PATIENCE, || {
+        cluster.nodes[leader].query(blocked) == "t"
+    });
     let resumed = clock::now();
     cluster.nodes[others[0]].start();
     cluster.configure(r#"{"pause": false}"#);

@@ -645,8 +645,11 @@ async fn servers_are_discovered() -> Outcome {
     })
     .await?;
     etcd.kill(0);
-    done(knowing.put(Document::Config, "{}", Expect::Anything).await)
-        .or_else(|_| Ok::<_, anyhow::Error>(howdah::types::Revision(0)))?;
+    // A write that goes to the dead node has an unknown outcome, so it is repeated.
+    eventually("a write through a discovered node", async || {
+        done(knowing.put(Document::Config, "{}", Expect::Anything).await).ok()
+    })
+    .await?;
     knowing.load(Freshness::Latest).await?;
     ensure!(unknowing.load(Freshness::Latest).await.is_err());
     Ok(())

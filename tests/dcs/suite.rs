@@ -39,7 +39,7 @@ pub(crate) fn cases() -> Vec<Case> {
         acquire_sees_foreign_holder,
         #[needs_sessions]
         acquire_is_no_backdoor_for_a_namesake,
-        take_replaces_a_stale_key,
+        take_gives_a_lease_that_can_be_renewed,
         renew_keeps_my_key,
         renew_foreign_key_is_refused,
         renew_expired_key_is_refused,
@@ -132,7 +132,7 @@ async fn acquire_is_no_backdoor_for_a_namesake(h: &dyn Harness) -> Outcome {
     done(first.renew(&lease).await)
 }
 
-async fn take_replaces_a_stale_key(h: &dyn Harness) -> Outcome {
+async fn take_gives_a_lease_that_can_be_renewed(h: &dyn Harness) -> Outcome {
     let store = h.open("a").await;
     let lease = done(store.take().await)?;
     ensure!(latest(&store).await?.is_led_by(&name("a")));

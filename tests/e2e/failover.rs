@@ -91,6 +91,9 @@ fn a_lost_history_is_rewound() {
     old.sql("create table t (v int)").unwrap();
     // Freeze the standbys' WAL receivers, so that they do not receive the next writes before the primary is killed.
     for other in cluster.others(&old) {
+        crate::docker::wait_until("the table arrives", PATIENCE, || {
+            other.sql("select from t").is_ok()
+        });
         other
             .container
             .shell("kill -STOP $(pgrep -f '[w]alreceiver')")
@@ -99,10 +102,11 @@ fn a_lost_history_is_rewound() {
     old.sql("insert into t select generate_series(1, 1000)")
         .unwrap();
     old.container.kill();
+    // With SIGTERM pending, a receiver exits before it reads the rows that wait in its socket.
     for other in cluster.others(&old) {
         let _ = other
             .container
-            .shell("kill -CONT $(pgrep -f '[w]alreceiver')");
+            .shell("all=$(pgrep -f '[w]alreceiver'); kill $all; kill -CONT $all");
     }
     let new = cluster.await_new_primary(&old).clone();
     // The member holds the leader key before its promotion has finished.
@@ -115,6 +119,9 @@ fn a_lost_history_is_rewound() {
         old.sql("select min(v) from t")
             .is_ok_and(|found| found == "-1")
     });
-    let rows = new.sql("select count(*) from t").unwrap();
-    assert_eq!(old.sql("select count(*) from t").unwrap(), rows);
+    for node in [&new, &old] {
+        assert_eq!(node.sql("select count(*) from t").unwrap(), "1");
+    }
+    let log = old.container.logs();
+    assert!(log.contains("running pg_rewind"), "{log}");
 }

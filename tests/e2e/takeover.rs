@@ -124,11 +124,9 @@ impl Trial {
             return;
         }
         for node in &self.cluster.nodes {
-            let mut lost = 0;
             let lacks_nothing = || {
-                let rows = node.sql(Rows::QUERY).map(|answer| Rows::read(&answer));
-                lost = rows.map_or(lost, |rows| missing(self.acks.iter(), &rows).len());
-                (lost == 0).then_some(())
+                let rows = Rows::read(&node.sql(Rows::QUERY).ok()?);
+                missing(self.acks.iter(), &rows).is_empty().then_some(())
             };
             let everything = format!("{} has every acknowledged row after: {what}", node.name());
             wait_for(&everything, Duration::from_secs(20), lacks_nothing);

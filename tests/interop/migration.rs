@@ -14,6 +14,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
     let mut cluster = members::start(&[Kind::Patroni; 3], |_| etcd.port);
     let identifier = cluster.nodes[0].query("SELECT system_identifier FROM pg_control_system()");
     let tools = Tools::new(&members::file(&cluster.nodes[0]));
+    let founder = cluster.nodes[cluster.await_primary()].name.clone();
     for to in [Kind::Howdah, Kind::Patroni] {
         let leader = &cluster.nodes[cluster.await_primary()];
         leader.query("DROP TABLE IF EXISTS written");
@@ -42,7 +43,8 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
     for node in &cluster.nodes {
         // Each replica keeps its data directory, so only its initial clone may appear in the log.
         let bootstrapped = node.log().matches("replica has been created").count();
-        assert!(bootstrapped <= 1, "{} was copied again", node.name);
+        let allowed = usize::from(node.name != founder);
+        assert!(bootstrapped <= allowed, "{} was copied again", node.name);
         assert!(
             !node.log().contains("pg_rewind"),
             "{} was rewound",

@@ -360,6 +360,7 @@ fn b18_the_source_dies_during_the_rewind() {
                 break;
             }
         }
+        assert!(world.did("Start(Rewind"), "no rewind began");
         world.suffer(Fault::KillContainer {
             node: number(new),
             back: 2 * ttl(),

@@ -935,6 +935,15 @@ fn search(start: Model, depth: usize, core: Core) -> Result<usize, Found> {
     Ok(known.len())
 }
 
+/// Asserts that the search found a lost commit or two writers. A turn that never rests is also a violation, but not the one that was planted.
+#[track_caller]
+fn assert_unsafe(found: Result<usize, Found>) {
+    let Err(Found { what, .. }) = found else {
+        panic!("not found");
+    };
+    assert!(!what.contains("does not come to rest"), "{what}");
+}
+
 fn depth() -> usize {
     crate::number("HOWDAH_SIM_DEPTH")
         .and_then(|depth| usize::try_from(depth).ok())
@@ -992,7 +1001,7 @@ fn the_search_finds_a_leader_without_votes() {
     let mut start = after_a_commit_on_one();
     start.nodes[1].alive = false;
     let found = search(start, DEPTH, crate::planted::leads_without_votes);
-    assert!(found.is_err(), "not found");
+    assert_unsafe(found);
 }
 
 #[test]
@@ -1002,5 +1011,5 @@ fn the_search_finds_an_early_quorum() {
         DEPTH,
         crate::planted::lowers_the_quorum_early,
     );
-    assert!(found.is_err(), "not found");
+    assert_unsafe(found);
 }

@@ -253,7 +253,10 @@ fn every_metric_is_described() {
 }
 
 fn is_metric_name(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_')
 }
 
 /// The README repeats a few figures. They must match docs/figures.md, where they are maintained.

@@ -6,7 +6,9 @@ use howdah::ha::decide;
 use howdah::ha::decision::Decision;
 use howdah::ha::observation::{Observation, Position};
 
-use super::{ALLOWED, Allowed, Budget, Event, Fate, Found, Model, QUORUM, holds_to, search};
+use super::{
+    ALLOWED, Allowed, Budget, Event, Fate, Found, Model, QUORUM, assert_unsafe, holds_to, search,
+};
 use crate::takeover::{counts_one_too_few, is_not_the_most_advanced};
 use crate::world::Core;
 
@@ -91,7 +93,7 @@ fn overlooks_the_last_leader(obs: &Observation, memory: &Memory) -> Decision {
 #[test]
 fn the_search_finds_a_last_leader_that_goes_on() {
     let found = search(abandoned_primary(), DEPTH, overlooks_the_last_leader);
-    assert!(found.is_err(), "not found");
+    assert_unsafe(found);
 }
 
 #[test]

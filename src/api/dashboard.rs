@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The number of leader changes that the page shows.
 const HISTORY: usize = 20;
 /// The timeout for a forwarded restart, which is answered only when it has finished.
-const RESTART_PATIENCE: Duration = Duration::from_secs(3600);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Serves the page. At `/` it has the status of that path's health check.
 pub(super) fn page(api: &Api, status: StatusCode) -> Response<Body> {
@@ -120,7 +120,7 @@ pub(super) async fn post(
             api_url,
             "restart",
             Some("{}"),
-            RESTART_PATIENCE,
+            RESTART_TIMEOUT,
         )
         .await;
     Ok(match answer {

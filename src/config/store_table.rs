@@ -11,7 +11,7 @@
 //!    (`dcs/open.rs`).
 //! 4. Describe its keys in `config/variables/stores.rs`, which gives them variables and puts them in the manual.
 //! 5. Write a `Backend` for it and register that in `tests/dcs/main.rs`. Besides the shared suite, it needs its own cases for server
-//!    failures, or a reason in `excuse` of `tests/dcs/table.rs`.
+//!    failures, or a reason in `reason_not_applicable` of `tests/dcs/table.rs`.
 
 use AddressKeys::{Host, Hosts, HostsAndPort};
 

@@ -31,7 +31,7 @@ use super::turn::{Choice, PASS, Turn};
 pub const ATTEMPTS: u32 = 2;
 /// The shortest timeout of a request. It applies when commits are about to be held for isolation, which must not be delayed by waiting for answers.
 /// Once commits are held, the full timeout applies again.
-const PATIENCE_ALONE: Duration = Duration::from_millis(100);
+const ISOLATED_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Maps each member's name to its `api_url`.
 type Topology = BTreeMap<MemberName, String>;
@@ -179,7 +179,7 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
         isolation::silence_in(turn)
     };
     let time_limit = hurry.map_or(TIME_LIMIT, |left| {
-        (left / ATTEMPTS).clamp(PATIENCE_ALONE, TIME_LIMIT)
+        (left / ATTEMPTS).clamp(ISOLATED_TIMEOUT, TIME_LIMIT)
     });
     let asked = |(name, api_url)| Asked {
         name,

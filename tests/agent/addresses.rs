@@ -1,6 +1,6 @@
 //! Reused addresses: another cluster's primary answers at the address of a lost member. Both clusters have the same passwords.
 
-use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, TTL};
+use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL};
 use crate::etcd::Wire;
 use crate::port::free_port;
 
@@ -55,7 +55,7 @@ fn a_primary_of_another_cluster_does_not_keep_the_members_from_electing_one() {
     cluster.nodes[old].query("CREATE TABLE orders ()");
     cluster.nodes[old].kill();
     hand_over(&cluster.nodes[old], &foreign.nodes[0]);
-    let new = cluster.await_other(old, TTL + ELECTION + PATIENCE / 4);
+    let new = cluster.await_other(old, TTL + ELECTION + TIMEOUT / 4);
     cluster.await_healthy();
     let node = &cluster.nodes[new];
     let tables = "SELECT count(*) FROM pg_class WHERE relname IN ('orders', 'theirs')";

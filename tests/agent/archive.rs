@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 use crate::failures::part;
 
@@ -28,7 +28,7 @@ fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     let (_etcd, mut cluster, old, new) = part(&settings(archive.path()), |node| {
         node.query("CHECKPOINT");
     });
-    wait_until("the new history is archived", PATIENCE, || {
+    wait_until("the new history is archived", TIMEOUT, || {
         archive.path().join("00000002.history").exists()
     });
     cluster.nodes[new].kill();
@@ -37,7 +37,7 @@ fn the_last_member_leads_again_although_the_archive_knows_a_newer_timeline() {
     assert_eq!(cluster.await_primary(), old);
     let node = &cluster.nodes[old];
     assert_eq!(node.query("SELECT count(*) FROM kept"), "5");
-    wait_until("its history is archived beside the other", PATIENCE, || {
+    wait_until("its history is archived beside the other", TIMEOUT, || {
         archive.path().join("00000003.history").exists()
     });
     cluster.nodes[new].start();
@@ -59,7 +59,7 @@ fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
         node.query("CREATE TABLE IF NOT EXISTS t (v int)");
         node.query("SELECT pg_switch_wal()");
     }
-    wait_until("the standby is past the copy", PATIENCE, || {
+    wait_until("the standby is past the copy", TIMEOUT, || {
         cluster.nodes[standby].sql("SELECT * FROM t").is_ok()
     });
     node.query("CHECKPOINT");
@@ -78,25 +78,25 @@ fn a_restored_copy_that_archives_into_the_same_place_leads_nobody_away() {
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication WHERE application_name = '{}'",
         cluster.nodes[last].name
     );
-    wait_until("the stopped standby is disconnected", PATIENCE, || {
+    wait_until("the stopped standby is disconnected", TIMEOUT, || {
         node.query(&ended) == "0"
     });
     node.query("INSERT INTO t SELECT generate_series(1, 400000)");
     let end = node.query("SELECT pg_current_wal_flush_lsn()");
-    wait_until("one standby has it", PATIENCE, || {
+    wait_until("one standby has it", TIMEOUT, || {
         let received = format!("SELECT pg_last_wal_receive_lsn() >= '{end}'");
         cluster.nodes[standby].query(&received) == "t"
     });
     cluster.nodes[leader].kill();
     cluster.nodes[last].signal_all(Signal::CONT);
-    assert_eq!(cluster.await_other(leader, PATIENCE), standby);
+    assert_eq!(cluster.await_other(leader, TIMEOUT), standby);
     cluster.nodes[leader].start();
     cluster.await_healthy();
     assert_eq!(
         cluster.nodes[last].query("SELECT count(*) FROM t"),
         "400000"
     );
-    wait_until("the new history is archived", PATIENCE, || {
+    wait_until("the new history is archived", TIMEOUT, || {
         archive.path().join("00000003.history").exists()
     });
     let kept = fs::read_to_string(archive.path().join("00000002.history")).unwrap();
@@ -123,7 +123,7 @@ fn away_for_too_long(postgresql: &str) -> (Etcd, Cluster, usize) {
         node.query("SELECT pg_switch_wal()");
     }
     let first = "SELECT min(name) > '000000010000000000000006' FROM pg_ls_waldir() WHERE name ~ '^[0-9A-F]{24}$'";
-    wait_until("the WAL is gone", PATIENCE, || {
+    wait_until("the WAL is gone", TIMEOUT, || {
         node.query("CHECKPOINT");
         node.query(first) == "t"
     });
@@ -134,7 +134,7 @@ fn away_for_too_long(postgresql: &str) -> (Etcd, Cluster, usize) {
 /// Waits until the replica has the rows.
 /// Its state is not enough: a WAL receiver counts as streaming once it sends its request, even if the WAL is gone.
 fn await_copy(node: &Node) {
-    wait_until("the copy has the rows", PATIENCE, || {
+    wait_until("the copy has the rows", TIMEOUT, || {
         node.sql("SELECT count(*) FROM t").as_deref() == Ok("8")
     });
 }
@@ -182,11 +182,11 @@ fn a_standby_cluster_goes_where_its_remote_server_goes() {
     away.nodes[0].start();
     let streams = |node: &Node| node.about()["replication_state"] == "streaming";
     let standby = &mut away.nodes[0];
-    wait_until("the standby cluster streams", PATIENCE, || streams(standby));
+    wait_until("the standby cluster streams", TIMEOUT, || streams(standby));
 
     source.query("CHECKPOINT");
     let redo = source.query("SELECT redo_lsn FROM pg_control_checkpoint()");
-    wait_until("it has begun anew after the copy", PATIENCE, || {
+    wait_until("it has begun anew after the copy", TIMEOUT, || {
         let replayed = format!("SELECT pg_last_wal_replay_lsn() > '{redo}'");
         standby.sql(&replayed).as_deref() == Ok("t") && standby.sql("CHECKPOINT").is_ok()
     });
@@ -194,11 +194,11 @@ fn a_standby_cluster_goes_where_its_remote_server_goes() {
     fs::write(archive.path().join("00000002.history"), foreign).unwrap();
     assert!(standby.stop().success());
     standby.start();
-    wait_until("the standby cluster streams again", PATIENCE, || {
+    wait_until("the standby cluster streams again", TIMEOUT, || {
         streams(standby)
     });
     source.query("INSERT INTO t VALUES (1)");
-    wait_until("it has what is new", PATIENCE, || {
+    wait_until("it has what is new", TIMEOUT, || {
         standby.sql("SELECT v FROM t").as_deref() == Ok("1")
     });
 }

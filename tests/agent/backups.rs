@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 use crate::small::Small;
 
 /// The timeout for a backup, which waits for checkpoints and for its WAL to be archived, possibly on a busy machine.
-const MADE: Duration = Duration::from_secs(300);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A directory that the members may write to.
 pub(crate) fn repository() -> tempfile::TempDir {
@@ -46,14 +46,14 @@ impl Node {
     #[track_caller]
     pub(crate) fn await_backups(&self, kinds: &[&str]) {
         let what = format!("{} tells of the backups {kinds:?}", self.name);
-        wait_until(&what, MADE, || self.kinds() == kinds);
+        wait_until(&what, BACKUP_TIMEOUT, || self.kinds() == kinds);
     }
 
     /// Waits until the member reports a backup problem that contains `text`.
     #[track_caller]
     pub(crate) fn await_trouble(&self, text: &str) {
         let what = format!("{} has trouble with backups: {text}", self.name);
-        wait_until(&what, MADE, || {
+        wait_until(&what, BACKUP_TIMEOUT, || {
             let told = self.backups();
             told["trouble"]
                 .as_str()
@@ -99,7 +99,7 @@ fn one_variable_is_enough_for_an_archive_and_a_first_backup() {
         let name = path.file_name().unwrap().to_str().unwrap();
         path.starts_with(dir.path().join("archive/demo")) && name.starts_with("0000000")
     };
-    wait_until("everything is archived", PATIENCE, || {
+    wait_until("everything is archived", TIMEOUT, || {
         node.query(WAITING) == "0"
     });
     let segments: Vec<PathBuf> = files(dir.path()).into_iter().filter(is_wal).collect();
@@ -165,7 +165,7 @@ fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() 
         fs::remove_dir_all(dir.path().join(folder)).unwrap();
     }
     let wish = format!("{{\"target_time\": \"{then}\"}}");
-    wait_until("it is restored from the second", MADE, || {
+    wait_until("it is restored from the second", BACKUP_TIMEOUT, || {
         let _refused = node.ask("POST", "/restore", &wish);
         node.sql("SELECT v FROM kept") == Ok("1".to_owned())
     });
@@ -186,13 +186,13 @@ fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same(
         node.query("SELECT pg_switch_wal()");
     }
     // WAL that cannot be archived must not pile up, or it would fill the disk.
-    wait_until("no WAL is kept for the archive", MADE, || {
+    wait_until("no WAL is kept for the archive", BACKUP_TIMEOUT, || {
         node.query(WAITING) == "0"
     });
     let node = &first.nodes[0];
     node.query("CREATE TABLE t (v int)");
     node.query("SELECT pg_switch_wal()");
-    wait_until("the first one archives as before", PATIENCE, || {
+    wait_until("the first one archives as before", TIMEOUT, || {
         node.query(WAITING) == "0"
     });
     assert_eq!(node.kinds(), ["full"]);
@@ -254,7 +254,7 @@ fn a_disk_that_was_filled_by_waiting_wal_goes_on_with_more_room() {
     allow("a-w");
     node.query("CREATE TABLE t (v int)");
     let mut written = 0;
-    wait_until("the disk is full", PATIENCE, || {
+    wait_until("the disk is full", TIMEOUT, || {
         let done = node.sql(&format!(
             "INSERT INTO t VALUES ({written}); SELECT pg_switch_wal()"
         ));
@@ -265,12 +265,12 @@ fn a_disk_that_was_filled_by_waiting_wal_goes_on_with_more_room() {
     let remount = ["-o", "remount,size=400m"];
     let status = Command::new("mount").args(remount).arg(&volume).status();
     assert!(status.unwrap().success());
-    wait_until("it takes writes", MADE, || {
+    wait_until("it takes writes", BACKUP_TIMEOUT, || {
         node.sql("INSERT INTO t VALUES (-1)").is_ok()
     });
     let there = node.query("SELECT count(*) FROM t WHERE v >= 0");
     assert!(there.parse::<u32>().unwrap() >= written);
-    wait_until("everything is archived", MADE, || {
+    wait_until("everything is archived", BACKUP_TIMEOUT, || {
         node.query(WAITING) == "0"
     });
     drop(cluster);
@@ -293,11 +293,11 @@ fn a_leader_that_is_killed_in_the_middle_of_a_backup_leaves_it_to_the_next_one()
     cluster.nodes[old].await_backups(&["full"]);
     // The API shows when pgBackRest is running.
     let is_running = || cluster.nodes[old].backups()["running"].is_object();
-    wait_until("the next one begins by itself", MADE, is_running);
+    wait_until("the next one begins by itself", BACKUP_TIMEOUT, is_running);
     cluster.nodes[old].kill();
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     let node = &cluster.nodes[new];
-    wait_until("the next leader makes it", MADE, || {
+    wait_until("the next leader makes it", BACKUP_TIMEOUT, || {
         let kinds = node.kinds();
         kinds.first().is_some_and(|kind| kind == "full") && kinds.iter().any(|kind| kind == "incr")
     });
@@ -323,7 +323,7 @@ fn a_replica_begins_with_the_last_backup() {
     cluster.await_healthy();
     let replica = &cluster.nodes[1];
     replica.await_log("replica has been created using backup");
-    wait_until("it has what was written since", PATIENCE, || {
+    wait_until("it has what was written since", TIMEOUT, || {
         replica.sql("SELECT v FROM later") == Ok("1".to_owned())
     });
 }
@@ -340,7 +340,9 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     let node = &cluster.nodes[0];
     node.await_backups(&["full"]);
     let trial = || node.backups()["trial"].clone();
-    wait_until("a restore was tried", MADE, || trial().is_object());
+    wait_until("a restore was tried", BACKUP_TIMEOUT, || {
+        trial().is_object()
+    });
     assert_eq!(trial()["failed"], Value::Null, "{}", node.backups());
     let left = node.dir.join("data.pgbackrest/trial");
     assert!(!left.exists(), "the copy is removed");
@@ -354,7 +356,9 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     bytes[middle..middle + 4096].fill(0);
     fs::write(&largest, bytes).unwrap();
     // This takes a while, because pgBackRest retries what it cannot read and runs at low priority.
-    wait_until("the next one fails", MADE, || trial()["failed"].is_string());
+    wait_until("the next one fails", BACKUP_TIMEOUT, || {
+        trial()["failed"].is_string()
+    });
     node.await_log("the restore that was tried has failed");
 }
 
@@ -376,7 +380,7 @@ fn a_repository_that_hangs_does_not_block_the_loop() {
     node.start();
     // The tracer logs each call as it begins.
     node.await_log(&format!("statx(AT_FDCWD, \"{path}\""));
-    wait_until("the member leads", PATIENCE, || node.is_primary());
+    wait_until("the member leads", TIMEOUT, || node.is_primary());
     node.kill();
 }
 
@@ -391,7 +395,7 @@ fn a_repository_that_is_unmounted_right_after_the_first_backup_is_waited_for() {
     node.await_backups(&["full"]);
     fs::rename(&mounted, dir.path().join("elsewhere")).unwrap();
     let mut answer = (409, String::new());
-    wait_until("the first backup is over", MADE, || {
+    wait_until("the first backup is over", BACKUP_TIMEOUT, || {
         answer = node.ask("POST", "/backup", "").unwrap();
         answer.0 != 409
     });

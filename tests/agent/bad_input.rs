@@ -9,7 +9,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 
 /// How often `text` occurs in `log`.
@@ -33,7 +33,7 @@ fn a_wrong_replication_password_is_named_and_does_not_make_the_node_spin() {
     let failed = "password authentication failed for user \"replicator\"";
     cluster.nodes[1].await_log(failed);
     let began = clock::now();
-    wait_until("it is tried again", PATIENCE, || {
+    wait_until("it is tried again", TIMEOUT, || {
         count(
             &cluster.nodes[1].log(),
             "bootstrap from another server: failed: ",
@@ -46,7 +46,7 @@ fn a_wrong_replication_password_is_named_and_does_not_make_the_node_spin() {
     let leader = &cluster.nodes[cluster.await_primary()];
     leader.query("ALTER ROLE replicator PASSWORD 'mistyped'");
     cluster.nodes[2].stop();
-    wait_until("the node streams", PATIENCE, || cluster.nodes[1].streams());
+    wait_until("the node streams", TIMEOUT, || cluster.nodes[1].streams());
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_copy_from_a_leader_that_does_not_let_the_member_in_costs_it_no_data() {
     assert_eq!(status, 200, "{answer}");
     node.await_log("the data directory is left as it is");
     leader.query("ALTER ROLE replicator PASSWORD 'replication'");
-    wait_until("it goes on with what it has", PATIENCE, || node.streams());
+    wait_until("it goes on with what it has", TIMEOUT, || node.streams());
     let now = fs::metadata(node.data().join("PG_VERSION")).unwrap().ino();
     assert_eq!(now, made);
 }
@@ -116,7 +116,7 @@ fn a_primary_that_lets_its_agent_in_by_no_way_is_left_running() {
     assert!(try_password(node, "changed", end));
     node.await_log("PostgreSQL runs and refuses this agent's queries: PostgreSQL: password authentication failed");
     let since = clock::now();
-    wait_until("it would long have counted as failed", PATIENCE, || {
+    wait_until("it would long have counted as failed", TIMEOUT, || {
         assert_eq!(node.postmaster(), server, "it was stopped");
         clock::now().since(since) > Duration::from_secs(4)
     });
@@ -126,7 +126,7 @@ fn a_primary_that_lets_its_agent_in_by_no_way_is_left_running() {
         "changed",
         "ALTER ROLE postgres PASSWORD 'super'"
     ));
-    wait_until("its agent is in again", PATIENCE, || {
+    wait_until("its agent is in again", TIMEOUT, || {
         node.about()["xlog"].is_object()
     });
 }
@@ -144,7 +144,7 @@ fn data_of_another_cluster_or_another_major_is_left_alone() {
     fs::rename(&data, &aside).unwrap();
     fs::rename(theirs.nodes[0].data(), &data).unwrap();
     mine.nodes[0].start();
-    let status = mine.nodes[0].ended(PATIENCE);
+    let status = mine.nodes[0].ended(TIMEOUT);
     assert_eq!(status.code(), Some(1), "{status}");
     let log = mine.nodes[0].log();
     let last = log.lines().last().unwrap_or_default();
@@ -160,7 +160,7 @@ fn data_of_another_cluster_or_another_major_is_left_alone() {
     let version = data.join("PG_VERSION");
     fs::write(&version, "14\n").unwrap();
     mine.nodes[0].start();
-    let status = mine.nodes[0].ended(PATIENCE);
+    let status = mine.nodes[0].ended(TIMEOUT);
     assert_eq!(status.code(), Some(1), "{status}");
     let log = mine.nodes[0].log();
     assert!(log.contains("14") && log.contains("15"), "{log}");
@@ -177,12 +177,12 @@ fn a_port_in_use_is_named_and_waited_for() {
     assert!(cluster.nodes[0].stop().success());
 
     // PostgreSQL's port is taken. The agent retries the start until the port is free.
-    let thief = TcpListener::bind(("127.0.0.1", cluster.nodes[0].port)).unwrap();
+    let port_holder = TcpListener::bind(("127.0.0.1", cluster.nodes[0].port)).unwrap();
     cluster.nodes[0].start();
     let port = cluster.nodes[0].port.to_string();
     cluster.nodes[0].await_log("PostgreSQL ended while starting");
     assert!(cluster.nodes[0].log().contains(&port));
-    drop(thief);
+    drop(port_holder);
     cluster.await_healthy();
     assert!(cluster.nodes[0].stop().success());
 
@@ -191,10 +191,10 @@ fn a_port_in_use_is_named_and_waited_for() {
         (cluster.nodes[0].rest, "restapi.listen"),
         (cluster.nodes[0].raft, "raft.bind_addr"),
     ] {
-        let thief = TcpListener::bind(("127.0.0.1", port)).unwrap();
+        let port_holder = TcpListener::bind(("127.0.0.1", port)).unwrap();
         cluster.nodes[0].start();
         cluster.nodes[0].await_log(&format!("listen on 127.0.0.1:{port} ({whose})"));
-        drop(thief);
+        drop(port_holder);
         cluster.await_healthy();
         assert!(cluster.nodes[0].stop().success());
     }
@@ -202,7 +202,7 @@ fn a_port_in_use_is_named_and_waited_for() {
     let _thief = TcpListener::bind(("127.0.0.1", cluster.nodes[0].raft)).unwrap();
     let before = count(&cluster.nodes[0].log(), "raft.bind_addr");
     cluster.nodes[0].start();
-    wait_until("it waits again", PATIENCE, || {
+    wait_until("it waits again", TIMEOUT, || {
         count(&cluster.nodes[0].log(), "raft.bind_addr") > before
     });
     assert!(cluster.nodes[0].stop().success());
@@ -215,12 +215,12 @@ fn a_setting_that_postgresql_cannot_start_with_is_taken_back_without_a_restart_o
     cluster.configure(
         r#"{"postgresql": {"parameters": {"shared_preload_libraries": "no_such_library"}}}"#,
     );
-    wait_until("the restart is pending", PATIENCE, || {
+    wait_until("the restart is pending", TIMEOUT, || {
         node.about()["pending_restart"] == true
     });
     kill_process(node.postmaster().unwrap(), Signal::KILL).unwrap();
     let began = clock::now();
-    wait_until("it is tried again", PATIENCE, || {
+    wait_until("it is tried again", TIMEOUT, || {
         count(&node.log(), "starting primary: failed: ") >= 3
     });
     let took = clock::now().since(began);
@@ -243,7 +243,7 @@ fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_star
     let mut cluster = Cluster::start_with(2, &[("LANGUAGE", "de")]);
     cluster.configure(r#"{"postgresql": {"parameters": {"lc_messages": "C.UTF-8"}}}"#);
     for node in &cluster.nodes {
-        wait_until("PostgreSQL speaks German", PATIENCE, || {
+        wait_until("PostgreSQL speaks German", TIMEOUT, || {
             let refused = node.sql("SELECT 1/0").unwrap_err();
             refused.contains("Division durch Null")
         });
@@ -349,11 +349,11 @@ fn of_two_nodes_with_one_name_that_start_together_one_gives_way() {
         node.start();
     }
     let ends = |node: &mut crate::cluster::Node| node.has_ended();
-    wait_until("one of the two ends", PATIENCE, || {
+    wait_until("one of the two ends", TIMEOUT, || {
         cluster.nodes[..2].iter_mut().any(ends)
     });
     let loser = usize::from(!cluster.nodes[0].has_ended());
-    let status = cluster.nodes[loser].ended(PATIENCE);
+    let status = cluster.nodes[loser].ended(TIMEOUT);
     assert_eq!(status.code(), Some(1), "{status}");
     let log = cluster.nodes[loser].log();
     let said = log.lines().any(|line| {

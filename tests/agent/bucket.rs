@@ -12,7 +12,7 @@ use rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::TlsAcceptor;
 
 use crate::backups::repository;
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::port::free_port;
 
 /// The path of the S3 server, which `tests/interop/fetch.sh s3` installs.
@@ -62,7 +62,7 @@ impl Bucket {
             _dir: dir,
             authorities,
         };
-        wait_until("the server has a bucket", PATIENCE, || {
+        wait_until("the server has a bucket", TIMEOUT, || {
             make(port).is_ok_and(|answer| answer.contains(" 200 "))
         });
         bucket.port = front(port, until, &bucket.authorities);
@@ -183,7 +183,7 @@ fn a_bucket_takes_backups_and_gives_them_back() {
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
     let last = node.query("SELECT pg_walfile_name(pg_switch_wal())");
     let archived = format!("SELECT last_archived_wal >= '{last}' FROM pg_stat_archiver");
-    wait_until("everything is archived", PATIENCE, || {
+    wait_until("everything is archived", TIMEOUT, || {
         node.query(&archived) == "t"
     });
     let copy = bucket.cluster(&[
@@ -220,7 +220,7 @@ fn a_standby_is_promoted_although_the_bucket_hangs() {
     cluster.nodes[leader].kill();
     // The failover takes the rest of the lease, an election, and a few seconds for the archive.
     // Waiting for each archive request to time out would take more than a minute.
-    let next = cluster.await_other(leader, PATIENCE);
+    let next = cluster.await_other(leader, TIMEOUT);
     wait_until("it takes writes", Duration::from_secs(20), || {
         cluster.nodes[next].sql("CREATE TABLE goes_on ()").is_ok()
     });
@@ -253,7 +253,7 @@ fn keys_that_are_replaced_in_the_configuration_file_are_used_after_a_reload() {
     python.args(["-c", KEYS, &bucket.plain.to_string()]);
     let mut keeper = python.arg(place.path()).spawn().unwrap();
     let keys = place.path().join("keys");
-    wait_until("there are keys", PATIENCE, || keys.exists());
+    wait_until("there are keys", TIMEOUT, || keys.exists());
     let keys = fs::read_to_string(keys).unwrap();
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
@@ -281,7 +281,7 @@ fn keys_that_are_replaced_in_the_configuration_file_are_used_after_a_reload() {
     node.await_trouble("403");
     write(1);
     node.signal(rustix::process::Signal::HUP);
-    wait_until("the new keys are used", PATIENCE, || {
+    wait_until("the new keys are used", TIMEOUT, || {
         node.backups()["trouble"].is_null()
     });
     let (status, text) = node.ask("POST", "/backup", "").unwrap();

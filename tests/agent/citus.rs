@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::owners::{assert_uncalled, plant};
 
 /// Session options that override the database's `search_path`.
@@ -99,7 +99,7 @@ impl Groups {
     }
 
     fn await_workers(&self) {
-        wait_until("one worker leads, the other streams", PATIENCE, || {
+        wait_until("one worker leads, the other streams", TIMEOUT, || {
             let workers = self.workers();
             self.coordinator().status_of("/health") == Some(200)
                 && workers.iter().any(Node::is_primary)
@@ -110,7 +110,7 @@ impl Groups {
     /// Returns the leading worker, then the other one.
     fn leader_first(&self) -> (&Node, &Node) {
         let workers = self.workers();
-        wait_until("a worker leads", PATIENCE, || {
+        wait_until("a worker leads", TIMEOUT, || {
             workers.iter().any(Node::is_primary)
         });
         if workers[0].is_primary() {
@@ -141,7 +141,7 @@ impl Groups {
         wanted.sort();
         let mut seen = Vec::new();
         let what = format!("the table says {wanted:?}");
-        wait_until(&what, PATIENCE, || {
+        wait_until(&what, TIMEOUT, || {
             let rows = self.ask("SELECT groupid, nodename, nodeport, noderole FROM pg_dist_node");
             let Ok(rows) = rows else { return false };
             let mut rows: Vec<String> = rows.lines().map(str::to_owned).collect();
@@ -337,7 +337,7 @@ fn its_slots_are_left_alone(groups: &Groups) {
             "SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')"
         ));
     }
-    wait_until("a slot that nobody wants is dropped", PATIENCE, || {
+    wait_until("a slot that nobody wants is dropped", TIMEOUT, || {
         groups.app("SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical'") == own
     });
     groups.app(&format!("SELECT pg_drop_replication_slot('{own}')"));
@@ -363,7 +363,7 @@ fn a_promise_that_is_not_kept(groups: &Groups) {
     assert!(!waits());
     post(leader);
     assert!(waits(), "the answer comes when the traffic waits");
-    wait_until("the traffic goes on", PATIENCE, || !waits());
+    wait_until("the traffic goes on", TIMEOUT, || !waits());
     groups.await_table(&[
         (0, groups.coordinator(), "primary"),
         (1, leader, "primary"),

@@ -23,7 +23,7 @@ use crate::port::free_port;
 pub(crate) const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
 
 /// The timeout for any wait whose duration the test does not measure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The `ttl` in `TIMINGS`. The timings are short, but keep the rule `loop_wait + 2 * retry_timeout <= ttl`.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
@@ -189,7 +189,7 @@ impl Node {
     pub(crate) fn await_log(&self, text: &str) {
         wait_until(
             &format!("the log of {} says {text:?}", self.name),
-            PATIENCE,
+            TIMEOUT,
             || self.log().contains(text),
         );
     }
@@ -285,7 +285,7 @@ impl Node {
     #[track_caller]
     pub(crate) fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.ended(PATIENCE)
+        self.ended(TIMEOUT)
     }
 
     /// Kills every process of this node, as if its machine had failed.
@@ -298,7 +298,7 @@ impl Node {
         if let Some(postmaster) = self.postmaster() {
             let _ = kill_process(postmaster, Signal::KILL);
         }
-        wait_until("everything of the node is gone", PATIENCE, || {
+        wait_until("everything of the node is gone", TIMEOUT, || {
             self.signal_all(Signal::KILL) == 0
         });
     }
@@ -535,7 +535,7 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn await_primary(&self) -> usize {
         let mut leader = None;
-        wait_until("somebody leads", PATIENCE, || {
+        wait_until("somebody leads", TIMEOUT, || {
             leader = self.primary();
             leader.is_some()
         });
@@ -560,7 +560,7 @@ impl Cluster {
         let running: Vec<usize> = (0..self.nodes.len())
             .filter(|at| self.nodes[*at].daemon.is_some())
             .collect();
-        wait_until("one leads and the others stream", PATIENCE, || {
+        wait_until("one leads and the others stream", TIMEOUT, || {
             self.primary().is_some_and(|leader| {
                 // `/primary` depends only on the leader key, and `/health` succeeds during a promotion, so check the role too.
                 self.nodes[leader].status_of("/health") == Some(200)

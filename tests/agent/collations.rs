@@ -1,7 +1,7 @@
 //! Collations that have changed since the indexes were built, as after a change of image.
 //! The tests simulate this by editing the collation versions that PostgreSQL has recorded.
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::restore::ctl;
 
 /// Creates an index with an explicit ICU collation, and a database whose default collation is from ICU.
@@ -87,9 +87,7 @@ fn databases_can_be_made_after_a_change_of_the_image() {
     node.sql(copy).unwrap_err();
     assert!(node.stop().success());
     node.start();
-    wait_until("a database can be made", PATIENCE, || {
-        node.sql(copy).is_ok()
-    });
+    wait_until("a database can be made", TIMEOUT, || node.sql(copy).is_ok());
     assert!(!node.log().contains("text may sort otherwise"));
 }
 

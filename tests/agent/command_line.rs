@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{PATIENCE, wait_until};
+use crate::cluster::{TIMEOUT, wait_until};
 use crate::port::free_port;
 
 const HOWDAH: &str = env!("CARGO_BIN_EXE_howdah");
@@ -45,12 +45,12 @@ fn ctrl_c_at_a_hidden_question_aborts_and_leaves_a_terminal_that_shows_what_is_t
             shown.lock().unwrap().push_str(&text);
         }
     });
-    wait_until("the password is asked for", PATIENCE, || {
+    wait_until("the password is asked for", TIMEOUT, || {
         seen.lock().unwrap().contains("Password: ")
     });
     let mut keyboard = terminal.0.stdin.take().unwrap();
     keyboard.write_all(b"\x03").unwrap();
-    wait_until("the terminal is described", PATIENCE, || {
+    wait_until("the terminal is described", TIMEOUT, || {
         seen.lock().unwrap().contains("echoe")
     });
     drop(keyboard);
@@ -82,8 +82,8 @@ fn a_voter_is_told_to_reload_and_goes_on() {
     let mut voter = Running(child.unwrap());
     let pid = Pid::from_child(&voter.0);
     let says = |text: &str| fs::read_to_string(&log).unwrap().contains(text);
-    wait_until("it runs", PATIENCE, || says("INFO"));
-    wait_until("it has reloaded", PATIENCE, || {
+    wait_until("it runs", TIMEOUT, || says("INFO"));
+    wait_until("it has reloaded", TIMEOUT, || {
         kill_process(pid, Signal::HUP).unwrap();
         says("the log is as configured")
     });

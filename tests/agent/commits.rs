@@ -6,8 +6,8 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
-use crate::synchronous::await_on_duty;
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
+use crate::synchronous::await_sync_standbys;
 use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
 /// The default timings. They are long enough to expose any wait for a turn of the loop or for the lease.
@@ -29,7 +29,7 @@ fn quorum() -> (Cluster, usize) {
 fn await_all_on_duty(cluster: &Cluster, leader: usize) {
     let others = cluster.others(leader);
     let names: Vec<&str> = others.iter().map(|at| &*cluster.nodes[*at].name).collect();
-    await_on_duty(cluster, &names);
+    await_sync_standbys(cluster, &names);
 }
 
 #[test]
@@ -42,11 +42,11 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
         let postmaster = node.postmaster().expect("PostgreSQL runs");
         let killed = clock::now();
         kill_process(postmaster, Signal::KILL).unwrap();
-        wait_until("another postmaster accepts sessions", PATIENCE, || {
+        wait_until("another postmaster accepts sessions", TIMEOUT, || {
             node.postmaster().is_some_and(|pid| pid != postmaster) && node.sql("SELECT 1").is_ok()
         });
         let accepts = clock::now();
-        let write = writer.await_write(accepts, PATIENCE);
+        let write = writer.await_write(accepts, TIMEOUT);
         let took = write.at.since(accepts);
         println!(
             "postmaster killed: it accepts sessions after {} ms, and commits {} ms later",
@@ -59,7 +59,7 @@ fn a_killed_postmaster_costs_commits_no_more_than_its_restart() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -79,7 +79,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
             panic!("three members")
         };
         let (new, third) = (&cluster.nodes[new], &cluster.nodes[third]);
-        wait_until("it knows whose WAL it has", PATIENCE, || {
+        wait_until("it knows whose WAL it has", TIMEOUT, || {
             third.about()["received_from"]["leader"] == cluster.nodes[old].name.as_str()
         });
         let said = third.log().len();
@@ -87,9 +87,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
         cluster.await_healthy();
         // At first the third member may still stream from the old leader, which is already a standby.
         let follows = format!("receiving from {}", new.name);
-        wait_until(&follows, PATIENCE, || {
-            third.log()[said..].contains(&follows)
-        });
+        wait_until(&follows, TIMEOUT, || third.log()[said..].contains(&follows));
         followed = !third.log()[said..].contains("comparing histories");
         if followed {
             break;
@@ -99,16 +97,16 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
     let skipped = r#"parameter "wal_init_zero" changed to "off""#;
     wait_until(
         "a standby has skipped filling its new segment",
-        PATIENCE,
+        TIMEOUT,
         || cluster.nodes.iter().any(|it| it.log().contains(skipped)),
     );
     for node in &cluster.nodes {
-        wait_until("segments are filled again", PATIENCE, || {
+        wait_until("segments are filled again", TIMEOUT, || {
             node.sql("SHOW wal_init_zero").is_ok_and(|it| it == "on")
         });
     }
     let leader = &cluster.nodes[cluster.await_primary()];
-    wait_until("the primary names no upstream", PATIENCE, || {
+    wait_until("the primary names no upstream", TIMEOUT, || {
         let upstream = leader.sql("SHOW primary_conninfo");
         upstream.is_ok_and(|it| it.is_empty())
     });
@@ -119,7 +117,7 @@ fn the_other_standby_follows_the_next_leader_before_its_promotion() {
     );
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }

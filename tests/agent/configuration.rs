@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 
 #[test]
 fn credentials_in_the_old_spelling_protect_the_api() {
@@ -15,7 +15,7 @@ fn credentials_in_the_old_spelling_protect_the_api() {
     fs::write(&file, "restapi:\n  auth: operator:secret\n").unwrap();
     node.file = Some(file);
     node.start();
-    wait_until("the API answers", PATIENCE, || {
+    wait_until("the API answers", TIMEOUT, || {
         node.status_of("/liveness").is_some()
     });
     let reload = |headers: &str| {
@@ -34,7 +34,7 @@ fn on_the_socket_of_a_new_cluster_local_users_are_who_they_are() {
     let mut cluster = Cluster::prepare(1);
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("it takes writes", PATIENCE, || {
+    wait_until("it takes writes", TIMEOUT, || {
         node.sql("CREATE TABLE t ()").is_ok()
     });
     for directory in [node.dir.as_path(), node.dir.parent().unwrap()] {

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::backups::{at, files, repository};
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
-use crate::restore::take_back;
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::restore::restore_in_place;
 use crate::small::Small;
 
 /// The timeout for a restore, its recovery and two starts, while other tests do the same.
@@ -47,7 +47,7 @@ fn write(node: &Node, row: u32) -> String {
 pub(crate) fn archive_everything(node: &Node) {
     let last = node.query("SELECT pg_walfile_name(pg_switch_wal())");
     let archived = format!("SELECT last_archived_wal >= '{last}' FROM pg_stat_archiver");
-    wait_until("everything is archived", PATIENCE, || {
+    wait_until("everything is archived", TIMEOUT, || {
         node.query(&archived) == "t"
     });
 }
@@ -110,7 +110,7 @@ fn what_lies_before_a_gap_or_after_the_next_backup_can_be_restored() {
     // The repository records the end of a backup only to the second.
     let second = "SELECT date_trunc('second', clock_timestamp())";
     let ended = node.query(second);
-    wait_until("another second", PATIENCE, || node.query(second) != ended);
+    wait_until("another second", TIMEOUT, || node.query(second) != ended);
     let after = write(node, 4);
     write(node, 5);
     archive_everything(node);
@@ -199,11 +199,11 @@ fn a_standby_cluster_follows_the_archive_alone_until_it_is_promoted() {
     });
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
     archive_everything(node);
-    wait_until("what is archived arrives", PATIENCE, || {
+    wait_until("what is archived arrives", TIMEOUT, || {
         copy.sql("SELECT v FROM sales") == Ok("1".to_owned())
     });
     standby.configure_at(0, r#"{"standby_cluster": null}"#);
-    wait_until("it takes writes", PATIENCE, || {
+    wait_until("it takes writes", TIMEOUT, || {
         copy.sql("INSERT INTO sales VALUES (2)").is_ok()
     });
     copy.await_backups(&["full"]);
@@ -267,7 +267,7 @@ fn a_lost_passphrase_is_told_before_anything_is_touched() {
     node.start();
     let node = &source.nodes[0];
     node.await_trouble(reason);
-    wait_until("it takes writes", PATIENCE, || {
+    wait_until("it takes writes", TIMEOUT, || {
         node.sql("CREATE TABLE goes_on ()").is_ok()
     });
 }
@@ -379,7 +379,7 @@ fn tablespaces_come_back_where_they_were_or_where_they_are_sent() {
     node.await_backups(&["full", "incr"]);
     let then = node.query("SELECT clock_timestamp()");
     archive_everything(node);
-    let refused = take_back(node, &["--to-time", &then]).unwrap_err();
+    let refused = restore_in_place(node, &["--to-time", &then]).unwrap_err();
     assert!(refused.contains("lies elsewhere"), "{refused}");
 
     // Without a mapping, the copy would use the tablespace directory of the source, which runs on the same machine.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 
 /// Enough for a small cluster and its WAL. The image file is sparse.
@@ -109,7 +109,7 @@ fn led_from_a_volume(etcd: &Etcd) -> (Cluster, PathBuf) {
 fn others_take_over_and_its_api_answers(cluster: &Cluster) {
     let old = &cluster.nodes[0];
     let mut slowest = Duration::ZERO;
-    wait_until("the other member leads", PATIENCE, || {
+    wait_until("the other member leads", TIMEOUT, || {
         let asked = clock::now();
         assert!(old.status_of("/liveness").is_some(), "its API is silent");
         slowest = slowest.max(clock::now().since(asked));
@@ -135,7 +135,7 @@ fn a_leader_whose_disk_hangs_makes_way_and_comes_back_by_itself() {
         old.log()
             .contains("killing PostgreSQL to give the leader key away")
     );
-    wait_until("the new leader takes writes", PATIENCE, || {
+    wait_until("the new leader takes writes", TIMEOUT, || {
         new.sql("INSERT INTO kept VALUES (3)").is_ok()
     });
     assert!(!waiting.is_finished(), "its process waits for the disk");

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::pgbench::{await_poolers, switchovers};
 use crate::pooler::{self, await_pooler};
 use crate::router;
@@ -57,7 +57,7 @@ impl Client {
         let driver = self.driver;
         let count = format!("SELECT count(*) FROM written WHERE driver = '{driver}'");
         let before = primary.query(&count);
-        wait_until(&format!("{driver} writes"), PATIENCE, || {
+        wait_until(&format!("{driver} writes"), TIMEOUT, || {
             assert!(
                 self.program.try_wait().unwrap().is_none(),
                 "{driver} ended after {switchovers} switchovers: {}",

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
-use crate::cluster::{PATIENCE, wait_until};
+use crate::cluster::{TIMEOUT, wait_until};
 use crate::port::free_port;
 
 /// An etcd process that is killed on drop.
@@ -46,7 +46,7 @@ impl Etcd {
             .spawn()
             .expect("etcd is installed");
         // etcd listens before it knows its cluster version. Patroni's client fails permanently if it connects before that.
-        wait_until("etcd knows its cluster's version", PATIENCE, || {
+        wait_until("etcd knows its cluster's version", TIMEOUT, || {
             version(port)
                 .is_some_and(|said| said.contains("etcdcluster") && !said.contains("not_decided"))
         });
@@ -102,7 +102,7 @@ impl Etcd {
     }
 
     /// Deletes `user` from an etcd with authentication. `password` is that of `root`.
-    pub(crate) fn dismiss(&self, user: &str, password: &str) {
+    pub(crate) fn delete_user(&self, user: &str, password: &str) {
         let login = format!(r#"{{"name": "root", "password": "{password}"}}"#);
         let said = self.post("/v3/auth/authenticate", &login);
         let (_, body) = said.split_once("\r\n\r\n").expect("a body");

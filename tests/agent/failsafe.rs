@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, TTL, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, TTL, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
@@ -19,7 +19,7 @@ fn failsafe(etcd: &Etcd) -> (Cluster, Vec<Wire>) {
 
 fn in_failsafe_mode(cluster: &Cluster) {
     cluster.configure(r#"{"failsafe_mode": true}"#);
-    wait_until("everybody knows the members", PATIENCE, || {
+    wait_until("everybody knows the members", TIMEOUT, || {
         cluster.nodes.iter().all(|node| {
             members(node) == Some(3) && metric(node, "patroni_failsafe_mode_enabled") == Some(1)
         })
@@ -77,7 +77,7 @@ fn survives(cut: impl Fn(usize, usize) -> bool) {
         wire.mend();
     }
     cluster.nodes[leader].await_log("failsafe mode ends: the store has confirmed the lease");
-    wait_until("the leader is done with failsafe mode", PATIENCE, || {
+    wait_until("the leader is done with failsafe mode", TIMEOUT, || {
         !is_active(&cluster, leader)
     });
     leads_alone(&cluster, leader, &mut writer, TTL);
@@ -89,7 +89,7 @@ fn survives(cut: impl Fn(usize, usize) -> bool) {
     println!("longest time without a row: {} ms", gap.as_millis());
     assert!(gap < Duration::from_secs(2), "no row for {gap:?}");
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
         assert!(!node.log().contains("demoting self"));
@@ -119,7 +119,7 @@ fn without_one_members_word_the_leader_stops_in_time_and_another_follows() {
     cluster.nodes[lost].kill();
     wait_until("the leader stops", TTL, || !cluster.nodes[old].is_primary());
     let new = cluster.await_other(old, TTL * 2);
-    let first = writer.await_write(clock::now(), PATIENCE);
+    let first = writer.await_write(clock::now(), TIMEOUT);
     println!(
         "a member and the store lost: the next primary writes after {} ms",
         first.at.since(killed).as_millis()
@@ -163,9 +163,9 @@ fn a_leader_whose_user_is_removed_from_the_store_makes_way() {
     let old = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
     let removed = clock::now();
-    etcd.dismiss(users[old], "secret");
+    etcd.delete_user(users[old], "secret");
     let new = cluster.await_other(old, TTL * 3);
-    let first = writer.await_write(clock::now(), PATIENCE);
+    let first = writer.await_write(clock::now(), TIMEOUT);
     println!(
         "the leader's user removed: the next primary writes after {} ms",
         first.at.since(removed).as_millis()
@@ -174,7 +174,7 @@ fn a_leader_whose_user_is_removed_from_the_store_makes_way() {
     cluster.nodes[old].await_log("the store answers and refuses this member");
     let acks = writer.finish();
     assert_one_writer(&acks);
-    wait_until("every acknowledged row is there", PATIENCE, || {
+    wait_until("every acknowledged row is there", TIMEOUT, || {
         missing(&acks, &cluster.nodes[new]).is_empty()
     });
 }
@@ -185,7 +185,7 @@ fn one_user_that_all_members_share_is_removed_and_the_leader_goes_on() {
     let cluster = with_users(&etcd, ["all"; 3]);
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
-    etcd.dismiss("all", "secret");
+    etcd.delete_user("all", "secret");
     leads_alone(&cluster, leader, &mut writer, TTL * 3);
     assert_one_writer(&writer.finish());
 }
@@ -201,7 +201,7 @@ fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
     cluster.nodes[old].stop();
     let stopped = clock::now();
     let new = cluster.await_other(old, TTL);
-    let first = writer.await_write(stopped, PATIENCE);
+    let first = writer.await_write(stopped, TIMEOUT);
     let gap = first.at.since(stopped);
     println!(
         "stopped without the store: the next primary writes after {} ms",
@@ -245,7 +245,7 @@ fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
     let [last, newcomer] = [old, new].map(|at| cluster.nodes[at].name.clone());
     cluster.nodes[new].stop();
     etcd.delete(&format!("/service/demo/members/{newcomer}"));
-    wait_until("the leader is the only one with a say", PATIENCE, || {
+    wait_until("the leader is the only one with a say", TIMEOUT, || {
         members(&cluster.nodes[old]) == Some(1)
     });
     cluster.nodes[old].query("CREATE TABLE late ()");
@@ -262,7 +262,7 @@ fn a_member_that_had_no_say_lets_the_last_leader_go_first() {
     fs::remove_file(&held).unwrap();
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(old));
-    wait_until("the newcomer has everything", PATIENCE, || {
+    wait_until("the newcomer has everything", TIMEOUT, || {
         cluster.nodes[new].sql("TABLE late").is_ok()
     });
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, TTL, give, wait_until};
+use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL, give, wait_until};
 use crate::etcd::Etcd;
 use crate::failsafe::metric;
 use crate::read_only::await_reads;
@@ -19,13 +19,13 @@ fn the_writer_notices_a_second_primary() {
     let mut writer = Writer::start(&cluster);
     let standby = &cluster.nodes[cluster.others(cluster.await_primary())[0]];
     cluster.configure(r#"{"pause": true}"#);
-    wait_until("the standby is paused and has the table", PATIENCE, || {
+    wait_until("the standby is paused and has the table", TIMEOUT, || {
         standby.about()["pause"] == true && standby.sql("SELECT FROM written").is_ok()
     });
     standby.query("SELECT pg_promote()");
     for node in cluster.nodes.iter().cycle().take(6) {
-        wait_until("each server acknowledges in turn", PATIENCE, || {
-            writer.await_write(clock::now(), PATIENCE).port == node.port
+        wait_until("each server acknowledges in turn", TIMEOUT, || {
+            writer.await_write(clock::now(), TIMEOUT).port == node.port
         });
     }
     assert_one_writer(&writer.finish());
@@ -40,7 +40,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
 
     let hurt = clock::now();
     kill_process(cluster.nodes[leader].postmaster().unwrap(), Signal::KILL).unwrap();
-    let back = writer.await_write(hurt + Duration::from_millis(20), PATIENCE);
+    let back = writer.await_write(hurt + Duration::from_millis(20), TIMEOUT);
     println!(
         "postmaster killed: first write after {} ms",
         back.at.since(hurt).as_millis()
@@ -56,7 +56,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     let postmaster = cluster.nodes[leader].postmaster();
     let node = &mut cluster.nodes[leader];
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     assert_eq!(node.postmaster(), postmaster);
     let callbacks = node.dir.join("callbacks");
     std::fs::remove_file(&callbacks).unwrap();
@@ -64,7 +64,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     cluster.await_healthy();
     wait_until(
         "the server found running gets its on_start",
-        PATIENCE,
+        TIMEOUT,
         || {
             std::fs::read_to_string(&callbacks)
                 .is_ok_and(|lines| lines == "on_start primary demo\n")
@@ -86,7 +86,7 @@ fn a_killed_postmaster_and_a_killed_agent_cost_no_failover() {
     let node = &mut cluster.nodes[replica];
     let postmaster = node.postmaster();
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     node.start();
     cluster.await_healthy();
     assert_eq!(cluster.nodes[replica].postmaster(), postmaster);
@@ -108,11 +108,11 @@ fn a_lost_node_is_replaced_within_its_lease_and_rejoins() {
     let old = cluster.await_primary();
     let lost = clock::now();
     cluster.nodes[old].kill();
-    let first = writer.await_write(lost + Duration::from_millis(200), PATIENCE);
+    let first = writer.await_write(lost + Duration::from_millis(200), TIMEOUT);
     let took = first.at.since(lost);
     println!("node killed: first write after {} ms", took.as_millis());
     assert!(took < TTL + ELECTION, "first write after {took:?}");
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     // The old primary may have written WAL that no standby received.
     cluster.nodes[old].start();
     cluster.await_healthy();
@@ -135,10 +135,10 @@ fn a_leader_whose_data_is_moved_away_is_stopped_before_another_leads() {
     let server = node.postmaster().unwrap();
     let hurt = clock::now();
     std::fs::rename(node.data(), node.dir.join("away")).unwrap();
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     let runs = std::fs::exists(format!("/proc/{}", server.as_raw_nonzero())).unwrap();
     assert!(!runs, "another leads while the old server runs");
-    let first = writer.await_write(hurt + TTL, PATIENCE);
+    let first = writer.await_write(hurt + TTL, TIMEOUT);
     assert_ne!(first.port, cluster.nodes[old].port);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new), "the old one is a new copy");
@@ -155,7 +155,7 @@ fn a_frozen_agent_never_leaves_two_primaries() {
     let postmaster = cluster.nodes[old].postmaster();
     let dead = cluster.nodes[old].guarded_agent();
     kill_process(dead, Signal::KILL).unwrap();
-    wait_until("init starts another agent", PATIENCE, || {
+    wait_until("init starts another agent", TIMEOUT, || {
         cluster.nodes[old]
             .find_guarded_agent()
             .is_some_and(|agent| agent != dead)
@@ -169,7 +169,7 @@ fn a_frozen_agent_never_leaves_two_primaries() {
     kill_process(agent, Signal::STOP).unwrap();
     let down = {
         let node = &cluster.nodes[old];
-        wait_until("the guard stops PostgreSQL", PATIENCE, || {
+        wait_until("the guard stops PostgreSQL", TIMEOUT, || {
             node.postmaster().is_none()
         });
         clock::now()
@@ -179,14 +179,14 @@ fn a_frozen_agent_never_leaves_two_primaries() {
         "stopped after {:?}",
         down.since(frozen)
     );
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     let promoted = clock::now();
     println!(
         "frozen agent: PostgreSQL down after {} ms, the next primary after {} ms",
         down.since(frozen).as_millis(),
         promoted.since(frozen).as_millis()
     );
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     // Either init replaces the unresponsive agent, or the agent resumes. In both cases the node rejoins.
     let _ = kill_process(agent, Signal::CONT);
     cluster.await_healthy();
@@ -215,14 +215,14 @@ fn without_a_majority_of_the_store_nobody_writes() {
         "store lost: no writes after {} ms",
         clock::now().since(lost).as_millis()
     );
-    wait_until("/primary says so", PATIENCE, || {
+    wait_until("/primary says so", TIMEOUT, || {
         !cluster.nodes[leader].is_primary()
     });
     for other in &others {
         cluster.nodes[*other].start();
     }
     cluster.await_healthy();
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
     assert_one_writer(&acks);
 }
@@ -236,11 +236,11 @@ fn a_primary_whose_agent_died_is_stopped_by_the_next_one_although_the_store_is_s
     let writer = Writer::start(&cluster);
     let node = &mut cluster.nodes[old];
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     assert!(node.postmaster().is_some());
     wires[old].cut();
     node.start();
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     await_reads(&cluster.nodes[old]);
     wires[old].mend();
     cluster.await_healthy();
@@ -257,7 +257,7 @@ pub(crate) fn part(settings: &str, alone: impl FnOnce(&Node)) -> (Etcd, Cluster,
     let old = cluster.await_primary();
     let new = cluster.others(old)[0];
     cluster.nodes[old].query("CREATE TABLE kept (v int)");
-    wait_until("the standby has it", PATIENCE, || {
+    wait_until("the standby has it", TIMEOUT, || {
         cluster.nodes[new].sql("SELECT * FROM kept").is_ok()
     });
     cluster.nodes[new].signal_all(Signal::STOP);
@@ -270,8 +270,8 @@ pub(crate) fn part(settings: &str, alone: impl FnOnce(&Node)) -> (Etcd, Cluster,
     alone(node);
     cluster.nodes[old].kill();
     cluster.nodes[new].signal_all(Signal::CONT);
-    assert_eq!(cluster.await_other(old, PATIENCE), new);
-    wait_until("the new leader accepts writes", PATIENCE, || {
+    assert_eq!(cluster.await_other(old, TIMEOUT), new);
+    wait_until("the new leader accepts writes", TIMEOUT, || {
         cluster.nodes[new]
             .sql("INSERT INTO kept VALUES (0)")
             .is_ok()
@@ -339,7 +339,7 @@ fn a_lost_leader_archives_and_restores_by_settings_that_only_its_server_knows() 
         ));
         node.query("SELECT pg_reload_conf()");
         let first = node.data().join("pg_wal/000000010000000000000003");
-        wait_until("WAL is in the archive alone", PATIENCE, || {
+        wait_until("WAL is in the archive alone", TIMEOUT, || {
             node.query("CHECKPOINT");
             !first.exists()
         });
@@ -377,7 +377,7 @@ fn a_lost_leader_is_rewound_with_wal_from_the_archive() {
     );
     let (_etcd, mut cluster, old, new) = part(&settings, |node| {
         let first = node.data().join("pg_wal/000000010000000000000003");
-        wait_until("WAL is in the archive alone", PATIENCE, || {
+        wait_until("WAL is in the archive alone", TIMEOUT, || {
             node.query("CHECKPOINT");
             !first.exists()
         });
@@ -401,7 +401,7 @@ fn a_lost_leader_without_the_wal_for_a_rewind_is_kept_aside_and_copied_anew() {
         use_pg_rewind: true, use_slots: false, parameters: {wal_keep_size: 16MB}}}";
     let (_etcd, mut cluster, old, new) = part(settings, |node| {
         let first = node.data().join("pg_wal/000000010000000000000003");
-        wait_until("WAL is gone", PATIENCE, || {
+        wait_until("WAL is gone", TIMEOUT, || {
             node.query("CHECKPOINT");
             !first.exists()
         });
@@ -478,7 +478,7 @@ fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
         let table = format!("CREATE TABLE {name} AS SELECT generate_series(1, 1000) AS v");
         cluster.nodes[old].query(&table);
     }
-    wait_until("the standby has them", PATIENCE, || {
+    wait_until("the standby has them", TIMEOUT, || {
         cluster.nodes[new].sql("SELECT * FROM kept").is_ok()
     });
     // One report holds a lock, and the other only a snapshot.
@@ -490,7 +490,7 @@ fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
         let session = cluster.nodes[new].session();
         std::thread::spawn(move || session.run(report))
     });
-    wait_until("the reports run", PATIENCE, || {
+    wait_until("the reports run", TIMEOUT, || {
         let count = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
         cluster.nodes[new].query(count) == "2"
     });
@@ -500,7 +500,7 @@ fn a_report_that_holds_up_the_replay_does_not_hold_up_a_failover() {
     node.query("VACUUM other");
     node.query("CREATE TABLE last AS SELECT 1 AS v");
     let end = node.query("SELECT pg_current_wal_flush_lsn()");
-    wait_until("the standby has received it", PATIENCE, || {
+    wait_until("the standby has received it", TIMEOUT, || {
         let received = format!("SELECT pg_last_wal_receive_lsn() >= '{end}'");
         cluster.nodes[new].query(&received) == "t"
     });
@@ -547,5 +547,5 @@ fn writes_that_a_full_store_rejects_count_as_failures() {
     // The leader has a new WAL position to publish.
     node.query("CREATE TABLE news ()");
     node.await_log("the store refuses the status key");
-    wait_until("the rejection is counted", PATIENCE, || failures() > before);
+    wait_until("the rejection is counted", TIMEOUT, || failures() > before);
 }

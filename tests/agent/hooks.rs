@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 
 /// A `before_stop` command that appends a line to the file `stops` on each run.
 const MARK: &str = "/bin/sh -c 'echo ran >> stops'";
@@ -75,7 +75,7 @@ fn the_operators_script_runs_once_before_every_stop_that_can_wait() {
     cluster.await_healthy();
 
     cluster.switchover(second);
-    cluster.await_other(first, PATIENCE);
+    cluster.await_other(first, TIMEOUT);
     cluster.await_healthy();
     assert_eq!(stops(&cluster, first), 2, "a switchover");
 
@@ -83,7 +83,7 @@ fn the_operators_script_runs_once_before_every_stop_that_can_wait() {
     let server = cluster.nodes[first].postmaster();
     let answer = cluster.nodes[first].ask("POST", "/reinitialize", "{}");
     assert_eq!(answer.unwrap().0, 200);
-    wait_until("it is another copy", PATIENCE, || {
+    wait_until("it is another copy", TIMEOUT, || {
         cluster.nodes[first].postmaster() != server && cluster.nodes[first].streams()
     });
     assert_eq!(stops(&cluster, first), 2, "a new copy");

@@ -1,6 +1,6 @@
 //! New clusters that import the databases of a running server.
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 /// Starts a member that imports from `source`.
 pub(crate) fn import_of(source: &Node, variables: &[(&str, &str)]) -> Cluster {
@@ -46,7 +46,7 @@ fn a_cluster_begins_with_the_roles_and_databases_of_a_running_server() {
 
     let copy = import_of(old, &[("PATRONI_IMPORT_JOBS", "3")]);
     let node = &copy.nodes[0];
-    wait_until("the copy leads", PATIENCE * 2, || node.is_primary());
+    wait_until("the copy leads", TIMEOUT * 2, || node.is_primary());
     let there = |statement: &str| node.sql_in(shop, statement).unwrap();
     assert_eq!(there(sums), before);
     assert_eq!(there("SHOW work_mem"), "7MB");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::read_only::await_reads;
 
@@ -67,7 +67,7 @@ impl Stage {
         let sql = self.cluster.nodes[self.leader].session();
         let statement = format!("INSERT INTO t VALUES ({id})");
         let told = std::thread::spawn(move || sql.run(&statement));
-        wait_until("the commit waits", PATIENCE, || {
+        wait_until("the commit waits", TIMEOUT, || {
             self.cluster.nodes[self.leader]
                 .query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
                 == "1"
@@ -78,7 +78,7 @@ impl Stage {
     #[track_caller]
     fn assert_everywhere(&self, id: u32) {
         for node in &self.cluster.nodes {
-            wait_until("the row is there", PATIENCE, || {
+            wait_until("the row is there", TIMEOUT, || {
                 node.sql(&format!("SELECT id FROM t WHERE id = {id}"))
                     .as_deref()
                     == Ok(id.to_string().as_str())
@@ -97,7 +97,7 @@ fn held_commits_go_on_when_somebody_is_heard_again() {
     stage.others_return();
     stage.wires[stage.leader].mend();
     assert_eq!(told.join().unwrap(), Ok(String::new()));
-    wait_until("nothing is held any more", PATIENCE, || {
+    wait_until("nothing is held any more", TIMEOUT, || {
         stage.names().is_empty()
     });
     assert_eq!(stage.cluster.primary(), Some(stage.leader));
@@ -108,7 +108,7 @@ fn held_commits_go_on_when_somebody_is_heard_again() {
     let told = stage.commit(2);
     let node = &mut stage.cluster.nodes[stage.leader];
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     assert_eq!(stage.names(), HELD);
     assert!(!told.is_finished());
     stage.others_return();
@@ -133,7 +133,7 @@ fn held_commits_are_not_acknowledged_when_the_leader_is_demoted() {
     assert_eq!(stage.names(), "", "nothing waits for nobody any more");
     stage.others_return();
     // WAL in flight may still reach the standbys, so the first row may survive. Its commit was never acknowledged.
-    let new = stage.cluster.await_other(stage.leader, PATIENCE);
+    let new = stage.cluster.await_other(stage.leader, TIMEOUT);
     stage.wires[stage.leader].mend();
     stage.cluster.await_healthy();
     assert_eq!(stage.cluster.primary(), Some(new));
@@ -151,7 +151,7 @@ fn a_single_node_never_holds_its_commits() {
     wires[0].cut();
     // The node takes writes until its lease ends, and is read-only from then on.
     let mut answers = 0;
-    wait_until("its lease is over", PATIENCE, || {
+    wait_until("its lease is over", TIMEOUT, || {
         if let Ok(names) = sql.run("SHOW synchronous_standby_names") {
             assert_eq!(names, "");
         }

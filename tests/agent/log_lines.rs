@@ -3,7 +3,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 
 /// How many log lines at `level` contain `text`.
@@ -18,7 +18,7 @@ fn count(node: &Node, level: &str, text: &str) -> usize {
 fn says(node: &Node, lines: &[(&str, &str)]) {
     for (level, text) in lines {
         let what = format!("{} says {text:?} as {level}", node.name);
-        wait_until(&what, PATIENCE, || count(node, level, text) > 0);
+        wait_until(&what, TIMEOUT, || count(node, level, text) > 0);
     }
 }
 
@@ -67,7 +67,7 @@ fn tools_find_the_lines_that_they_look_for() {
 
     // Delete the key right after a renewal. A renewal that finds no key would demote the leader before the store reports the deletion.
     let asked = second.log().matches("renewing the lock").count();
-    wait_until("the lock is renewed", PATIENCE, || {
+    wait_until("the lock is renewed", TIMEOUT, || {
         let log = second.log();
         let done = |(_, since): (&str, &str)| since.contains("the leader with the lock");
         log.matches("renewing the lock").count() > asked

@@ -2,11 +2,11 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 fn pause(cluster: &Cluster) {
     cluster.configure(r#"{"pause": true}"#);
-    wait_until("everybody knows of the pause", PATIENCE, || {
+    wait_until("everybody knows of the pause", TIMEOUT, || {
         let knows = |node: &Node| node.about()["pause"] == true;
         cluster.nodes.iter().all(knows)
     });
@@ -15,7 +15,7 @@ fn pause(cluster: &Cluster) {
 /// Kills PostgreSQL, and waits until the member reports it as stopped.
 fn crash(node: &Node) {
     kill_process(node.postmaster().unwrap(), Signal::KILL).unwrap();
-    wait_until("it is down, and no more than that", PATIENCE, || {
+    wait_until("it is down, and no more than that", TIMEOUT, || {
         node.postmaster().is_none() && node.about()["state"] == "stopped"
     });
 }
@@ -33,7 +33,7 @@ fn a_restart_starts_what_is_down_in_a_pause() {
 
     crash(&cluster.nodes[replica]);
     assert_eq!(restart(&cluster.nodes[replica]).0, 200);
-    wait_until("the standby streams again", PATIENCE, || {
+    wait_until("the standby streams again", TIMEOUT, || {
         cluster.nodes[replica].streams()
     });
 
@@ -41,7 +41,7 @@ fn a_restart_starts_what_is_down_in_a_pause() {
     let node = &cluster.nodes[leader];
     node.query("CREATE TABLE kept AS SELECT 1 AS v");
     crash(node);
-    wait_until("it does not lead", PATIENCE, || !node.is_primary());
+    wait_until("it does not lead", TIMEOUT, || !node.is_primary());
     let (status, answer) = restart(node);
     assert_eq!(status, 200, "{answer}");
     assert_eq!(cluster.await_primary(), leader);
@@ -70,7 +70,7 @@ fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
     let body = format!(r#"{{"candidate": "{}"}}"#, heir.name);
     let (status, answer) = heir.ask("POST", "/failover", &body).unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the heir leads", PATIENCE, || heir.is_primary());
+    wait_until("the heir leads", TIMEOUT, || heir.is_primary());
     let (status, answer) = restart(former);
     assert_eq!(status, 503, "{answer}");
     assert!(answer.contains("reinitialize it"), "{answer}");

@@ -5,7 +5,7 @@ use std::process::{Child, Command};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::cluster::{PATIENCE, wait_until};
+use crate::cluster::{TIMEOUT, wait_until};
 
 /// A process that keeps a network namespace alive. It is killed on drop.
 struct Holder(Child);
@@ -25,7 +25,7 @@ pub(crate) fn leave_the_network() {
     let holder = Holder(holder.unwrap());
     let network = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
     let process = holder.0.id().to_string();
-    wait_until("there is another network", PATIENCE, || {
+    wait_until("there is another network", TIMEOUT, || {
         network(&process) != network("self")
     });
     let there = std::fs::File::open(format!("/proc/{process}/ns/net")).unwrap();

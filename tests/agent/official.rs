@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, give, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, give, wait_until};
 
 /// PostgreSQL logs `READY` at every start. The official image prints `COMPLETE` between the first start and the second.
 const READY: &str = "database system is ready to accept connections";
@@ -82,7 +82,7 @@ fn a_cluster_in_the_official_images_words_has_its_scripts_done_before_anybody_ge
     );
     cluster.nodes[0].start();
     let node = &cluster.nodes[0];
-    wait_until("it leads", PATIENCE, || node.is_primary());
+    wait_until("it leads", TIMEOUT, || node.is_primary());
     let log = node.log();
     let first = log.find(READY).unwrap();
     let complete = log.find(COMPLETE).unwrap();
@@ -117,7 +117,7 @@ fn a_cluster_in_the_official_images_words_has_its_scripts_done_before_anybody_ge
     let changed = changed.map(|(name, value)| (name.to_owned(), value.to_owned()));
     node.environment.extend(changed);
     node.start();
-    wait_until("it leads again", PATIENCE, || {
+    wait_until("it leads again", TIMEOUT, || {
         node.is_primary() && query(node, "me", "orders", "SELECT 1").is_ok()
     });
     assert_eq!(node.log().matches(COMPLETE).count(), 1);
@@ -140,10 +140,10 @@ fn a_script_that_fails_leaves_nothing_half_made() {
     if !node.has_ended() {
         node.signal(rustix::process::Signal::TERM);
     }
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     fs::write(node.dir.join("scripts/2.sql"), "CREATE TABLE late ();").unwrap();
     node.start();
-    wait_until("both tables are there", PATIENCE, || {
+    wait_until("both tables are there", TIMEOUT, || {
         query(node, "postgres", "postgres", "SELECT FROM once, late").is_ok()
     });
 }
@@ -159,7 +159,7 @@ fn a_lone_member_takes_over_what_is_written_for_its_server() {
     let show =
         |node: &Node, name: &str| query(node, "postgres", "postgres", &format!("SHOW {name}"));
     let awaits = |node: &Node, wanted: &[(&str, &str)]| {
-        wait_until(&format!("it has {wanted:?}"), PATIENCE, || {
+        wait_until(&format!("it has {wanted:?}"), TIMEOUT, || {
             let has = |(name, value): &(&str, &str)| show(node, name).as_deref() == Ok(*value);
             node.is_primary() && wanted.iter().all(has)
         });
@@ -221,7 +221,7 @@ fn a_setting_that_a_cluster_does_not_go_by_is_named() {
     node.start();
     node.await_log("max_connections = 55 in ");
     node.await_log("is not used: it is 100 in this cluster; patronictl edit-config -p max_connections=55 changes it for all members");
-    wait_until("it leads again", PATIENCE, || node.is_primary());
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
     assert_eq!(node.query("SHOW max_connections"), "100");
 }
 
@@ -241,7 +241,7 @@ fn scripts_share_their_shell_and_may_make_any_role() {
     );
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("it leads", PATIENCE, || node.is_primary());
+    wait_until("it leads", TIMEOUT, || node.is_primary());
     node.await_log("the role replicator was made by a script and stays as it is");
     let log = node.log();
     assert!(
@@ -250,7 +250,7 @@ fn scripts_share_their_shell_and_may_make_any_role() {
     );
     // This is `docker stop` with SIGQUIT as the stop signal, which asks the official image for an immediate shutdown.
     node.signal(rustix::process::Signal::QUIT);
-    assert!(node.ended(PATIENCE).success());
+    assert!(node.ended(TIMEOUT).success());
 }
 
 /// With host networking, another program may hold the port of the REST API. The official image does not need that port.
@@ -260,13 +260,11 @@ fn a_lone_database_starts_although_the_port_of_the_api_is_taken() {
     let node = &mut cluster.nodes[0];
     let other = std::net::TcpListener::bind(("127.0.0.1", node.rest)).unwrap();
     node.start();
-    wait_until("it takes writes", PATIENCE, || {
+    wait_until("it takes writes", TIMEOUT, || {
         query(node, "postgres", "postgres", "CREATE TABLE written ()").is_ok()
     });
     drop(other);
-    wait_until("the API is where it belongs", PATIENCE, || {
-        node.is_primary()
-    });
+    wait_until("the API is where it belongs", TIMEOUT, || node.is_primary());
 }
 
 /// A consumer of changes may connect some time after its slot was created.
@@ -275,7 +273,7 @@ fn a_slot_that_a_user_makes_stays() {
     let mut cluster = prepare(&[("POSTGRES_PASSWORD", "secret")], &[]);
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("it leads", PATIENCE, || node.is_primary());
+    wait_until("it leads", TIMEOUT, || node.is_primary());
     let ask = |statement: &str| query(node, "postgres", "postgres", statement).unwrap();
     ask("SELECT pg_create_physical_replication_slot('replica', true)");
     node.await_log("the replication slot replica was made by a user and stays");
@@ -284,7 +282,7 @@ fn a_slot_that_a_user_makes_stays() {
     // The slot must survive a restart, during which the member is a standby without an upstream until it leads again.
     assert!(node.stop().success());
     node.start();
-    wait_until("it has seen the slot again", PATIENCE, || {
+    wait_until("it has seen the slot again", TIMEOUT, || {
         let said = "the replication slot replica was made by a user and stays";
         node.log().matches(said).count() == 2
     });
@@ -301,7 +299,7 @@ fn data_of_other_images_starts_or_says_what_it_lacks() {
     let mut cluster = prepare(&[("POSTGRES_PASSWORD", "super")], &[]);
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("it leads", PATIENCE, || node.is_primary());
+    wait_until("it leads", TIMEOUT, || node.is_primary());
     query(node, "postgres", "postgres", "CREATE TABLE kept ()").unwrap();
     assert!(node.stop().success());
     let data = node.data();
@@ -311,7 +309,7 @@ fn data_of_other_images_starts_or_says_what_it_lacks() {
     }
     node.start();
     node.await_log("pg_hba.conf: one was written that lets everybody in with a password");
-    wait_until("its data is there", PATIENCE, || {
+    wait_until("its data is there", TIMEOUT, || {
         node.is_primary() && node.sql("SELECT FROM kept").is_ok()
     });
     assert!(node.stop().success());
@@ -322,7 +320,7 @@ fn data_of_other_images_starts_or_says_what_it_lacks() {
     node.await_log("this system has no locale \"tlh_QO.utf8\"");
     let starts = node.log().matches("postmaster started").count();
     fs::write(&base, "").unwrap();
-    wait_until("it leads again", PATIENCE, || node.is_primary());
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
     let more = node.log().matches("postmaster started").count() - starts;
     assert!(more <= 2, "{more} starts within one pause");
 }
@@ -334,7 +332,7 @@ fn existing_data_keep_their_superuser_whatever_the_variables_say() {
     let file = cluster.nodes[0].dir.join("howdah-secrets.json");
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("it leads at first", PATIENCE, || node.is_primary());
+    wait_until("it leads at first", TIMEOUT, || node.is_primary());
     node.query("CREATE TABLE written (by text)");
     assert!(node.stop().success());
 
@@ -349,7 +347,7 @@ fn existing_data_keep_their_superuser_whatever_the_variables_say() {
             give(&file);
         }
         node.start();
-        wait_until("it takes writes again", PATIENCE, || {
+        wait_until("it takes writes again", TIMEOUT, || {
             node.is_primary()
                 && node
                     .sql(&format!("INSERT INTO written VALUES ({step})"))
@@ -377,7 +375,7 @@ fn a_copy_has_the_superuser_of_its_source_whatever_the_variables_say() {
     node.environment.extend([variable]);
     node.start();
     node.await_log("the superuser of these data is");
-    wait_until("it streams again", PATIENCE, || node.streams());
+    wait_until("it streams again", TIMEOUT, || node.streams());
 }
 
 /// A container's libpq variables are meant for `psql` and other clients. The members must ignore them.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 use crate::writer::{Writer, assert_one_writer, longest_gap, missing};
 
@@ -18,9 +18,9 @@ fn a_planned_change_of_the_leader_loses_nothing_and_hardly_any_time() {
         let old = cluster.await_primary();
         let to = cluster.others(old)[0];
         cluster.switchover(to);
-        assert_eq!(cluster.await_other(old, PATIENCE), to);
+        assert_eq!(cluster.await_other(old, TIMEOUT), to);
         cluster.await_healthy();
-        writer.await_write(clock::now(), PATIENCE);
+        writer.await_write(clock::now(), TIMEOUT);
     }
     let acks = writer.finish();
     let gap = longest_gap(&acks);
@@ -56,7 +56,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
     for other in [0, 1, 0] {
         if cluster.primary() == Some(preferred) {
             cluster.switchover(other);
-            cluster.await_other(preferred, PATIENCE);
+            cluster.await_other(preferred, TIMEOUT);
             cluster.await_healthy();
         }
         let old = cluster.await_primary();
@@ -64,7 +64,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
         let request = format!(r#"{{"leader": "{}"}}"#, leader.name);
         let (status, answer) = leader.ask("POST", "/switchover", &request).unwrap();
         assert_eq!(status, 200, "{answer}");
-        assert_eq!(cluster.await_other(old, PATIENCE), preferred);
+        assert_eq!(cluster.await_other(old, TIMEOUT), preferred);
         cluster.await_healthy();
         // The member that was passed over logs why, in the words that runbooks for Patroni expect.
         let passed = &cluster.nodes[3 - old - preferred];
@@ -75,7 +75,7 @@ fn a_planned_change_without_a_candidate_goes_to_the_highest_priority() {
             ),
             format!("Wal position of {name} is ahead of my wal position"),
         ];
-        wait_until("it says why another one leads", PATIENCE, || {
+        wait_until("it says why another one leads", TIMEOUT, || {
             let log = passed.log();
             lines.iter().any(|line| log.contains(line))
         });
@@ -95,7 +95,7 @@ fn a_switchover_begins_when_its_candidate_is_connected() {
     assert_eq!(replay.len(), 1, "{replay:?}");
     kill_process(replay[0], Signal::STOP).unwrap();
     leader.query("SELECT pg_terminate_backend(pid) FROM pg_stat_replication");
-    wait_until("nobody receives", PATIENCE, || {
+    wait_until("nobody receives", TIMEOUT, || {
         leader.query("SELECT count(*) FROM pg_stat_replication") == "0"
     });
     std::thread::scope(|scope| {
@@ -105,13 +105,13 @@ fn a_switchover_begins_when_its_candidate_is_connected() {
         leader.await_log(&format!(
             "the switchover waits for {name} to connect; still the leader"
         ));
-        let served = writer.await_write(clock::now(), PATIENCE);
+        let served = writer.await_write(clock::now(), TIMEOUT);
         assert_eq!(served.port, leader.port);
         kill_process(replay[0], Signal::CONT).unwrap();
         let answer = asked.join().unwrap();
         assert!(answer.as_ref().is_some_and(|it| it.0 == 200), "{answer:?}");
     });
-    assert_eq!(cluster.await_other(old, PATIENCE), 1 - old);
+    assert_eq!(cluster.await_other(old, TIMEOUT), 1 - old);
     cluster.await_healthy();
     let acks = writer.finish();
     let gap = longest_gap(&acks);
@@ -141,7 +141,7 @@ fn settings_restart_pause_and_reinitialize() {
     let before = node.postmaster().expect("it runs");
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the replica runs again", PATIENCE, || {
+    wait_until("the replica runs again", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| pid != before) && node.streams()
     });
     assert!(node.log().contains("replica has been created"));
@@ -167,12 +167,12 @@ fn methods_of_a_copy(cluster: &Cluster, node: &crate::cluster::Node) {
         let before = node.postmaster().expect("it runs");
         let (status, answer) = node.ask("POST", "/reinitialize", how).unwrap();
         assert_eq!(status, 200, "{answer}");
-        wait_until("the replica runs again", PATIENCE, || {
+        wait_until("the replica runs again", TIMEOUT, || {
             node.postmaster().is_some_and(|pid| pid != before) && node.streams()
         });
     };
     // Retry, because the new settings may not have reached the member yet.
-    wait_until("the configured method is used", PATIENCE, || {
+    wait_until("the configured method is used", TIMEOUT, || {
         copy("{}");
         mark.exists()
     });
@@ -197,14 +197,12 @@ fn a_scheduled_restart_comes_on_time_once_and_not_after_another() {
     assert_eq!(status, 202, "{answer}");
     let (status, answer) = schedule(600);
     assert_eq!(status, 409, "{answer}");
-    wait_until("PostgreSQL is restarted", PATIENCE, || {
+    wait_until("PostgreSQL is restarted", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| pid != before)
     });
     assert!(clock::wall().0 >= due, "too early");
     node.await_log("INFO: a restart is scheduled at 20");
-    wait_until("nothing is scheduled any more", PATIENCE, || {
-        !is_scheduled()
-    });
+    wait_until("nothing is scheduled any more", TIMEOUT, || !is_scheduled());
 
     // Wait for the restart to finish. A request that arrives earlier joins it instead of starting another.
     node.await_log("INFO: restart: done");
@@ -212,13 +210,11 @@ fn a_scheduled_restart_comes_on_time_once_and_not_after_another() {
     // A manual restart cancels the scheduled one.
     let (status, answer) = schedule(600);
     assert_eq!(status, 202, "{answer}");
-    wait_until("it is shown", PATIENCE, is_scheduled);
+    wait_until("it is shown", TIMEOUT, is_scheduled);
     let (status, answer) = node.ask("POST", "/restart", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
     node.await_log("the scheduled restart is cancelled");
-    wait_until("nothing is scheduled any more", PATIENCE, || {
-        !is_scheduled()
-    });
+    wait_until("nothing is scheduled any more", TIMEOUT, || !is_scheduled());
 }
 
 #[test]
@@ -233,16 +229,16 @@ fn a_scheduled_restart_outlives_the_agent_that_took_it() {
     );
     let (status, answer) = node.ask("POST", "/restart", &body).unwrap();
     assert_eq!(status, 202, "{answer}");
-    wait_until("it is published", PATIENCE, || {
+    wait_until("it is published", TIMEOUT, || {
         let cluster = node.ask("GET", "/cluster", "").map(|(_, text)| text);
         cluster.is_some_and(|text| text.contains("scheduled_restart"))
     });
     let before = node.about()["scheduled_restart"].clone();
     let postmaster = node.postmaster();
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     node.start();
-    wait_until("it leads again", PATIENCE, || node.is_primary());
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
     assert_eq!(node.postmaster(), postmaster, "its server went on");
     assert_eq!(node.about()["scheduled_restart"], before);
 }
@@ -271,11 +267,11 @@ fn a_reload_brings_the_new_password_of_the_store() {
     let leader = cluster.await_primary();
     let node = &cluster.nodes[leader];
     etcd.protect("new");
-    wait_until("it leads no more", PATIENCE, || !node.is_primary());
+    wait_until("it leads no more", TIMEOUT, || !node.is_primary());
     write("new");
     let (status, answer) = node.ask("POST", "/reload", "").unwrap();
     assert_eq!(status, 202, "{answer}");
-    wait_until("it leads again", PATIENCE, || node.is_primary());
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
 }
 
 /// A reloadable setting takes effect on all members without a restart, and does not interrupt replication.
@@ -283,7 +279,7 @@ fn reloadable(cluster: &Cluster) {
     let receivers: Vec<String> = cluster.nodes.iter().map(receiver).collect();
     cluster.configure(r#"{"postgresql": {"parameters": {"work_mem": "7MB"}}}"#);
     for node in &cluster.nodes {
-        wait_until("work_mem is changed", PATIENCE, || {
+        wait_until("work_mem is changed", TIMEOUT, || {
             node.sql("SHOW work_mem").as_deref() == Ok("7MB")
         });
     }
@@ -307,20 +303,20 @@ fn restart_only(cluster: &Cluster, replica: usize) {
     let node = &cluster.nodes[replica];
     let pending = || node.about()["pending_restart"] == true;
     cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": 120}}}"#);
-    wait_until("the restart is pending", PATIENCE, pending);
+    wait_until("the restart is pending", TIMEOUT, pending);
     cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": null}}}"#);
-    wait_until("no restart is pending", PATIENCE, || !pending());
+    wait_until("no restart is pending", TIMEOUT, || !pending());
     cluster.configure(
         r#"{"postgresql": {"parameters": {"max_wal_senders": 12, "shared_buffers": "17MB"}}}"#,
     );
-    wait_until("the restart is pending", PATIENCE, pending);
+    wait_until("the restart is pending", TIMEOUT, pending);
     // Restart the leader first. A standby must not have lower limits than its primary, so until then it is given the leader's values.
     let leader = &cluster.nodes[cluster.await_primary()];
     for node in [leader, node] {
         let before = node.postmaster().expect("it runs");
         let (status, answer) = std::thread::scope(|scope| {
             let restart = scope.spawn(|| node.ask("POST", "/restart", "{}").unwrap());
-            wait_until("the restart ends", PATIENCE, || {
+            wait_until("the restart ends", TIMEOUT, || {
                 assert_ne!(node.about()["role"], "demoted", "it keeps its role");
                 restart.is_finished()
             });
@@ -329,8 +325,8 @@ fn restart_only(cluster: &Cluster, replica: usize) {
         assert_eq!((status, answer.as_str()), (200, "restarted successfully"));
         assert_ne!(node.postmaster(), Some(before));
     }
-    wait_until("the replica streams", PATIENCE, || node.streams());
-    wait_until("no restart is pending", PATIENCE, || !pending());
+    wait_until("the replica streams", TIMEOUT, || node.streams());
+    wait_until("no restart is pending", TIMEOUT, || !pending());
     assert_eq!(node.query("SHOW max_wal_senders"), "12");
     let (status, answer) = node
         .ask("POST", "/restart", r#"{"role": "primary"}"#)
@@ -351,15 +347,15 @@ fn promotion_is_no_restart(cluster: &Cluster) {
     cluster.configure(&format!(
         r#"{{"postgresql": {{"parameters": {{"{kept}": 777, "{taken_back}": 65}}}}}}"#
     ));
-    wait_until("both wait for a restart", PATIENCE, || {
+    wait_until("both wait for a restart", TIMEOUT, || {
         waits_for(kept) && waits_for(taken_back)
     });
     cluster.configure(&format!(
         r#"{{"postgresql": {{"parameters": {{"{taken_back}": null}}}}}}"#
     ));
-    wait_until("one is as before", PATIENCE, || !waits_for(taken_back));
+    wait_until("one is as before", TIMEOUT, || !waits_for(taken_back));
     cluster.switchover(new);
-    assert_eq!(cluster.await_other(old, PATIENCE), new);
+    assert_eq!(cluster.await_other(old, TIMEOUT), new);
     cluster.await_healthy();
     assert!(waits_for(kept));
 }
@@ -376,7 +372,7 @@ fn restart_of_the_leader(cluster: &Cluster, leader: usize) {
 fn pause(cluster: &Cluster, leader: usize) {
     cluster.configure(r#"{"pause": true}"#);
     let node = &cluster.nodes[leader];
-    wait_until("all know of the pause", PATIENCE, || {
+    wait_until("all know of the pause", TIMEOUT, || {
         cluster
             .nodes
             .iter()
@@ -384,10 +380,10 @@ fn pause(cluster: &Cluster, leader: usize) {
     });
     let postmaster = node.postmaster().expect("it runs");
     rustix::process::kill_process(postmaster, rustix::process::Signal::INT).unwrap();
-    wait_until("PostgreSQL is down", PATIENCE, || {
+    wait_until("PostgreSQL is down", TIMEOUT, || {
         node.postmaster().is_none()
     });
-    wait_until("the key is given back", PATIENCE, || {
+    wait_until("the key is given back", TIMEOUT, || {
         node.log()
             .contains("PAUSE: removed leader lock because postgres is not running")
     });
@@ -407,7 +403,7 @@ fn a_standby_is_restarted_only_where_it_has_paused_its_replay_itself() {
     let replica = &cluster.nodes[cluster.others(leader)[0]];
     replica.query("SELECT pg_wal_replay_pause()");
     let since = clock::now();
-    wait_until("several turns pass", PATIENCE, || {
+    wait_until("several turns pass", TIMEOUT, || {
         assert_eq!(replica.query("SELECT pg_is_wal_replay_paused()"), "t");
         clock::now().since(since) > Duration::from_secs(3)
     });
@@ -415,12 +411,12 @@ fn a_standby_is_restarted_only_where_it_has_paused_its_replay_itself() {
 
     cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": 150}}}"#);
     let leader = &cluster.nodes[leader];
-    wait_until("a restart is pending", PATIENCE, || {
+    wait_until("a restart is pending", TIMEOUT, || {
         leader.about()["pending_restart"] == true
     });
     let answer = leader.ask("POST", "/restart", "{}");
     assert_eq!(answer.unwrap().0, 200);
-    wait_until("the standby has as much room", PATIENCE, || {
+    wait_until("the standby has as much room", TIMEOUT, || {
         replica.sql("SHOW max_connections").as_deref() == Ok("150")
     });
     cluster.await_healthy();
@@ -435,19 +431,19 @@ fn a_standby_without_room_is_restarted_before_its_promotion() {
     let (leader, new) = (&cluster.nodes[old], cluster.others(old)[0]);
     let change = r#"{"pause": true, "postgresql": {"parameters": {"max_connections": 150}}}"#;
     cluster.configure(change);
-    wait_until("all know of the pause", PATIENCE, || {
+    wait_until("all know of the pause", TIMEOUT, || {
         cluster.nodes.iter().all(|it| it.about()["pause"] == true)
     });
-    wait_until("a restart is pending", PATIENCE, || {
+    wait_until("a restart is pending", TIMEOUT, || {
         leader.about()["pending_restart"] == true
     });
     assert_eq!(leader.ask("POST", "/restart", "{}").unwrap().0, 200);
-    wait_until("the standby has stopped replaying", PATIENCE, || {
+    wait_until("the standby has stopped replaying", TIMEOUT, || {
         let paused = cluster.nodes[new].sql("SELECT pg_is_wal_replay_paused()");
         paused.as_deref() == Ok("t")
     });
     cluster.switchover(new);
-    assert_eq!(cluster.await_other(old, PATIENCE), new);
+    assert_eq!(cluster.await_other(old, TIMEOUT), new);
     cluster.await_healthy();
     assert_eq!(cluster.nodes[new].query("SHOW max_connections"), "150");
 }
@@ -457,7 +453,7 @@ fn a_standby_without_room_is_restarted_before_its_promotion() {
 fn a_primary_starts_with_the_settings_of_a_primary() {
     let cluster = Cluster::start(1);
     cluster.configure(r#"{"postgresql": {"parameters_primary": {"max_files_per_process": 777}}}"#);
-    wait_until("a restart is pending", PATIENCE, || {
+    wait_until("a restart is pending", TIMEOUT, || {
         cluster.nodes[0].about()["pending_restart"] == true
     });
     let node = &cluster.nodes[0];

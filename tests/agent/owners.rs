@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use crate::backups::{at, repository};
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::imports::import_of;
 use crate::restore::ctl;
 
@@ -92,7 +92,7 @@ fn an_import_calls_nothing_of_an_owners() {
 
     let copy = import_of(old, &[]);
     let node = &copy.nodes[0];
-    wait_until("the copy leads", PATIENCE * 4, || node.is_primary());
+    wait_until("the copy leads", TIMEOUT * 4, || node.is_primary());
     assert_eq!(ask(node, "SELECT price FROM sales"), "3 €");
     assert_eq!(ask(node, "SELECT sum(v) + sum(w) FROM own.checked"), "18");
     let left = "SELECT datconnlimit || ' ' || (SELECT count(*) FROM pg_roles WHERE rolname LIKE 'howdah%') FROM pg_database \
@@ -156,7 +156,7 @@ fn the_owner_of_the_agents_own_database_has_no_say_in_what_it_does() {
     );
     let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'events'";
     for node in &cluster.nodes {
-        wait_until("the slot is there", PATIENCE, || {
+        wait_until("the slot is there", TIMEOUT, || {
             let found = node.session().run_with(OPTIONS, "postgres", slots);
             found.is_ok_and(|found| found == "1")
         });
@@ -165,7 +165,7 @@ fn the_owner_of_the_agents_own_database_has_no_say_in_what_it_does() {
 
     // The old leader queries the new one to find out whether their timelines have diverged.
     cluster.nodes[old].kill();
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     cluster.nodes[old].start();
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(new));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, wait_until};
 use crate::pooler::{await_pooler, prepare};
 
 const CLIENTS: usize = 4;
@@ -88,7 +88,7 @@ fn start() -> (Cluster, Vec<u16>) {
 
 #[track_caller]
 pub(crate) fn await_poolers(leader: &Node, count: usize) {
-    wait_until("the primary knows of its poolers", PATIENCE, || {
+    wait_until("the primary knows of its poolers", TIMEOUT, || {
         let known = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'howdah_pooler'";
         leader.query(known).parse::<usize>().unwrap() >= count
     });
@@ -107,7 +107,7 @@ fn pgbench_sees_no_error_in_planned_switchovers_one_after_the_other() {
     for number in 1..=count {
         let leader = cluster.await_primary();
         let before = rows(&cluster.nodes[leader]);
-        wait_until("they work", PATIENCE, || {
+        wait_until("they work", TIMEOUT, || {
             benches.iter_mut().for_each(Bench::assert_unharmed);
             rows(&cluster.nodes[leader]) != before
         });
@@ -122,7 +122,7 @@ fn pgbench_sees_no_error_in_planned_switchovers_one_after_the_other() {
     }
     let leader = &cluster.nodes[cluster.await_primary()];
     let before = rows(leader);
-    wait_until("they work", PATIENCE, || rows(leader) != before);
+    wait_until("they work", TIMEOUT, || rows(leader) != before);
     benches.iter_mut().for_each(Bench::assert_unharmed);
     drop(benches);
     let sums = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(delta) FROM pgbench_history)";
@@ -140,12 +140,12 @@ fn pgbench_may_begin_in_a_planned_switchover() {
             let begins = scope.spawn(|| {
                 // Each round starts pgbench at a different point in the switchover.
                 let at = clock::now() + Duration::from_millis(number * 40);
-                wait_until("the moment has come", PATIENCE, || clock::now() >= at);
+                wait_until("the moment has come", TIMEOUT, || clock::now() >= at);
                 Bench::start(ports[0], "-j 1 -t 20 -R 200 -M simple -b simple-update")
             });
             cluster.switchover(cluster.others(leader)[0]);
             let mut bench = begins.join().unwrap();
-            wait_until("it is done", PATIENCE, || {
+            wait_until("it is done", TIMEOUT, || {
                 bench.program.try_wait().unwrap().is_some()
             });
             bench.assert_unharmed();

@@ -11,7 +11,7 @@ use howdah::clock;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::cluster::{Cluster, Node, PATIENCE, as_database_user, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, as_database_user, give, wait_until};
 use crate::port::free_port;
 
 const CLIENTS: usize = 6;
@@ -74,7 +74,7 @@ fn in_runtime<T>(work: impl Future<Output = T>) -> T {
 /// Waits until the pooler at `port` accepts logins.
 pub(crate) fn await_pooler(port: u16) {
     let config = client_of(port, "postgres", "super", "postgres");
-    wait_until("the pooler lets clients in", PATIENCE, || {
+    wait_until("the pooler lets clients in", TIMEOUT, || {
         in_runtime(async { connect(&config).await.is_ok() })
     });
 }
@@ -108,7 +108,7 @@ fn clients_of_the_pooler_see_no_error_in_planned_switchovers() {
     let leader = &cluster.nodes[cluster.await_primary()];
     leader.query("CREATE TABLE rows (client int, number int)");
     ports.iter().copied().for_each(await_pooler);
-    wait_until("the primary knows of its poolers", PATIENCE, || {
+    wait_until("the primary knows of its poolers", TIMEOUT, || {
         let known = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'howdah_pooler'";
         leader.query(known).parse::<usize>().unwrap() >= ports.len()
     });
@@ -124,7 +124,7 @@ fn clients_of_the_pooler_see_no_error_in_planned_switchovers() {
             .collect();
         let goes_on = || {
             let enough = written.load(Ordering::SeqCst) + 10 * CLIENTS;
-            wait_until("rows are written", PATIENCE, || {
+            wait_until("rows are written", TIMEOUT, || {
                 let is_broken = clients
                     .iter()
                     .any(std::thread::ScopedJoinHandle::is_finished);
@@ -246,7 +246,7 @@ fn a_router_of_its_own_may_have_a_pooler() {
     await_pooler(port);
     // The pooler exits even when its router is killed.
     drop(running);
-    wait_until("nobody listens", PATIENCE, || {
+    wait_until("nobody listens", TIMEOUT, || {
         TcpListener::bind(("127.0.0.1", port)).is_ok()
     });
 }

@@ -5,7 +5,7 @@ use std::fs;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, TTL, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, TTL, wait_until};
 use crate::etcd::Etcd;
 use crate::writer::{Writer, assert_one_writer, missing};
 
@@ -15,7 +15,7 @@ const TOLD: &str = "/bin/sh -c 'echo $1 >> roles'";
 /// Waits until the member is a replica in both SQL and the API, and asserts that it rejects writes.
 #[track_caller]
 pub(crate) fn await_reads(node: &Node) {
-    wait_until("it answers reads", PATIENCE, || {
+    wait_until("it answers reads", TIMEOUT, || {
         node.sql("SELECT pg_is_in_recovery()").as_deref() == Ok("t")
             && node.status_of("/replica") == Some(200)
     });
@@ -41,7 +41,7 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     let (mut cluster, wires) = Cluster::start_over(&etcd, 3, &variables);
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     for wire in &wires {
         wire.cut();
     }
@@ -50,7 +50,7 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     await_reads(node);
     let took = clock::now().since(cut).as_millis();
     println!("the store is lost: read-only after {took} ms");
-    wait_until("its callback is told", PATIENCE, || {
+    wait_until("its callback is told", TIMEOUT, || {
         let roles = fs::read_to_string(node.dir.join("roles")).unwrap_or_default();
         roles.lines().last() == Some("replica")
     });
@@ -64,13 +64,13 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
     }
     let dead = node.guarded_agent();
     kill_process(dead, Signal::KILL).unwrap();
-    wait_until("init starts another agent", PATIENCE, || {
+    wait_until("init starts another agent", TIMEOUT, || {
         node.find_guarded_agent().is_some_and(|agent| agent != dead)
     });
     await_reads(node);
     assert_eq!(node.postmaster(), server);
     kill_process(server.unwrap(), Signal::KILL).unwrap();
-    wait_until("it is another server", PATIENCE, || {
+    wait_until("it is another server", TIMEOUT, || {
         node.postmaster() != server
     });
     await_reads(node);
@@ -86,11 +86,11 @@ fn without_its_store_a_leader_is_read_whatever_happens_to_its_agent() {
         wire.mend();
     }
     cluster.await_healthy();
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -105,7 +105,7 @@ fn a_new_init_does_not_leave_an_inherited_primary_running_without_the_store() {
     let agent = node.guarded_agent();
     kill_process(agent, Signal::STOP).unwrap();
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     // The agent may have been killed with its parent.
     let _gone = kill_process(agent, Signal::KILL).is_err();
     wires[0].cut();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PATIENCE, TTL, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, TTL, wait_until};
 use crate::etcd::Etcd;
 use crate::port::free_port;
 use crate::writer::Writer;
@@ -54,7 +54,7 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
         node.signal(Signal::HUP);
         wait_until(
             "the API is where it should be, and only there",
-            PATIENCE,
+            TIMEOUT,
             || {
                 node.status_of("/liveness") == Some(200)
                     && TcpStream::connect(("127.0.0.1", old)).is_err()
@@ -62,7 +62,7 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
         );
         // The member's own health probe must use the new port too.
         let moved = format!("REST API listens on 127.0.0.1:{}", node.rest);
-        wait_until("it is asked there", PATIENCE, || {
+        wait_until("it is asked there", TIMEOUT, || {
             let log = node.log();
             log.rsplit_once(&moved)
                 .is_some_and(|(_, since)| since.contains("\"HEAD /liveness HTTP/1.0\" 200"))
@@ -71,7 +71,7 @@ fn port_and_password_of_the_api_change_under_a_leader_and_the_members_find_each_
     for node in &cluster.nodes {
         let topology = cluster.nodes.iter().map(|node| node.rest.to_string());
         let topology: Vec<String> = topology.collect();
-        wait_until("everybody is known by the new address", PATIENCE, || {
+        wait_until("everybody is known by the new address", TIMEOUT, || {
             let answer = node.ask("GET", "/failsafe", "");
             answer.is_some_and(|(_, body)| topology.iter().all(|port| body.contains(port)))
         });
@@ -110,7 +110,7 @@ fn a_reload_without_a_changed_setting_reaches_postgresql() {
         )
         .unwrap();
         reload(node);
-        wait_until("PostgreSQL has read its files again", PATIENCE, || {
+        wait_until("PostgreSQL has read its files again", TIMEOUT, || {
             ask() == value
         });
     }
@@ -148,7 +148,7 @@ fn a_running_server_stays_where_it_is_until_it_is_restarted() {
     place(&elsewhere, port);
     node.signal(Signal::HUP);
     node.await_log("postgresql.data_dir, postgresql.config_dir: another value takes effect");
-    wait_until("the port waits for a restart", PATIENCE, || {
+    wait_until("the port waits for a restart", TIMEOUT, || {
         node.about()["pending_restart"] == true
     });
     assert_eq!(node.query("SHOW transaction_read_only"), "off");
@@ -163,7 +163,7 @@ fn a_running_server_stays_where_it_is_until_it_is_restarted() {
     node.port = port;
     assert_eq!(node.query("SHOW transaction_read_only"), "off");
     assert!(node.postmaster() != postmaster && !elsewhere.exists());
-    wait_until("others hear of the new port", PATIENCE, || {
+    wait_until("others hear of the new port", TIMEOUT, || {
         is_known_by(node, port)
     });
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::backups::{at, repository};
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::port::free_port;
 
 /// The timeout for several backups in a row, each of which waits for checkpoints.
-const MADE: Duration = Duration::from_secs(300);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts a cluster that is configured to take backups from a replica.
 fn start(count: usize, dir: &Path, variables: &[(&str, &str)]) -> Cluster {
@@ -39,11 +39,11 @@ impl Node {
             last.map(|made| made["label"].as_str().unwrap().to_owned())
         };
         let before = last();
-        wait_until("a backup begins", PATIENCE, || {
+        wait_until("a backup begins", TIMEOUT, || {
             let answer = self.ask("POST", "/backup", r#"{"type": "full"}"#);
             answer.is_some_and(|(status, _)| status == 202)
         });
-        wait_until("it is complete", MADE, || {
+        wait_until("it is complete", BACKUP_TIMEOUT, || {
             last() > before && self.backups()["running"].is_null()
         });
         last().unwrap()
@@ -82,7 +82,7 @@ fn a_replica_makes_the_backups_and_they_can_be_restored() {
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
     // Retry, because the members must first learn each other's certificates.
     let mut label = String::new();
-    wait_until("a replica makes one", MADE, || {
+    wait_until("a replica makes one", BACKUP_TIMEOUT, || {
         label = node.back_up();
         is_from_replica(dir.path(), &label)
     });
@@ -118,7 +118,7 @@ fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
     let (leader, replica) = (&cluster.nodes[old], &cluster.nodes[new]);
     leader.await_backups(&["full", "full"]);
     let mut held = Vec::new();
-    wait_until("a replica is at work", MADE, || {
+    wait_until("a replica is at work", BACKUP_TIMEOUT, || {
         let _busy = leader.ask("POST", "/backup", r#"{"type": "full"}"#);
         held = at_work(replica, "--backup-standby=y");
         !held.is_empty()
@@ -129,23 +129,27 @@ fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
     assert!(!at_work(leader, "server").is_empty());
     cluster.switchover(new);
     replica.await_log("backups: the full one is given up: this member leads now");
-    wait_until("nobody is let in any more", PATIENCE, || {
+    wait_until("nobody is let in any more", TIMEOUT, || {
         at_work(leader, "server").is_empty()
     });
     cluster.await_healthy();
     let made = format!("backups: made one for {}, full", replica.name);
-    wait_until("the other one makes the next, in both", MADE, || {
-        replica.back_up();
-        leader.log().matches(&made).count() >= 2
-    });
+    wait_until(
+        "the other one makes the next, in both",
+        BACKUP_TIMEOUT,
+        || {
+            replica.back_up();
+            leader.log().matches(&made).count() >= 2
+        },
+    );
 
     // A killed agent cannot stop its pgBackRest server, but the server must still exit.
-    wait_until("the old leader is let in", MADE, || {
+    wait_until("the old leader is let in", BACKUP_TIMEOUT, || {
         let _busy = replica.ask("POST", "/backup", "");
         !at_work(replica, "server").is_empty()
     });
     replica.signal(Signal::KILL);
-    wait_until("nobody is let in without an agent", PATIENCE, || {
+    wait_until("nobody is let in without an agent", TIMEOUT, || {
         at_work(replica, "server").is_empty()
     });
 }
@@ -159,7 +163,7 @@ fn a_leader_that_can_let_no_replica_in_says_why_and_makes_the_backup_itself() {
     let leader = cluster.await_primary();
     let node = &cluster.nodes[leader];
     let mut label = String::new();
-    wait_until("a replica is asked", MADE, || {
+    wait_until("a replica is asked", BACKUP_TIMEOUT, || {
         label = node.back_up();
         node.log().contains("(PATRONI_BACKUP_PORT)")
     });

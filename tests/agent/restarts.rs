@@ -8,7 +8,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 
 /// A `before_stop` command. If the file `slow` exists in the member's directory, it replaces `pg_hba.conf` with a named pipe. The next start then
 /// blocks until something is written to the pipe, and reacts to no signal except SIGKILL.
@@ -46,7 +46,7 @@ fn a_leader_that_is_not_back_in_time_from_a_restart_is_replaced() {
     let asked = clock::now();
     let answer = node.ask("POST", "/restart", r#"{"timeout": 2}"#);
     assert_eq!(answer, Some((503, "postgres is still starting".to_owned())));
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     let took = clock::now().since(asked);
     println!(
         "restart of 2 s: another leads after {} ms",
@@ -54,7 +54,7 @@ fn a_leader_that_is_not_back_in_time_from_a_restart_is_replaced() {
     );
     assert!(took >= Duration::from_secs(2), "it had its time");
     node.await_log("PostgreSQL has not started after 2 s and another member can lead");
-    wait_until("the old leader is back as a standby", PATIENCE, || {
+    wait_until("the old leader is back as a standby", TIMEOUT, || {
         let_go(node);
         node.streams()
     });
@@ -72,26 +72,26 @@ fn who_asks_for_a_restart_that_is_under_way_gets_that_one() {
     cluster.await_healthy();
     let node = &cluster.nodes[cluster.others(leader)[0]];
     cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": 120}}}"#);
-    wait_until("the restart is pending", PATIENCE, || {
+    wait_until("the restart is pending", TIMEOUT, || {
         cluster.nodes[leader].about()["pending_restart"] == true
     });
     fs::write(node.dir.join("waits"), "").unwrap();
     let restarted = (200, "restarted successfully".to_owned());
     let answer = cluster.nodes[leader].ask("POST", "/restart", "{}");
     assert_eq!(answer.as_ref(), Some(&restarted));
-    wait_until("the standby restarts", PATIENCE, || {
+    wait_until("the standby restarts", TIMEOUT, || {
         node.dir.join("stops").exists()
     });
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| node.ask("POST", "/restart", "{}"));
         // The API answers during the restart. This round trip gives the restart request time to arrive.
-        wait_until("the API answers", PATIENCE, || {
+        wait_until("the API answers", TIMEOUT, || {
             node.about()["state"] != "running"
         });
         fs::write(node.dir.join("go"), "").unwrap();
         assert_eq!(asked.join().unwrap(), Some(restarted));
     });
-    wait_until("the standby streams", PATIENCE, || node.streams());
+    wait_until("the standby streams", TIMEOUT, || node.streams());
     assert_eq!(node.query("SHOW max_connections"), "120");
 }
 
@@ -115,11 +115,11 @@ fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_prima
     fs::write(node.dir.join("waits"), "").unwrap();
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| node.ask("POST", "/restart", "{}"));
-        wait_until("the restart is under way", PATIENCE, || {
+        wait_until("the restart is under way", TIMEOUT, || {
             node.dir.join("stops").exists()
         });
         kill_process(agent, Signal::STOP).unwrap();
-        cluster.await_other(old, PATIENCE);
+        cluster.await_other(old, TIMEOUT);
         assert_eq!(node.postmaster(), None, "init has stopped it");
         fs::write(node.dir.join("go"), "").unwrap();
         kill_process(agent, Signal::CONT).unwrap();
@@ -139,16 +139,16 @@ fn what_fails_at_once_is_tried_less_and_less_often() {
     let lock = cluster.nodes[old].data().join("postmaster.pid");
     fs::write(&lock, "").unwrap();
     give(&lock);
-    cluster.await_other(old, PATIENCE);
+    cluster.await_other(old, TIMEOUT);
     let node = &mut cluster.nodes[old];
     node.start();
     let failed = |node: &Node| {
         let line = "doing crash recovery in a single user mode: failed";
         node.log().matches(line).count()
     };
-    wait_until("a first attempt", PATIENCE, || failed(node) >= 1);
+    wait_until("a first attempt", TIMEOUT, || failed(node) >= 1);
     let first = clock::now();
-    wait_until("three more", PATIENCE, || failed(node) >= 4);
+    wait_until("three more", TIMEOUT, || failed(node) >= 4);
     let took = clock::now().since(first);
     println!("four attempts within {} ms", took.as_millis());
     assert!(took > Duration::from_secs(6), "{took:?}");
@@ -193,19 +193,19 @@ fn a_scheduled_restart_whose_condition_does_not_hold_is_dropped_when_its_time_co
     ];
     for (before, condition) in unmet.into_iter().enumerate() {
         schedule(condition);
-        wait_until("its time has come", PATIENCE, || dropped() > before);
+        wait_until("its time has come", TIMEOUT, || dropped() > before);
         assert_eq!(node.postmaster(), server, "{condition}");
-        wait_until("nothing is scheduled any more", PATIENCE, || {
+        wait_until("nothing is scheduled any more", TIMEOUT, || {
             node.about()["scheduled_restart"].is_null()
         });
     }
 
     cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": 120}}}"#);
-    wait_until("a restart is pending", PATIENCE, || {
+    wait_until("a restart is pending", TIMEOUT, || {
         node.about()["pending_restart"] == true
     });
     schedule(unmet[0]);
-    wait_until("PostgreSQL is restarted", PATIENCE, || {
+    wait_until("PostgreSQL is restarted", TIMEOUT, || {
         node.sql("SHOW max_connections").as_deref() == Ok("120")
     });
 }

@@ -10,7 +10,7 @@ use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
 use crate::backups::{at, repository};
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 /// The recovery lasts longer than the timeout of an ordinary start. PostgreSQL accepts no connections until it has replayed the archived WAL.
 #[test]
@@ -38,7 +38,7 @@ fn a_backup_is_recovered_for_as_long_as_it_takes() {
     node.start();
     node.await_log("waiting for end of recovery after bootstrap");
     let since = clock::now();
-    wait_until("a start would have been given up", 2 * PATIENCE, || {
+    wait_until("a start would have been given up", 2 * TIMEOUT, || {
         assert!(!node.log().contains("failed"), "{}", node.log());
         clock::now().since(since) > Duration::from_secs(61)
     });
@@ -46,13 +46,13 @@ fn a_backup_is_recovered_for_as_long_as_it_takes() {
     cluster.await_healthy();
     let node = &cluster.nodes[0];
     assert_eq!(node.query("SELECT v FROM kept"), "1");
-    wait_until("others are let in as before", PATIENCE, || {
+    wait_until("others are let in as before", TIMEOUT, || {
         fs::read_to_string(node.data().join("pg_hba.conf")).unwrap() == rules
     });
 }
 
 /// Runs `patronictl restore --force` through [`ctl`].
-pub(crate) fn take_back(node: &Node, arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn restore_in_place(node: &Node, arguments: &[&str]) -> Result<String, String> {
     ctl(node, &[&["restore", "--force"], arguments].concat())
 }
 
@@ -90,15 +90,15 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
         (["--to-time", "2026-01-01 00:00"], "has no zone"),
         (["--to-name", "no such point"], "was not reached"),
     ] {
-        let refused = take_back(node, &target).unwrap_err();
+        let refused = restore_in_place(node, &target).unwrap_err();
         assert!(refused.contains(reason), "{refused}");
     }
     let elsewhere = ["--to-time", &then, "--timeline", "7"];
-    let refused = take_back(node, &elsewhere).unwrap_err();
+    let refused = restore_in_place(node, &elsewhere).unwrap_err();
     assert!(refused.contains("no history of timeline 7"), "{refused}");
     cluster.configure(r#"{"pause": true}"#);
-    wait_until("a paused cluster is left alone", PATIENCE, || {
-        let refused = take_back(node, &["--to-time", "2100-01-01 00:00Z"]);
+    wait_until("a paused cluster is left alone", TIMEOUT, || {
+        let refused = restore_in_place(node, &["--to-time", "2100-01-01 00:00Z"]);
         refused.is_err_and(|reason| reason.contains("the cluster is paused"))
     });
     cluster.configure(r#"{"pause": null}"#);
@@ -107,12 +107,12 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     let beside = |name: &str| node.dir.join(name);
     assert!(!beside("data.howdah-restoring").exists() && !beside("data.before-restore").exists());
 
-    let said = take_back(node, &["--to-time", &then]).unwrap();
+    let said = restore_in_place(node, &["--to-time", &then]).unwrap();
     assert!(said.contains("data.before-restore"), "{said}");
     assert!(beside("data.before-restore/PG_VERSION").exists());
     cluster.await_healthy();
     for member in &cluster.nodes {
-        wait_until("every member is back", PATIENCE, || {
+        wait_until("every member is back", TIMEOUT, || {
             member.sql("SELECT v FROM kept") == Ok("1".to_owned())
                 && member.sql("SELECT to_regclass('later') IS NULL") == Ok("t".to_owned())
         });
@@ -120,11 +120,11 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     // Replication and backups continue after the restore. A second restore must not remove the data that the first one kept.
     node.query("CREATE TABLE after AS SELECT 1 AS v");
     let replica = &cluster.nodes[cluster.others(leader)[0]];
-    wait_until("the replica follows", PATIENCE, || {
+    wait_until("the replica follows", TIMEOUT, || {
         replica.sql("SELECT v FROM after") == Ok("1".to_owned())
     });
     node.await_backups(&["full", "incr"]);
-    let refused = take_back(node, &["--to-time", &then]).unwrap_err();
+    let refused = restore_in_place(node, &["--to-time", &then]).unwrap_err();
     assert!(
         refused.contains("is still there from an earlier restore"),
         "{refused}"
@@ -156,10 +156,10 @@ fn a_restore_whose_request_is_abandoned_does_not_begin() {
     let length = body.len();
     let request = format!("POST /restore HTTP/1.1\r\nContent-Length: {length}\r\n\r\n{body}");
     caller.write_all(request.as_bytes()).unwrap();
-    wait_until("the check has begun", PATIENCE, || segment() != before);
+    wait_until("the check has begun", TIMEOUT, || segment() != before);
     // A caller that closes its side may still want the response, so the API waits briefly before it abandons the request.
     caller.shutdown(Shutdown::Write).unwrap();
-    caller.set_read_timeout(Some(PATIENCE)).unwrap();
+    caller.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut answer = String::new();
     caller.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
@@ -185,7 +185,7 @@ fn after_a_backup_has_expired_everything_since_the_next_one_can_be_restored() {
     let second = "SELECT date_trunc('second', clock_timestamp())";
     let another_second = || {
         let now = node.query(second);
-        wait_until("another second", PATIENCE, || node.query(second) != now);
+        wait_until("another second", TIMEOUT, || node.query(second) != now);
     };
     another_second();
     node.query("CREATE TABLE sales AS SELECT 1 AS v");
@@ -193,7 +193,7 @@ fn after_a_backup_has_expired_everything_since_the_next_one_can_be_restored() {
     let first = node.backups()["backups"][0]["label"].clone();
     let (status, text) = node.ask("POST", "/backup", r#"{"type": "full"}"#).unwrap();
     assert_eq!(status, 202, "{text}");
-    wait_until("the first backup has expired", 3 * PATIENCE, || {
+    wait_until("the first backup has expired", 3 * TIMEOUT, || {
         let told = node.backups();
         let backups = told["backups"].as_array();
         backups.is_some_and(|all| all.len() == 1 && all[0]["label"] != first)
@@ -202,12 +202,12 @@ fn after_a_backup_has_expired_everything_since_the_next_one_can_be_restored() {
     node.query("INSERT INTO sales VALUES (2)");
     let late = node.query("SELECT clock_timestamp()");
     node.query("INSERT INTO sales VALUES (3)");
-    let refused = take_back(node, &["--to-time", &early]).unwrap_err();
+    let refused = restore_in_place(node, &["--to-time", &early]).unwrap_err();
     assert!(
         refused.contains("cannot be restored: what can be had"),
         "{refused}"
     );
-    take_back(node, &["--to-time", &late]).unwrap();
+    restore_in_place(node, &["--to-time", &late]).unwrap();
     cluster.await_healthy();
     assert_eq!(node.query("SELECT max(v) FROM sales"), "2");
 }
@@ -225,10 +225,10 @@ fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
         node.query(&format!("INSERT INTO sales VALUES ('{row}')"));
         let second = "SELECT date_trunc('second', clock_timestamp())";
         let written = node.query(second);
-        wait_until("another second", PATIENCE, || node.query(second) != written);
+        wait_until("another second", TIMEOUT, || node.query(second) != written);
         let then = node.query("SELECT clock_timestamp()");
         let written = node.query(second);
-        wait_until("another second", PATIENCE, || node.query(second) != written);
+        wait_until("another second", TIMEOUT, || node.query(second) != written);
         then
     };
     let rows = || node.query("SELECT string_agg(v, '' ORDER BY v) FROM sales");
@@ -237,7 +237,7 @@ fn a_restored_cluster_can_be_restored_again_and_a_wrong_restore_be_undone() {
         if kept.exists() {
             fs::remove_dir_all(kept).unwrap();
         }
-        take_back(node, arguments).unwrap();
+        restore_in_place(node, arguments).unwrap();
         cluster.await_healthy();
         assert_eq!(rows(), there, "{arguments:?}");
     };
@@ -266,17 +266,17 @@ fn a_cluster_whose_commits_wait_for_a_quorum_goes_back_as_well() {
     let node = &cluster.nodes[leader];
     node.await_backups(&["full"]);
     let names = "SELECT current_setting('synchronous_standby_names') <> ''";
-    wait_until("commits wait", PATIENCE, || node.query(names) == "t");
+    wait_until("commits wait", TIMEOUT, || node.query(names) == "t");
     node.query("CREATE TABLE kept AS SELECT 1 AS v");
     let then = node.query("SELECT clock_timestamp()");
     node.query("DROP TABLE kept");
-    take_back(node, &["--to-time", &then]).unwrap();
-    wait_until("everybody is back, and commits go on", PATIENCE, || {
+    restore_in_place(node, &["--to-time", &then]).unwrap();
+    wait_until("everybody is back, and commits go on", TIMEOUT, || {
         node.sql("INSERT INTO kept VALUES (2)").is_ok()
     });
     cluster.await_healthy();
     for member in &cluster.nodes {
-        wait_until("every member is back", PATIENCE, || {
+        wait_until("every member is back", TIMEOUT, || {
             member.sql("SELECT min(v) FROM kept") == Ok("1".to_owned())
         });
     }
@@ -294,7 +294,7 @@ fn a_leader_that_is_killed_during_a_restore_leaves_the_cluster_where_it_was() {
     let then = node.query("SELECT clock_timestamp()");
     node.query("CREATE TABLE later AS SELECT 1 AS v");
     let other = &cluster.nodes[cluster.others(leader)[0]];
-    wait_until("the replica has it", PATIENCE, || {
+    wait_until("the replica has it", TIMEOUT, || {
         other.sql("SELECT v FROM later") == Ok("1".to_owned())
     });
     let wish = format!("{{\"target_time\": \"{then}\"}}");
@@ -303,12 +303,12 @@ fn a_leader_that_is_killed_during_a_restore_leaves_the_cluster_where_it_was() {
     cluster.nodes[leader].kill();
     let unfinished = cluster.nodes[leader].dir.join("data.howdah-restoring");
     assert!(unfinished.exists(), "it was killed too late for this test");
-    let new = cluster.await_other(leader, PATIENCE);
+    let new = cluster.await_other(leader, TIMEOUT);
     assert_eq!(cluster.nodes[new].query("SELECT v FROM later"), "1");
     cluster.nodes[leader].start();
     cluster.await_healthy();
     let back = &cluster.nodes[leader];
-    wait_until("what was unfinished is removed", PATIENCE, || {
+    wait_until("what was unfinished is removed", TIMEOUT, || {
         !unfinished.exists()
     });
     assert!(!back.dir.join("data.before-restore").exists());

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, PROGRAMS, TTL, give, wait_until};
+use crate::cluster::{Cluster, ELECTION, Node, PROGRAMS, TIMEOUT, TTL, give, wait_until};
 use crate::etcd::Etcd;
 use crate::network::{Host, leave_the_network};
 use crate::port::free_port;
@@ -83,7 +83,7 @@ fn sleeper(port: u16, options: &str, on: &Node, mark: &str) -> Child {
 
 fn sleeper_of(port: u16, options: &str, on: &Node, statement: &str, mark: &str) -> Child {
     let sleeper = psql(port, options, statement);
-    wait_until("the statement runs", PATIENCE, || {
+    wait_until("the statement runs", TIMEOUT, || {
         let running = format!(
             "SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%{mark} */' AND pid <> pg_backend_pid()"
         );
@@ -144,7 +144,7 @@ fn every_member_leads_to_the_primary_and_to_the_replicas() {
 
     encrypt(&cluster);
     let encrypted = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-    wait_until("TLS passes through", PATIENCE, || {
+    wait_until("TLS passes through", TIMEOUT, || {
         ports.iter().all(|at| {
             [at.primary, at.replica]
                 .iter()
@@ -167,7 +167,7 @@ fn every_member_leads_to_the_primary_and_to_the_replicas() {
         .map(|_| psql(ports[0].replica, "", "SELECT pg_sleep(600)"))
         .collect();
     let count = "SELECT count(*) FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(600)'";
-    wait_until("one runs on each replica", PATIENCE, || {
+    wait_until("one runs on each replica", TIMEOUT, || {
         (cluster.others(leader).iter())
             .all(|at| cluster.nodes[*at].sql(count).as_deref() == Ok("1"))
     });
@@ -191,7 +191,7 @@ fn a_failover_ends_old_sessions_and_new_ones_wait_for_it() {
     cluster.nodes[old].signal_all(Signal::STOP);
     let asked = clock::now();
     let waiting = psql(at, "", "SHOW port");
-    let new = cluster.await_other(old, TTL + ELECTION + PATIENCE);
+    let new = cluster.await_other(old, TTL + ELECTION + TIMEOUT);
     let leads = clock::now();
     let text = said(session);
     println!(
@@ -226,7 +226,7 @@ fn without_a_primary_clients_hear_postgresqls_own_error() {
     let asked = clock::now();
     let port = ports[cluster.others(leader)[0]].primary;
     let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.write_all(&startup()).unwrap();
     let mut answer = Vec::new();
     client.read_to_end(&mut answer).unwrap();
@@ -242,7 +242,7 @@ fn a_router_outlives_its_agent_and_is_started_again() {
     // The session's statement blocks until the lock holder ends.
     let holder = sleeper_with_lock(node);
     let session = psql(ports[0].primary, "", "SELECT pg_advisory_lock(1), 'whole'");
-    wait_until("the statement waits", PATIENCE, || {
+    wait_until("the statement waits", TIMEOUT, || {
         node.sql("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
             .is_ok_and(|count| count == "1")
     });
@@ -255,7 +255,7 @@ fn a_router_outlives_its_agent_and_is_started_again() {
 
     let router = node.child("router").expect("init has a router");
     kill_process(router, Signal::KILL).unwrap();
-    wait_until("connections are taken again", PATIENCE, || {
+    wait_until("connections are taken again", TIMEOUT, || {
         ask(ports[0].primary, "", "SELECT 'again'") == "again"
     });
     assert_ne!(node.child("router"), Some(router));
@@ -342,7 +342,7 @@ fn whoever_connects_during_a_switchover_sees_a_pause_and_no_error() {
         faults.len()
     );
     assert!(
-        longest < PATIENCE && faults.len() <= ports.len(),
+        longest < TIMEOUT && faults.len() <= ports.len(),
         "{faults:?}"
     );
     let name = &cluster.nodes[old].name;
@@ -380,7 +380,7 @@ fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
     let old = cluster.await_primary();
     let new = cluster.others(old)[0];
     let port = ports[old].replica;
-    wait_until("TLS passes through", PATIENCE, || {
+    wait_until("TLS passes through", TIMEOUT, || {
         ask(port, "sslmode=require", "SELECT 1") == "1"
     });
     let modes = ["disable", "require"];
@@ -391,12 +391,12 @@ fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
             format!("SELECT count(*) FROM pg_stat_activity WHERE application_name = '{name}'");
         cluster.nodes[new].query(&readers)
     };
-    wait_until("all of them read from the replica", PATIENCE, || {
+    wait_until("all of them read from the replica", TIMEOUT, || {
         count("idle") == "2" && count("busy") == "2"
     });
     cluster.switchover(new);
     cluster.await_healthy();
-    wait_until("those that are idle have left", PATIENCE, || {
+    wait_until("those that are idle have left", TIMEOUT, || {
         count("idle") == "0"
     });
     assert_eq!(count("busy"), "2");
@@ -407,15 +407,15 @@ fn readers_leave_a_replica_that_was_promoted_when_there_is_another() {
 }
 
 /// A standalone `howdah router`.
-struct Alone {
+struct StandaloneRouter {
     process: Child,
     port: u16,
     /// The port of its status endpoint.
     status: u16,
 }
 
-impl Alone {
-    fn start(variables: &[(&str, String)]) -> Alone {
+impl StandaloneRouter {
+    fn start(variables: &[(&str, String)]) -> StandaloneRouter {
         let (port, status) = (free_port(), free_port());
         let process = Command::new(env!("CARGO_BIN_EXE_howdah"))
             .arg("router")
@@ -428,7 +428,7 @@ impl Alone {
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .spawn()
             .unwrap();
-        Alone {
+        StandaloneRouter {
             process,
             port,
             status,
@@ -440,7 +440,7 @@ impl Alone {
         let Ok(mut client) = TcpStream::connect(("127.0.0.1", self.status)) else {
             return String::new();
         };
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         let question = format!("GET {path} HTTP/1.0\r\nAccept: {accepts}\r\n\r\n");
         client.write_all(question.as_bytes()).unwrap();
         let mut said = Vec::new();
@@ -456,17 +456,17 @@ impl Alone {
     /// Connects to the router as soon as it listens.
     fn client(&self) -> TcpStream {
         let mut client = None;
-        wait_until("the router listens", PATIENCE, || {
+        wait_until("the router listens", TIMEOUT, || {
             client = TcpStream::connect(("127.0.0.1", self.port)).ok();
             client.is_some()
         });
         let client = client.unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client
     }
 }
 
-impl Drop for Alone {
+impl Drop for StandaloneRouter {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -482,12 +482,12 @@ fn a_router_of_its_own_finds_the_cluster_by_its_store_or_by_a_member() {
         .collect();
     let replica = &cluster.nodes[cluster.others(old)[0]];
     let routers = [
-        Alone::start(&[
+        StandaloneRouter::start(&[
             ("PATRONI_SCOPE", "demo".to_owned()),
             ("PATRONI_RAFT_PARTNER_ADDRS", addresses.join(",")),
             ("PATRONI_RAFT_PASSWORD", "raft".to_owned()),
         ]),
-        Alone::start(&[(
+        StandaloneRouter::start(&[(
             "PATRONI_ROUTER_MEMBERS",
             format!("127.0.0.1:{}", replica.rest),
         )]),
@@ -498,7 +498,7 @@ fn a_router_of_its_own_finds_the_cluster_by_its_store_or_by_a_member() {
             .iter()
             .all(|router| ask(router.port, "", "SHOW port") == port)
     };
-    wait_until("both are there", PATIENCE, || lead_to(old));
+    wait_until("both are there", TIMEOUT, || lead_to(old));
     let new = cluster.others(old)[0];
     cluster.switchover(new);
     assert!(lead_to(new), "at once");
@@ -511,8 +511,8 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
     let members: Vec<String> = (cluster.nodes.iter())
         .map(|node| format!("127.0.0.1:{}", node.rest))
         .collect();
-    let router = Alone::start(&[("PATRONI_ROUTER_MEMBERS", members.join(","))]);
-    wait_until("it is ready", PATIENCE, || {
+    let router = StandaloneRouter::start(&[("PATRONI_ROUTER_MEMBERS", members.join(","))]);
+    wait_until("it is ready", TIMEOUT, || {
         router.says("/readiness", "*/*").starts_with("HTTP/1.0 200")
     });
     let browser = "text/html,application/xhtml+xml,*/*;q=0.8";
@@ -530,13 +530,13 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
         teller.filter(|_| events.contains(r#""members":["#))
     };
     let mut first = None;
-    wait_until("a member tells", PATIENCE, || {
+    wait_until("a member tells", TIMEOUT, || {
         first = tells(&cluster);
         first.is_some()
     });
     let first = first.unwrap();
     cluster.nodes[first].kill();
-    wait_until("another one tells", PATIENCE, || {
+    wait_until("another one tells", TIMEOUT, || {
         tells(&cluster).is_some_and(|teller| teller != first)
     });
     let document = router.says("/cluster", "*/*");
@@ -544,7 +544,7 @@ fn a_router_of_its_own_shows_the_cluster_whichever_member_is_lost() {
     for other in cluster.others(first) {
         cluster.nodes[other].kill();
     }
-    wait_until("nobody tells, and the page says so", PATIENCE, || {
+    wait_until("nobody tells, and the page says so", TIMEOUT, || {
         let events = router.says("/ui", "text/event-stream");
         events.contains(r#""node":null"#) && events.contains(r#""cluster":null"#)
     });
@@ -622,8 +622,8 @@ impl Listed {
         self.0.put("/service/demo/leader", name);
     }
 
-    fn router(&self) -> Alone {
-        Alone::start(&[
+    fn router(&self) -> StandaloneRouter {
+        StandaloneRouter::start(&[
             ("PATRONI_SCOPE", "demo".to_owned()),
             ("PATRONI_ETCD3_HOSTS", format!("127.0.0.1:{}", self.0.port)),
             ("PATRONI_ROUTER_WAIT", "1".to_owned()),
@@ -640,12 +640,12 @@ fn a_router_that_asks_etcd_hears_of_a_failover_at_once() {
     cluster.leader("first");
     let router = cluster.router();
     let leads_to = |name: &str| ask(router.port, "sslmode=disable", "").contains(name);
-    wait_until("it leads to the primary", PATIENCE, || leads_to("first"));
+    wait_until("it leads to the primary", TIMEOUT, || leads_to("first"));
     cluster.0.delete("/service/demo/leader");
     cluster.member("second", &second, "primary");
     cluster.leader("second");
     let failed_over = clock::now();
-    wait_until("it leads to the new one", PATIENCE, || leads_to("second"));
+    wait_until("it leads to the new one", TIMEOUT, || leads_to("second"));
     let took = clock::now().since(failed_over);
     println!("the router knew after {} ms", took.as_millis());
     assert!(took < Duration::from_secs(3), "only after {took:?}");
@@ -710,17 +710,17 @@ fn another_clusters_member_of_the_same_name_gets_no_connections() {
         cluster.leader("first");
         let router = cluster.router();
         let answer = || ask(router.port, "sslmode=disable", "");
-        wait_until("it leads to the primary", PATIENCE, || {
+        wait_until("it leads to the primary", TIMEOUT, || {
             answer().contains("first")
         });
         let asked = namesake(api, system_id, speaks_to_routers);
         if is_led_there {
-            wait_until("its first answer was taken in", PATIENCE, || {
+            wait_until("its first answer was taken in", TIMEOUT, || {
                 asked.load(Ordering::SeqCst) > 1
             });
             assert!(answer().contains("first"));
         } else {
-            wait_until("nobody is led there", PATIENCE, || {
+            wait_until("nobody is led there", TIMEOUT, || {
                 answer().contains("there is no primary")
             });
         }

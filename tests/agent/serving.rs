@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 /// The row for `member` in the response of `node` to `GET /explain`.
 fn explained(node: &Node, member: &str) -> Option<Value> {
@@ -29,20 +29,20 @@ fn members_explain_themselves_and_an_ailing_leader_hands_over() {
     cluster.await_healthy();
     let other = cluster.others(leader)[0];
     let (old, new) = (&cluster.nodes[leader], &cluster.nodes[other]);
-    wait_until("the leader explains itself", PATIENCE, || {
+    wait_until("the leader explains itself", TIMEOUT, || {
         sentence(old, &old.name)
             == format!(
                 "{} is the leader: it holds the leader key and its PostgreSQL runs as primary",
                 old.name
             )
     });
-    wait_until("the standby explains itself", PATIENCE, || {
+    wait_until("the standby explains itself", TIMEOUT, || {
         sentence(new, &new.name).ends_with(&format!(
             "{} holds the leader key, and it follows",
             old.name
         ))
     });
-    wait_until("the standby explains the leader", PATIENCE, || {
+    wait_until("the standby explains the leader", TIMEOUT, || {
         explained(new, &old.name)
             .is_some_and(|row| row["leader"] == true && row["told_by"] == new.name.as_str())
     });
@@ -51,7 +51,7 @@ fn members_explain_themselves_and_an_ailing_leader_hands_over() {
     mode(0o500);
     let led = {
         let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            cluster.await_other(leader, PATIENCE)
+            cluster.await_other(leader, TIMEOUT)
         }));
         mode(0o700);
         waited
@@ -60,7 +60,7 @@ fn members_explain_themselves_and_an_ailing_leader_hands_over() {
     assert!(old.log().contains("stepping down:"), "{}", old.log());
     assert!(old.log().contains("cannot be read and written"));
     cluster.await_healthy();
-    wait_until("it could serve again", PATIENCE, || {
+    wait_until("it could serve again", TIMEOUT, || {
         old.about()["cannot_serve"].is_null()
     });
 }

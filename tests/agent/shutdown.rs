@@ -6,7 +6,7 @@ use howdah::clock;
 use howdah::postgres::process::Process;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, PATIENCE, TTL, give, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, TTL, give, wait_until};
 use crate::etcd::Etcd;
 use crate::writer::{Writer, missing};
 
@@ -19,7 +19,7 @@ fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
     let status = cluster.nodes[replica].stop();
     assert!(status.success(), "{status}");
     assert!(cluster.nodes[replica].postmaster().is_none());
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     cluster.nodes[replica].start();
     cluster.await_healthy();
 
@@ -27,8 +27,8 @@ fn a_stopped_replica_is_missed_by_nobody_and_a_stopped_leader_hands_over() {
     let status = cluster.nodes[leader].stop();
     assert!(status.success(), "{status}");
     assert!(cluster.nodes[leader].postmaster().is_none());
-    let first = writer.await_write(asked + Duration::from_millis(100), PATIENCE);
-    let new = cluster.await_other(leader, PATIENCE);
+    let first = writer.await_write(asked + Duration::from_millis(100), TIMEOUT);
+    let new = cluster.await_other(leader, TIMEOUT);
     let took = first.at.since(asked);
     println!("leader stopped: first write after {} ms", took.as_millis());
     assert!(took < TTL, "nobody waits for the lease: {took:?}");
@@ -45,7 +45,7 @@ fn a_node_without_a_store_stops_when_told() {
     // One member of three has no majority in the store, so it can only wait.
     let node = &mut cluster.nodes[0];
     node.start();
-    wait_until("the API answers", PATIENCE, || {
+    wait_until("the API answers", TIMEOUT, || {
         node.status_of("/liveness").is_some()
     });
     let asked = clock::now();
@@ -74,14 +74,14 @@ fn a_bootstrap_that_is_interrupted_leaves_nothing_behind() {
         hook.display().to_string(),
     );
     node.start();
-    wait_until("the hook runs", PATIENCE, || begun.exists());
+    wait_until("the hook runs", TIMEOUT, || begun.exists());
     let pids = std::fs::read_to_string(&begun).unwrap();
     let open = |pid: &str| Process::open(pid.parse().unwrap()).unwrap().unwrap();
     let hook_and_child: Vec<Process> = pids.split_whitespace().map(open).collect();
     let asked = clock::now();
     node.signal(Signal::TERM);
     node.signal(Signal::TERM);
-    let status = node.ended(PATIENCE);
+    let status = node.ended(TIMEOUT);
     assert!(clock::now().since(asked) < Duration::from_secs(15));
     assert!(status.success(), "{status}");
     assert!(node.postmaster().is_none());
@@ -107,7 +107,7 @@ fn the_operators_script_comes_before_a_stop_and_never_before_one_for_a_lost_key(
         Cluster::start_over(&etcd, 1, &[("PATRONI_POSTGRESQL_BEFORE_STOP", &script)]);
     let before = cluster.nodes[0].postmaster().expect("it runs");
     etcd.put("/service/demo/leader", "somebody else");
-    wait_until("PostgreSQL is stopped", PATIENCE, || {
+    wait_until("PostgreSQL is stopped", TIMEOUT, || {
         cluster.nodes[0].postmaster() != Some(before)
     });
     cluster.nodes[0].await_log("stopping PostgreSQL (immediate)");

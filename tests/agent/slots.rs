@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 /// Logical decoding, and one permanent logical slot.
 const SETTINGS: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, maximum_lag_on_failover: 1048576, \
@@ -22,7 +22,7 @@ fn slots(cluster: &Cluster, at: usize) -> String {
 #[track_caller]
 fn await_slots(cluster: &Cluster, at: usize, wanted: &str) {
     let what = format!("{} has the slots {wanted:?}", cluster.nodes[at].name);
-    wait_until(&what, PATIENCE, || slots(cluster, at) == wanted);
+    wait_until(&what, TIMEOUT, || slots(cluster, at) == wanted);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
         "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'events'";
     let at_the_leader = node.query(confirmed);
     for at in cluster.others(old) {
-        wait_until("the copies move along", PATIENCE, || {
+        wait_until("the copies move along", TIMEOUT, || {
             cluster.nodes[at]
                 .sql(&format!(
                     "SELECT ({confirmed}) >= '{at_the_leader}'::pg_lsn"
@@ -60,7 +60,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
     node.query("INSERT INTO event SELECT generate_series(11, 15)");
     let end = node.query("SELECT pg_current_wal_lsn()");
     for at in cluster.others(old) {
-        wait_until("it is received", PATIENCE, || {
+        wait_until("it is received", TIMEOUT, || {
             cluster.nodes[at]
                 .sql(&format!(
                     "SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn"
@@ -69,9 +69,9 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
         });
     }
     cluster.nodes[old].kill();
-    let new = cluster.await_other(old, PATIENCE);
+    let new = cluster.await_other(old, TIMEOUT);
     let node = &cluster.nodes[new];
-    wait_until("the new leader accepts writes", PATIENCE, || {
+    wait_until("the new leader accepts writes", TIMEOUT, || {
         node.sql("INSERT INTO event VALUES (16)").is_ok()
     });
     assert_eq!(node.query(CHANGES), "11,12,13,14,15,16");
@@ -80,7 +80,7 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
 
     // The old leader's slot is kept too, although its member key has expired.
     let gone = &cluster.nodes[old].name;
-    wait_until("its key expires", PATIENCE, || {
+    wait_until("its key expires", TIMEOUT, || {
         let answer = node.ask("GET", "/cluster", "");
         answer.is_some_and(|(_, body)| !body.contains(&format!("\"{gone}\"")))
     });
@@ -97,9 +97,9 @@ fn a_consumer_of_a_logical_slot_misses_nothing_in_a_failover() {
 #[track_caller]
 fn nothing_is_missing_after_a_switchover(cluster: &Cluster, old: usize, new: usize) {
     cluster.switchover(new);
-    assert_eq!(cluster.await_other(old, PATIENCE), new);
+    assert_eq!(cluster.await_other(old, TIMEOUT), new);
     let node = &cluster.nodes[new];
-    wait_until("the new leader accepts writes", PATIENCE, || {
+    wait_until("the new leader accepts writes", TIMEOUT, || {
         node.sql("INSERT INTO event VALUES (4)").is_ok()
     });
     assert_eq!(node.query(CHANGES), "1,2,3,4");
@@ -125,7 +125,7 @@ fn a_logical_slot_is_older_than_the_standby_that_copies_it() {
     let before = node.postmaster().expect("it runs");
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the standby is another", PATIENCE, || {
+    wait_until("the standby is another", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| pid != before)
             && node.log().contains("replica has been created")
     });
@@ -154,10 +154,10 @@ fn a_logical_slot_is_copied_with_its_snapshot() {
     let long =
         std::thread::spawn(move || session.run("SELECT txid_current(); SELECT pg_sleep(600)"));
     let at_work = "SELECT count(*) FROM pg_stat_activity WHERE backend_xid IS NOT NULL AND query LIKE '%pg_sleep(600)%' AND pid <> pg_backend_pid()";
-    wait_until("it runs", PATIENCE, || leader.query(at_work) == "1");
+    wait_until("it runs", TIMEOUT, || leader.query(at_work) == "1");
     let position = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'events'";
     let here = leader.query("SELECT pg_current_wal_lsn()");
-    wait_until("the slot has moved on", PATIENCE, || {
+    wait_until("the slot has moved on", TIMEOUT, || {
         leader.query("CHECKPOINT");
         leader.query(CHANGES);
         leader.query(&format!("SELECT ({position}) > '{here}'::pg_lsn")) == "t"
@@ -187,14 +187,14 @@ fn a_logical_slot_is_not_put_in_place_ahead_of_the_replay() {
     let (leader, standby) = (&cluster.nodes[old], &cluster.nodes[new]);
     leader.query("CREATE TABLE event (id int)");
     leader.query("CREATE TABLE held (id int)");
-    wait_until("the tables are there", PATIENCE, || {
+    wait_until("the tables are there", TIMEOUT, || {
         standby.sql("SELECT count(*) FROM held").is_ok()
     });
     let session = standby.session();
     let long =
         std::thread::spawn(move || session.run("SELECT count(*) FROM held; SELECT pg_sleep(600)"));
     let holder = "SELECT coalesce(max(pid), 0) FROM pg_locks WHERE relation = 'held'::regclass AND pid <> pg_backend_pid()";
-    wait_until("it holds its lock", PATIENCE, || {
+    wait_until("it holds its lock", TIMEOUT, || {
         standby.query(holder) != "0"
     });
     leader.query("TRUNCATE held");
@@ -245,7 +245,7 @@ fn slots_are_what_the_settings_say_and_others_are_left_alone() {
 
     // No slot is dropped while the cluster is paused.
     cluster.configure(r#"{"pause": true}"#);
-    wait_until("the cluster is paused", PATIENCE, || {
+    wait_until("the cluster is paused", TIMEOUT, || {
         cluster.nodes[leader].about()["pause"] == true
             && cluster.nodes[replica].about()["pause"] == true
     });
@@ -272,7 +272,7 @@ fn await_turns(node: &Node) {
         line.rsplit(' ').next()?.parse::<f64>().ok()
     };
     let seen = turns().expect("it counts its turns");
-    wait_until("a few more turns", PATIENCE, || {
+    wait_until("a few more turns", TIMEOUT, || {
         turns().is_some_and(|now| now >= seen + 3.0)
     });
 }
@@ -293,13 +293,13 @@ fn the_slot_of_a_lost_member_is_kept_for_its_time() {
         )) == "1"
     };
     for at in [leader, other] {
-        wait_until("there is a slot for every member", PATIENCE, || {
+        wait_until("there is a slot for every member", TIMEOUT, || {
             has_slot(&cluster, at)
         });
     }
     cluster.nodes[lost].kill();
     let gone = cluster.nodes[lost].name.clone();
-    wait_until("its key expires", PATIENCE, || {
+    wait_until("its key expires", TIMEOUT, || {
         let answer = cluster.nodes[leader].ask("GET", "/cluster", "");
         answer.is_some_and(|(_, body)| !body.contains(&format!("\"{gone}\"")))
     });
@@ -308,7 +308,7 @@ fn the_slot_of_a_lost_member_is_kept_for_its_time() {
         format!("Replication slot '{gone}' for absent cluster member is expired after 8 sec.");
     cluster.nodes[leader].await_log(&expired);
     for at in [leader, other] {
-        wait_until("its slot is dropped", PATIENCE, || !has_slot(&cluster, at));
+        wait_until("its slot is dropped", TIMEOUT, || !has_slot(&cluster, at));
     }
 }
 
@@ -325,12 +325,12 @@ fn the_slot_of_a_member_that_streams_no_more_is_kept_for_its_time() {
 
     let node = &mut cluster.nodes[replica];
     node.signal(Signal::KILL);
-    node.ended(PATIENCE);
+    node.ended(TIMEOUT);
     let tags = ("PATRONI_TAGS".to_owned(), "{nostream: true}".to_owned());
     node.environment.extend([tags]);
     node.start();
     let node = &cluster.nodes[replica];
-    wait_until("it receives nothing any more", PATIENCE, || {
+    wait_until("it receives nothing any more", TIMEOUT, || {
         node.sql("SELECT count(*) FROM pg_stat_wal_receiver")
             .as_deref()
             == Ok("0")
@@ -340,7 +340,7 @@ fn the_slot_of_a_member_that_streams_no_more_is_kept_for_its_time() {
     leader.await_log(&format!(
         "Replication slot '{name}' for absent cluster member is expired after 8 sec."
     ));
-    wait_until("its slot is dropped", PATIENCE, || {
+    wait_until("its slot is dropped", TIMEOUT, || {
         leader.query(&count) == "0"
     });
     assert_eq!(node.status_of("/health"), Some(200), "it is still a member");
@@ -362,7 +362,7 @@ fn a_slot_that_the_server_refuses_to_make_is_complained_of_once() {
     let tries = || node.log().matches("could not access file").count();
     // PostgreSQL logs each failed attempt itself.
     let before = tries();
-    wait_until("it was tried again", PATIENCE, || tries() > before + 2);
+    wait_until("it was tried again", TIMEOUT, || tries() > before + 2);
     assert_eq!(node.log().matches(refusal).count(), 1);
     cluster.configure(&slot("pgoutput"));
     await_slots(&cluster, 0, "events test_decoding, more pgoutput");
@@ -381,11 +381,11 @@ fn members_with_long_names_have_a_slot_each() {
         let leader = cluster.await_primary();
         let node = &cluster.nodes[leader];
         let active = "SELECT count(*) FROM pg_replication_slots WHERE active";
-        wait_until("both standbys use a slot", PATIENCE, || {
+        wait_until("both standbys use a slot", TIMEOUT, || {
             node.sql(active).as_deref() == Ok("2")
         });
         cluster.switchover(cluster.others(leader)[0]);
-        cluster.await_other(leader, PATIENCE);
+        cluster.await_other(leader, TIMEOUT);
         cluster.await_healthy();
     }
 }
@@ -434,9 +434,9 @@ fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     node.query("INSERT INTO event VALUES (1)");
 
     cluster.switchover(new);
-    assert_eq!(cluster.await_other(old, PATIENCE), new);
+    assert_eq!(cluster.await_other(old, TIMEOUT), new);
     let node = &cluster.nodes[new];
-    wait_until("the new leader accepts writes", PATIENCE, || {
+    wait_until("the new leader accepts writes", TIMEOUT, || {
         node.sql("INSERT INTO event VALUES (2)").is_ok()
     });
     assert_eq!(node.query(&CHANGES.replace("events", "cdc")), "1,2");

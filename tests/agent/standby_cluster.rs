@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 
 /// Waits until a standby leader and all other members stream. Returns the standby leader's index.
@@ -15,7 +15,7 @@ fn await_standby_leader(site: &Cluster) -> usize {
     let mut leader = 0;
     wait_until(
         "a standby leader streams, and others from it",
-        PATIENCE,
+        TIMEOUT,
         || {
             let Some(found) = site.nodes.iter().position(leads) else {
                 return false;
@@ -41,7 +41,7 @@ fn server(node: &Node) -> String {
 
 #[track_caller]
 fn await_row(node: &Node, row: &str) {
-    wait_until(&format!("{} has {row}", node.name), PATIENCE, || {
+    wait_until(&format!("{} has {row}", node.name), TIMEOUT, || {
         let found = node.sql(&format!("SELECT count(*) FROM facts WHERE fact = '{row}'"));
         found.is_ok_and(|count| count.trim() == "1")
     });
@@ -50,7 +50,7 @@ fn await_row(node: &Node, row: &str) {
 /// Inserts a row, retrying until the server accepts it.
 #[track_caller]
 fn write(node: &Node, row: &str) {
-    wait_until(&format!("{} takes {row}", node.name), PATIENCE, || {
+    wait_until(&format!("{} takes {row}", node.name), TIMEOUT, || {
         node.sql(&format!("INSERT INTO facts VALUES ('{row}')"))
             .is_ok()
     });
@@ -112,7 +112,7 @@ fn change_the_leader(away: &Cluster, old: usize, home: &Node) -> usize {
     let processes: Vec<_> = away.nodes.iter().map(Node::postmaster).collect();
     let body = format!(r#"{{"leader": "{}"}}"#, away.nodes[old].name);
     // Retry, because the switchover is refused until the other member reports that it can lead. It may have only just started.
-    wait_until("the other one takes over", PATIENCE, || {
+    wait_until("the other one takes over", TIMEOUT, || {
         let (status, answer) = away.nodes[old].ask("POST", "/switchover", &body).unwrap();
         assert!(status == 200 || status == 503, "{answer}");
         status == 200
@@ -169,13 +169,13 @@ fn change_sides(home: &Cluster, away: &Cluster) -> usize {
         .nth(1)
         .and_then(|end| end.split_whitespace().next());
     assert!(end.is_some_and(|end| end.ends_with("000028")), "{end:?}");
-    wait_until("home is a standby", PATIENCE, || {
+    wait_until("home is a standby", TIMEOUT, || {
         home.nodes[0].about()["role"] == "standby_leader"
     });
     for node in &away.nodes {
         await_row(node, "last from home");
     }
-    wait_until("the other site has all", PATIENCE, || {
+    wait_until("the other site has all", TIMEOUT, || {
         let at = |node: &Node| {
             node.sql("SELECT pg_last_wal_replay_lsn()")
                 .unwrap_or_default()
@@ -226,7 +226,7 @@ fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
     let leader = await_standby_leader(&away);
     away.configure_at(leader, r#"{"pause": true}"#);
     let is_paused = |node: &Node| node.about()["pause"] == true;
-    wait_until("all know of the pause", PATIENCE, || {
+    wait_until("all know of the pause", TIMEOUT, || {
         away.nodes.iter().all(is_paused)
     });
     // In a paused cluster, PostgreSQL keeps running when its agent stops.
@@ -238,7 +238,7 @@ fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
         node.start();
     }
     assert_eq!(await_standby_leader(&away), leader);
-    wait_until("the store has the configuration again", PATIENCE, || {
+    wait_until("the store has the configuration again", TIMEOUT, || {
         let config = away.nodes[leader].ask("GET", "/config", "");
         config.is_some_and(|(_, text)| text.contains("standby_cluster") && text.contains("pause"))
     });
@@ -247,7 +247,7 @@ fn a_paused_standby_cluster_outlives_the_loss_of_its_keys_and_can_be_resumed() {
     etcd.wipe("/service/demo/");
     let other = 1 - leader;
     away.configure_at(other, r#"{"pause": null}"#);
-    wait_until("the other one leads", PATIENCE, || {
+    wait_until("the other one leads", TIMEOUT, || {
         away.nodes[other].about()["role"] == "standby_leader"
     });
     write(&home.nodes[0], "after the pause");

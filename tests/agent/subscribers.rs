@@ -6,9 +6,9 @@ use std::path::Path;
 use serde_json::Value;
 
 use crate::backups::{at, files, repository};
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::copies::{RESTORED, archive_everything, copy_of};
-use crate::restore::take_back;
+use crate::restore::restore_in_place;
 
 /// The publisher's settings. `ignore_slots` keeps the agent from dropping the subscriber's slot while it is inactive.
 const PUBLISHER: &str = "{ttl: 5, loop_wait: 1, retry_timeout: 2, ignore_slots: [{name: sold}], postgresql: {parameters: {wal_level: logical}}}";
@@ -39,7 +39,7 @@ fn sold(node: &Node) -> String {
 #[track_caller]
 fn await_sold(node: &Node, rows: &str) {
     let what = format!("the subscriber has {rows}");
-    wait_until(&what, PATIENCE, || sold(node) == rows);
+    wait_until(&what, TIMEOUT, || sold(node) == rows);
 }
 
 /// Any change that the publisher sent to the restored cluster would be missing after the undo.
@@ -54,7 +54,7 @@ fn a_subscriber_that_was_restored_by_mistake_misses_nothing() {
     let then = to.query("SELECT clock_timestamp()");
     sell(from, 2);
     await_sold(to, "1 2");
-    let said = take_back(to, &["--to-time", &then]).unwrap();
+    let said = restore_in_place(to, &["--to-time", &then]).unwrap();
     assert!(
         said.contains("the subscriptions sold in postgres"),
         "{said}"
@@ -66,7 +66,7 @@ fn a_subscriber_that_was_restored_by_mistake_misses_nothing() {
 
     to.await_backups(&["full", "incr"]);
     fs::remove_dir_all(to.dir.join("data.before-restore")).unwrap();
-    take_back(to, &["--undo"]).unwrap();
+    restore_in_place(to, &["--undo"]).unwrap();
     subscriber.await_healthy();
     to.query("ALTER SUBSCRIPTION sold ENABLE");
     await_sold(to, "1 2 3");

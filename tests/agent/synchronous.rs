@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, ELECTION, Node, PATIENCE, TTL, wait_until};
+use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL, wait_until};
 use crate::etcd::Wire;
 use crate::port::free_port;
 use crate::writer::{Writer, assert_one_writer, missing};
@@ -18,7 +18,7 @@ fn synchronous(mode: &str, count: usize) -> Cluster {
 }
 
 /// The members that `/cluster` shows as synchronous or quorum standbys.
-fn on_duty(cluster: &Cluster) -> Vec<String> {
+fn sync_standbys(cluster: &Cluster) -> Vec<String> {
     let Some(leader) = cluster.primary() else {
         return Vec::new();
     };
@@ -36,16 +36,16 @@ fn on_duty(cluster: &Cluster) -> Vec<String> {
 
 #[track_caller]
 fn await_synchronous(cluster: &Cluster, count: usize) {
-    wait_until("standbys are synchronous", PATIENCE, || {
-        on_duty(cluster).len() == count
+    wait_until("standbys are synchronous", TIMEOUT, || {
+        sync_standbys(cluster).len() == count
     });
 }
 
 /// Waits until exactly these members are synchronous.
 #[track_caller]
-pub(crate) fn await_on_duty(cluster: &Cluster, names: &[&str]) {
-    wait_until(&format!("{names:?} are synchronous"), PATIENCE, || {
-        on_duty(cluster) == names
+pub(crate) fn await_sync_standbys(cluster: &Cluster, names: &[&str]) {
+    wait_until(&format!("{names:?} are synchronous"), TIMEOUT, || {
+        sync_standbys(cluster) == names
     });
 }
 
@@ -58,12 +58,12 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
     let mut writer = Writer::start(cluster);
     for _ in 0..2 {
         await_synchronous(cluster, synchronous);
-        writer.await_write(clock::now(), PATIENCE);
+        writer.await_write(clock::now(), TIMEOUT);
         let old = cluster.await_primary();
         let lost = clock::now();
         cluster.nodes[old].kill();
-        let new = cluster.await_other(old, PATIENCE);
-        let first = writer.await_write(lost + Duration::from_millis(200), PATIENCE);
+        let new = cluster.await_other(old, TIMEOUT);
+        let first = writer.await_write(lost + Duration::from_millis(200), TIMEOUT);
         let took = first.at.since(lost);
         println!("node killed: first write after {} ms", took.as_millis());
         assert!(took < TTL + ELECTION, "first write after {took:?}");
@@ -82,7 +82,7 @@ fn survives_its_leader(cluster: &mut Cluster, synchronous: usize) {
     assert!(acks.len() > 100, "only {} rows", acks.len());
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -110,7 +110,7 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
     let mut cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
-    let duty = on_duty(&cluster);
+    let duty = sync_standbys(&cluster);
     let lost = cluster
         .nodes
         .iter()
@@ -118,12 +118,12 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
         .unwrap();
     let killed = clock::now();
     cluster.nodes[lost].kill();
-    wait_until("another standby is on duty", PATIENCE, || {
-        let now = on_duty(&cluster);
+    wait_until("another standby is on duty", TIMEOUT, || {
+        let now = sync_standbys(&cluster);
         now.len() == 1 && now != duty
     });
     let taken = clock::now();
-    writer.await_write(taken, PATIENCE);
+    writer.await_write(taken, TIMEOUT);
     println!(
         "synchronous standby killed: another on duty after {} ms",
         taken.since(killed).as_millis()
@@ -138,11 +138,11 @@ fn commits_go_on_without_the_synchronous_standby_and_another_takes_over() {
     cluster.nodes[lost].start();
     await_synchronous(&cluster, 1);
     cluster.configure(r#"{"synchronous_mode": false}"#);
-    wait_until("the list is empty", PATIENCE, || {
+    wait_until("the list is empty", TIMEOUT, || {
         names(&cluster, leader).is_empty()
     });
-    assert_eq!(on_duty(&cluster), Vec::<String>::new());
-    writer.await_write(clock::now(), PATIENCE);
+    assert_eq!(sync_standbys(&cluster), Vec::<String>::new());
+    writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
     assert_eq!(missing(&acks, &cluster.nodes[leader]), Vec::<i64>::new());
     cluster.nodes[last].start();
@@ -160,14 +160,14 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let others = cluster.others(leader);
     // One standby is enough for the quorum, and the store keeps its majority.
     cluster.nodes[others[0]].kill();
-    wait_until("the lost standby is off duty", PATIENCE, || {
-        on_duty(&cluster).len() == 1
+    wait_until("the lost standby is off duty", TIMEOUT, || {
+        sync_standbys(&cluster).len() == 1
     });
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     // Stop PostgreSQL on the last standby. The pause keeps it down while its agent keeps running.
     cluster.configure(r#"{"pause": true}"#);
     let alone = others[1];
-    wait_until("the pause is known", PATIENCE, || {
+    wait_until("the pause is known", TIMEOUT, || {
         cluster.nodes[alone].about()["pause"] == true
     });
     let postmaster = cluster.nodes[alone].postmaster().unwrap();
@@ -177,13 +177,13 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let listed = names(&cluster, leader);
     assert_eq!(listed, format!("ANY 1 ({})", cluster.nodes[alone].name));
     let blocked = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query_start < now() - interval '1 s'";
-    wait_until("a commit has waited for a second", PATIENCE, || {
+    wait_until("a commit has waited for a second", TIMEOUT, || {
         cluster.nodes[leader].query(blocked) == "t"
     });
     let resumed = clock::now();
     cluster.nodes[others[0]].start();
     cluster.configure(r#"{"pause": false}"#);
-    writer.await_write(resumed, PATIENCE);
+    writer.await_write(resumed, TIMEOUT);
     cluster.await_healthy();
     let acks = writer.finish();
     let between: Vec<_> = acks
@@ -195,7 +195,7 @@ fn strict_commits_wait_until_a_standby_is_back() {
     let warning = "WARNING: No standbys available! No active replication connections from Patroni members and synchronous_mode_strict is requested";
     assert_eq!(log.matches(warning).count(), 1, "{log}");
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -206,7 +206,7 @@ fn a_switchover_goes_to_a_synchronous_standby_only() {
     let cluster = synchronous(r#"{"synchronous_mode": true}"#, 1);
     let writer = Writer::start(&cluster);
     let leader = cluster.await_primary();
-    let duty = on_duty(&cluster);
+    let duty = sync_standbys(&cluster);
     let (mut inside, mut outside) = (leader, leader);
     for at in cluster.others(leader) {
         if duty.contains(&cluster.nodes[at].name) {
@@ -233,7 +233,7 @@ fn a_switchover_goes_to_a_synchronous_standby_only() {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -256,9 +256,7 @@ fn a_member_with_a_name_that_postgres_would_change_is_a_synchronous_standby() {
         let of = |node: &Node| node.status_of("/synchronous") == Some(200);
         cluster.nodes.iter().filter(|node| of(node)).count()
     };
-    wait_until("one standby is synchronous", PATIENCE, || {
-        synchronous() == 1
-    });
+    wait_until("one standby is synchronous", TIMEOUT, || synchronous() == 1);
     let leader = &cluster.nodes[cluster.await_primary()];
     let shown = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
     assert_eq!(leader.query(shown), "1");
@@ -285,7 +283,7 @@ fn commits_go_on_when_a_nat_has_forgotten_the_connections_of_the_standby() {
     let leader = cluster.await_primary();
     let mut writer = Writer::start(&cluster);
     for _ in 0..2 {
-        writer.await_write(clock::now(), PATIENCE);
+        writer.await_write(clock::now(), TIMEOUT);
         wires.iter().for_each(Wire::forget);
         // Skip commits that were in flight, which may still have been acknowledged.
         let later = clock::now() + Duration::from_millis(500);

@@ -4,9 +4,9 @@ use std::fs;
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PATIENCE, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
-use crate::synchronous::await_on_duty;
+use crate::synchronous::await_sync_standbys;
 
 /// Writes the file from which a member takes its tags.
 fn tag(node: &Node, tags: &str) {
@@ -16,7 +16,7 @@ fn tag(node: &Node, tags: &str) {
 fn await_receivers(node: &Node, names: &str) {
     let receivers = "SELECT string_agg(application_name, ' ' ORDER BY 1) FROM pg_stat_replication WHERE state = 'streaming'";
     let what = format!("{names} receive from {}", node.name);
-    wait_until(&what, PATIENCE, || {
+    wait_until(&what, TIMEOUT, || {
         node.sql(receivers).as_deref() == Ok(names)
     });
 }
@@ -69,15 +69,15 @@ fn tags_say_who_copies_from_whom_who_is_synchronous_and_who_leads_next() {
     );
 
     cluster.configure(r#"{"synchronous_mode": true}"#);
-    await_on_duty(&cluster, &["n2"]);
+    await_sync_standbys(&cluster, &["n2"]);
     tag(n2, "clonefrom: true, nosync: true");
     n2.signal(Signal::HUP);
-    await_on_duty(&cluster, &["n4"]);
+    await_sync_standbys(&cluster, &["n4"]);
     cluster.configure(r#"{"synchronous_mode": false}"#);
-    await_on_duty(&cluster, &[]);
+    await_sync_standbys(&cluster, &[]);
 
     cluster.nodes[0].kill();
-    assert_eq!(cluster.await_other(0, PATIENCE), 3);
+    assert_eq!(cluster.await_other(0, TIMEOUT), 3);
     await_receivers(&cluster.nodes[3], "n2");
     await_receivers(&cluster.nodes[1], "n3");
 }

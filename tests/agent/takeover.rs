@@ -5,9 +5,9 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
-use crate::synchronous::await_on_duty;
+use crate::synchronous::await_sync_standbys;
 use crate::writer::{Writer, assert_one_writer, missing};
 
 /// The lease is so long that a failover that waited for it would fail the test.
@@ -27,22 +27,22 @@ fn is_replaced_early(mut cluster: Cluster) {
             .map(|at| cluster.nodes[*at].name.clone())
             .collect()
     };
-    let on_duty = |cluster: &Cluster, leader| {
+    let sync_standbys = |cluster: &Cluster, leader| {
         let names = others(cluster, leader);
-        await_on_duty(
+        await_sync_standbys(
             cluster,
             &names.iter().map(String::as_str).collect::<Vec<_>>(),
         );
     };
     let first = cluster.await_primary();
-    on_duty(&cluster, first);
+    sync_standbys(&cluster, first);
     let mut writer = Writer::start(&cluster);
     let mut outage = |what: &str, cluster: &mut Cluster, harm: &dyn Fn(&mut Cluster)| {
         let began = clock::now();
         harm(cluster);
         // Commits in flight may still be acknowledged just after the fault. Count from when `harm` returns, because it can be slow on a busy machine.
         let harmed = clock::now() + Duration::from_millis(50);
-        let write = writer.await_write(harmed, PATIENCE);
+        let write = writer.await_write(harmed, TIMEOUT);
         let took = write.at.since(began);
         println!("{what}: first write after {} ms", took.as_millis());
         assert!(took < SOON, "{what}: {took:?}");
@@ -58,7 +58,7 @@ fn is_replaced_early(mut cluster: Cluster) {
     cluster.nodes[first].signal_all(Signal::CONT);
     cluster.await_healthy();
     assert_eq!(cluster.primary(), Some(second));
-    on_duty(&cluster, second);
+    sync_standbys(&cluster, second);
 
     let port = outage("killed", &mut cluster, &|cluster| {
         cluster.nodes[second].kill()
@@ -70,7 +70,7 @@ fn is_replaced_early(mut cluster: Cluster) {
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }

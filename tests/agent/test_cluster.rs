@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::cluster::{PATIENCE, PROGRAMS, as_database_user, give, wait_until};
+use crate::cluster::{PROGRAMS, TIMEOUT, as_database_user, give, wait_until};
 use crate::port::free_port;
 
 struct TestCluster {
@@ -76,7 +76,7 @@ impl TestCluster {
             ports,
             root,
         };
-        wait_until("it is ready", PATIENCE * 2, || {
+        wait_until("it is ready", TIMEOUT * 2, || {
             cluster.printed("log").is_some()
         });
         cluster
@@ -147,5 +147,5 @@ fn the_members_end_when_it_is_killed() {
     assert!(cluster.processes() > 8);
     cluster.process.kill().unwrap();
     cluster.process.wait().unwrap();
-    wait_until("no process is left", PATIENCE, || cluster.processes() == 0);
+    wait_until("no process is left", TIMEOUT, || cluster.processes() == 0);
 }

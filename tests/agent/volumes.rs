@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
 
 fn volume(node: &Node, name: &str) -> String {
@@ -34,7 +34,7 @@ fn wal_and_a_tablespace_on_volumes_of_their_own_are_copied_and_copied_anew() {
     let before = node.postmaster().expect("it runs");
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the copy is made anew", PATIENCE, || {
+    wait_until("the copy is made anew", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| pid != before) && node.streams()
     });
     is_in_place();
@@ -98,7 +98,7 @@ fn a_second_agent_on_a_data_directory_waits_until_the_first_has_gone() {
     assert!(cluster.nodes[0].is_primary());
 
     assert!(cluster.nodes[0].stop().success());
-    wait_until("the second has taken over", PATIENCE, || {
+    wait_until("the second has taken over", TIMEOUT, || {
         cluster.nodes[1].is_primary()
     });
     assert_eq!(cluster.nodes[1].query("SELECT v FROM kept"), "1");
@@ -118,9 +118,9 @@ fn a_copy_that_a_killed_agent_has_left_at_work_is_ended_before_the_next_begins()
         .insert(slow.0.to_owned(), slow.1.to_owned());
     copying.start();
     let begun = copying.data().join(".howdah-incomplete");
-    wait_until("the copy has begun", PATIENCE, || begun.exists());
+    wait_until("the copy has begun", TIMEOUT, || begun.exists());
     copying.signal(Signal::KILL);
-    copying.ended(PATIENCE);
+    copying.ended(TIMEOUT);
     copying.environment.remove(slow.0);
     copying.start();
     copying.await_log("ending what a killed agent has left at work");
@@ -182,7 +182,7 @@ fn a_member_that_has_lost_its_data_directory_alone_is_copied_beside_what_is_left
     let before = node.postmaster();
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the copy is made anew", PATIENCE, || {
+    wait_until("the copy is made anew", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| Some(pid) != before) && node.streams()
     });
     assert_eq!(node.query("SELECT count(*) FROM kept"), "1000");

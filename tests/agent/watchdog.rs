@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, give, wait_until};
 
 /// With the short `ttl` of these clusters, the default margin would leave no time at all.
 const MARGIN: (&str, &str) = ("PATRONI_WATCHDOG_SAFETY_MARGIN", "1");
@@ -67,7 +67,7 @@ fn what_is_no_watchdog_is_not_led_by_if_it_is_required() {
     }
     node.start();
     node.await_log("the required watchdog");
-    wait_until("it gives the key back", PATIENCE, || {
+    wait_until("it gives the key back", TIMEOUT, || {
         node.log().contains("not leading: the required watchdog")
             && node.about()["watchdog_failed"] == true
             && !node.is_primary()
@@ -139,27 +139,27 @@ fn a_required_watchdog_is_armed_for_its_leader_and_disarmed_in_pause() {
         node.environment.insert(name.to_owned(), value.to_owned());
     }
     node.start();
-    pipe.await_text("Ctimeout=16\n1", PATIENCE);
+    pipe.await_text("Ctimeout=16\n1", TIMEOUT);
     cluster.await_healthy();
-    pipe.await_text("11", PATIENCE);
+    pipe.await_text("11", TIMEOUT);
 
     cluster.configure(r#"{"ttl": 30}"#);
-    pipe.await_text("Ctimeout=25\n1", PATIENCE);
+    pipe.await_text("Ctimeout=25\n1", TIMEOUT);
     cluster.configure(r#"{"pause": true}"#);
     pipe.await_text("V", Duration::from_secs(2));
     cluster.configure(r#"{"pause": false}"#);
-    pipe.await_text("Ctimeout=25\n1", PATIENCE);
+    pipe.await_text("Ctimeout=25\n1", TIMEOUT);
 
     // A frozen agent sends no keepalives. Watch for longer than three renewals would take.
     let node = &cluster.nodes[0];
     node.signal(Signal::STOP);
     pipe.news();
     let frozen = clock::now();
-    wait_until("nobody renews for a while", PATIENCE, || {
+    wait_until("nobody renews for a while", TIMEOUT, || {
         assert_eq!(pipe.news(), "");
         clock::now().since(frozen) > Duration::from_secs(4)
     });
     node.signal(Signal::CONT);
-    pipe.await_text("1", PATIENCE);
+    pipe.await_text("1", TIMEOUT);
     assert!(cluster.nodes[0].is_primary());
 }

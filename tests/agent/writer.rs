@@ -15,7 +15,7 @@ use howdah::clock;
 use howdah::types::Moment;
 use tokio_postgres::NoTls;
 
-use crate::cluster::{Cluster, Node, PATIENCE};
+use crate::cluster::{Cluster, Node, TIMEOUT};
 use overlap::Span;
 
 /// The delay between two rows. It leaves CPU time for the members and the other tests.
@@ -66,7 +66,7 @@ impl Writer {
             seen: Vec::new(),
             thread,
         };
-        writer.await_write(clock::now(), PATIENCE);
+        writer.await_write(clock::now(), TIMEOUT);
         writer
     }
 

@@ -10,16 +10,16 @@ use crate::cluster::Node;
 use crate::model::{Rows, Time, read};
 
 /// The default timeout. It is long because many histories run in parallel.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(240);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The result of a step, or a description of the rule that was broken.
-pub(crate) type Told<T> = Result<T, String>;
+pub(crate) type Checked<T> = Result<T, String>;
 
 const ROWS: &str = "coalesce((SELECT string_agg(v::text, ',' ORDER BY v) FROM kept), '')";
 
-/// Polls `ask` until it returns a value, for at most `PATIENCE`.
-pub(crate) fn until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> Told<T> {
-    within(PATIENCE, what, ask)
+/// Polls `ask` until it returns a value, for at most `TIMEOUT`.
+pub(crate) fn until<T>(what: &str, ask: impl FnMut() -> Option<T>) -> Checked<T> {
+    within(TIMEOUT, what, ask)
 }
 
 /// Like `until`, but with the timeout `time_limit`.
@@ -27,7 +27,7 @@ pub(crate) fn within<T>(
     time_limit: Duration,
     what: &str,
     mut ask: impl FnMut() -> Option<T>,
-) -> Told<T> {
+) -> Checked<T> {
     let end = clock::now() + time_limit;
     loop {
         if let Some(found) = ask() {
@@ -42,7 +42,7 @@ pub(crate) fn within<T>(
 
 /// Runs each statement in its own transaction on one connection, and returns the first column of the last row. It does not use `psql`, because
 /// starting a process for each call would be 5% of the whole run.
-pub(crate) fn run(node: &Node, statements: &[&str]) -> Told<String> {
+pub(crate) fn run(node: &Node, statements: &[&str]) -> Checked<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -94,7 +94,7 @@ pub(crate) struct Seen {
 }
 
 /// Runs the statements `after`, and returns the resulting state.
-pub(crate) fn look(node: &Node, after: &[&str]) -> Told<Seen> {
+pub(crate) fn look(node: &Node, after: &[&str]) -> Checked<Seen> {
     let asked = format!(
         "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint || ' ' || pg_walfile_name(pg_current_wal_insert_lsn())
             || ' ' || (pg_current_wal_insert_lsn() - '0/0')::text || ' ' || {ROWS}"
@@ -118,7 +118,7 @@ pub(crate) fn backups(node: &Node) -> Value {
 }
 
 /// The restorable time ranges in a response to `GET /backups`.
-pub(crate) fn ranges(told: &Value) -> Told<Vec<(Time, Time)>> {
+pub(crate) fn ranges(told: &Value) -> Checked<Vec<(Time, Time)>> {
     let ranges = told["ranges"].as_array().ok_or("no ranges are told")?;
     let range = |range: &Value| Ok((time(&range["from"])?, time(&range["to"])?));
     ranges.iter().map(range).collect()
@@ -130,7 +130,7 @@ pub(crate) fn written(time: Time) -> String {
     time.format("%Y-%m-%d %H:%M:%S%.6f+00:00").to_string()
 }
 
-fn time(told: &Value) -> Told<Time> {
+fn time(told: &Value) -> Checked<Time> {
     let text = told.as_str().ok_or("nothing can be restored")?;
     let time = chrono::DateTime::parse_from_rfc3339(text);
     time.map(|time| time.timestamp_micros())

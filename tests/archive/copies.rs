@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::ask::{Told, rows, until};
+use crate::ask::{Checked, rows, until};
 use crate::cluster::Cluster;
 use crate::model::Rows;
 use crate::returns::RestoreSpec;
@@ -21,7 +21,7 @@ pub(crate) enum Outcome {
 pub(crate) fn restore(
     repositories: &[PathBuf],
     restore_spec: Option<&RestoreSpec>,
-) -> Told<Outcome> {
+) -> Checked<Outcome> {
     let mut copy = Cluster::prepare(1);
     let node = &mut copy.nodes[0];
     small(node);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::ask::PATIENCE;
+use crate::ask::TIMEOUT;
 use crate::rng::Rng;
 use crate::rules::Extent;
 
@@ -30,7 +30,10 @@ pub(crate) enum Step {
     /// A major upgrade that passes its check.
     Upgrade(Upgrade),
     /// Injects a fault into a repository.
-    Harm { repository: usize, harm: Harm },
+    RepositoryFault {
+        repository: usize,
+        harm: RepositoryFault,
+    },
     /// Repairs all repositories.
     Mend,
 }
@@ -47,7 +50,7 @@ pub(crate) enum Upgrade {
 
 /// A fault of a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Harm {
+pub(crate) enum RepositoryFault {
     /// The directory is missing.
     Away,
     /// Nothing can be written.
@@ -101,7 +104,7 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
     let mut steps = vec![Step::Write(1)];
     for _ in 0..rng.between(3, 6) {
         match rng.below(100) {
-            0..15 => steps.extend(ailing(&mut rng, repositories)),
+            0..15 => steps.extend(with_repository_fault(&mut rng, repositories)),
             15..22 => steps.extend([Step::Restore(rng.next()), Step::Write(1), Step::Undo]),
             _ => steps.push(event(&mut rng)),
         }
@@ -123,7 +126,7 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
         asynchronous: rng.per_mille(100),
         steps,
         fault: None,
-        time_limit: PATIENCE,
+        time_limit: TIMEOUT,
         extent: match seed % 100 {
             0 => Extent::Everything,
             _ => Extent::Sample,
@@ -147,17 +150,17 @@ fn event(rng: &mut Rng) -> Step {
 }
 
 /// Steps that inject a fault into a repository, keep the cluster working, and then repair the fault.
-fn ailing(rng: &mut Rng, repositories: usize) -> Vec<Step> {
+fn with_repository_fault(rng: &mut Rng, repositories: usize) -> Vec<Step> {
     let harm = match rng.below(5) {
-        0 => Harm::Away,
-        1 => Harm::ReadOnly,
-        2 => Harm::Full,
-        3 => Harm::Slow,
-        _ => Harm::Unreadable(rng.next()),
+        0 => RepositoryFault::Away,
+        1 => RepositoryFault::ReadOnly,
+        2 => RepositoryFault::Full,
+        3 => RepositoryFault::Slow,
+        _ => RepositoryFault::Unreadable(rng.next()),
     };
     let repository = rng.below(u64::try_from(repositories).unwrap());
     let repository = usize::try_from(repository).unwrap();
-    let mut steps = vec![Step::Harm { repository, harm }, Step::Write(1)];
+    let mut steps = vec![Step::RepositoryFault { repository, harm }, Step::Write(1)];
     for _ in 0..rng.between(1, 2) {
         steps.extend([event(rng), Step::Write(1)]);
     }

@@ -45,7 +45,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ask::Told;
+use ask::Checked;
 use history::History;
 use rules::Extent;
 use site::Site;
@@ -55,7 +55,7 @@ use template::Template;
 const SEEDS: u64 = 40;
 
 /// How many histories run at once per CPU. They spend most of their time waiting.
-const BESIDE: usize = 4;
+const HISTORIES_PER_CPU: usize = 4;
 
 /// How many lines from the end of the member's log are shown when a rule is broken.
 const LINES: usize = 80;
@@ -67,9 +67,9 @@ fn number(variable: &str) -> Option<u64> {
 /// Runs one history. The error lists what happened and which rule was broken.
 fn run(template: &Template, history: &History, seed: u64) -> Result<(), String> {
     let mut told = Vec::new();
-    let mut going = || -> Told<()> {
+    let mut going = || -> Checked<()> {
         let mut site = Site::start(template, history)?;
-        let mut going = || -> Told<()> {
+        let mut going = || -> Checked<()> {
             for step in &history.steps {
                 site.take(*step)?;
             }
@@ -130,7 +130,7 @@ fn whatever_is_offered_can_be_restored() {
             }
         }
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from) * BESIDE;
+    let threads = std::thread::available_parallelism().map_or(1, usize::from) * HISTORIES_PER_CPU;
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(work);

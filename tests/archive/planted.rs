@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::ask::PATIENCE;
+use crate::ask::TIMEOUT;
 use crate::history::{Fault, History, Step};
 use crate::rules::Extent;
 use crate::run;
@@ -49,7 +49,7 @@ fn without_a_fault_the_same_histories_keep_the_rules() {
         Step::Undo,
         WRITE,
     ];
-    run(&Template::shared(), &history(None, &steps, PATIENCE), 0).unwrap();
+    run(&Template::shared(), &history(None, &steps, TIMEOUT), 0).unwrap();
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_second_promotion_in_one_segment_does_not_stall_the_archive() {
     for asynchronous in [false, true] {
         let history = History {
             asynchronous,
-            ..history(None, &steps, PATIENCE)
+            ..history(None, &steps, TIMEOUT)
         };
         run(&Template::shared(), &history, 0).unwrap();
     }

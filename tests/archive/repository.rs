@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::ask::Told;
+use crate::ask::Checked;
 use crate::cluster::give;
-use crate::history::Harm;
+use crate::history::RepositoryFault;
 use crate::template::copy;
 
 /// How many new backups are expected since the last check.
@@ -23,7 +23,7 @@ pub(crate) enum New {
 pub(crate) struct Repository {
     pub(crate) dir: PathBuf,
     known: Vec<String>,
-    ails: Option<Harm>,
+    fault: Option<RepositoryFault>,
     /// The file that was made unreadable.
     hidden: Option<PathBuf>,
 }
@@ -34,7 +34,7 @@ impl Repository {
         Repository {
             dir,
             known,
-            ails: None,
+            fault: None,
             hidden: None,
         }
     }
@@ -44,23 +44,23 @@ impl Repository {
         &self.known
     }
 
-    pub(crate) fn is_well(&self) -> bool {
-        self.ails.is_none()
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.fault.is_none()
     }
 
     fn elsewhere(&self) -> PathBuf {
         self.dir.with_extension("elsewhere")
     }
 
-    pub(crate) fn harm(&mut self, harm: Harm) {
+    pub(crate) fn harm(&mut self, harm: RepositoryFault) {
         match harm {
-            Harm::Away => fs::rename(&self.dir, self.elsewhere()).unwrap(),
-            Harm::ReadOnly => chmod("a-w", &self.dir),
+            RepositoryFault::Away => fs::rename(&self.dir, self.elsewhere()).unwrap(),
+            RepositoryFault::ReadOnly => chmod("a-w", &self.dir),
             // The write uses up the free space and then fails.
-            Harm::Full => drop(fs::write(self.dir.join("ballast"), vec![0; 64 << 20])),
+            RepositoryFault::Full => drop(fs::write(self.dir.join("ballast"), vec![0; 64 << 20])),
             // `Site::take` injects this fault by delaying every pgBackRest call, for any repository.
-            Harm::Slow => {}
-            Harm::Unreadable(choice) => {
+            RepositoryFault::Slow => {}
+            RepositoryFault::Unreadable(choice) => {
                 let mut files = Vec::new();
                 collect(&self.dir, &mut files);
                 files.sort();
@@ -70,16 +70,16 @@ impl Repository {
                 self.hidden = Some(file);
             }
         }
-        self.ails = Some(harm);
+        self.fault = Some(harm);
     }
 
     pub(crate) fn mend(&mut self) {
-        match self.ails.take() {
-            None | Some(Harm::Slow) => {}
-            Some(Harm::Away) => self.bring_back(),
-            Some(Harm::ReadOnly) => chmod("u+w", &self.dir),
-            Some(Harm::Full) => fs::remove_file(self.dir.join("ballast")).unwrap(),
-            Some(Harm::Unreadable(_)) => {
+        match self.fault.take() {
+            None | Some(RepositoryFault::Slow) => {}
+            Some(RepositoryFault::Away) => self.bring_back(),
+            Some(RepositoryFault::ReadOnly) => chmod("u+w", &self.dir),
+            Some(RepositoryFault::Full) => fs::remove_file(self.dir.join("ballast")).unwrap(),
+            Some(RepositoryFault::Unreadable(_)) => {
                 // The file may have expired in the meantime.
                 let hidden = self.hidden.take().filter(|file| file.exists());
                 hidden.iter().for_each(|file| chmod("u+r", file));
@@ -108,7 +108,7 @@ impl Repository {
     }
 
     /// Checks that the repository has the backups that retention keeps, and no unrequested ones. `keep` is the number of full backups to keep.
-    pub(crate) fn look(&mut self, keep: Option<usize>, new: New) -> Told<()> {
+    pub(crate) fn look(&mut self, keep: Option<usize>, new: New) -> Checked<()> {
         let there = complete(&self.dir);
         let fulls: Vec<&String> = there.iter().filter(|it| it.ends_with('F')).collect();
         let expired = keep.and_then(|keep| fulls.len().checked_sub(keep));

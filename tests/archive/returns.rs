@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::ask::{Seen, Told, backups, look, ranges, within, written};
+use crate::ask::{Checked, Seen, backups, look, ranges, within, written};
 use crate::model::{Rows, Time, shown};
 use crate::repository::New;
 use crate::site::{Site, WRITES_MEANWHILE, pick};
@@ -24,12 +24,12 @@ impl RestoreSpec {
 
 impl Site {
     /// The marks whose times are in a range that the cluster offers for restore.
-    pub(crate) fn offered(&self) -> Told<Vec<usize>> {
+    pub(crate) fn offered(&self) -> Checked<Vec<usize>> {
         self.offered_or_just_before(0)
     }
 
     /// Like `offered`, but also with the marks up to `margin` microseconds before a range.
-    pub(crate) fn offered_or_just_before(&self, margin: Time) -> Told<Vec<usize>> {
+    pub(crate) fn offered_or_just_before(&self, margin: Time) -> Checked<Vec<usize>> {
         let mut ranges = ranges(&backups(self.node()))?;
         // A restore archives all WAL before it checks its target, which extends the last range.
         if let Some((_, end)) = ranges.last_mut() {
@@ -69,10 +69,10 @@ impl Site {
     }
 
     /// Restores the cluster to one of the moments that it offers.
-    pub(crate) fn take_back(&mut self, choice: u64) -> Told<()> {
+    pub(crate) fn restore_in_place(&mut self, choice: u64) -> Checked<()> {
         let offered = match self.offered() {
             Ok(offered) => offered,
-            Err(_) if !self.is_well() => Vec::new(),
+            Err(_) if !self.is_healthy() => Vec::new(),
             Err(reason) => return Err(reason),
         };
         let Some(target) = pick(&offered, choice / 4) else {
@@ -85,7 +85,7 @@ impl Site {
     }
 
     /// Undoes the last restore. If there is none, expects the request to be refused.
-    pub(crate) fn undo(&mut self) -> Told<()> {
+    pub(crate) fn undo(&mut self) -> Checked<()> {
         let restore_spec = json!({"undo": true});
         let Some(target) = self.model.before_restore() else {
             return self.refuses(&restore_spec, "no restore that could be undone");
@@ -94,9 +94,9 @@ impl Site {
         self.go_back(&restore_spec, target, &rows)
     }
 
-    fn go_back(&mut self, restore_spec: &Value, target: usize, expected: &Rows) -> Told<()> {
+    fn go_back(&mut self, restore_spec: &Value, target: usize, expected: &Rows) -> Checked<()> {
         self.say(&format!("is asked for {restore_spec}"));
-        let is_well = self.is_well();
+        let is_healthy = self.is_healthy();
         let asked = self
             .node()
             .ask("POST", "/restore", &restore_spec.to_string());
@@ -107,7 +107,7 @@ impl Site {
             _ => json!({"failed": text}),
         };
         if let Some(reason) = end["failed"].as_str() {
-            if is_well {
+            if is_healthy {
                 return Err(format!(
                     "{restore_spec} is offered, and not restored: {reason}"
                 ));
@@ -129,14 +129,14 @@ impl Site {
         self.is_back(target, seen);
         self.say("is back");
         // A backup must follow the restore. Without it, later restores would have to replay WAL from before this one.
-        match is_well {
+        match is_healthy {
             true => self.await_backups(New::Exactly(1)),
             false => Ok(()),
         }
     }
 
     /// Keeps writing until the restore has ended. Rows that are committed on the restored cluster are added to `expected`.
-    fn await_restore(&mut self, target: usize, expected: &mut Rows) -> Told<Value> {
+    fn await_restore(&mut self, target: usize, expected: &mut Rows) -> Checked<Value> {
         let epoch = self.model.epoch();
         let mut written = 0;
         within(self.time_limit, "the restore ends", || {
@@ -169,12 +169,12 @@ impl Site {
     }
 
     /// Checks that the restore is refused and changes nothing. If the repositories are healthy, the reason must contain `because`.
-    pub(crate) fn refuses(&mut self, restore_spec: &Value, because: &str) -> Told<()> {
+    pub(crate) fn refuses(&mut self, restore_spec: &Value, because: &str) -> Checked<()> {
         let asked = self
             .node()
             .ask("POST", "/restore", &restore_spec.to_string());
         let (status, text) = asked.ok_or("no answer to a restore")?;
-        if status == 202 || (self.is_well() && !text.contains(because)) {
+        if status == 202 || (self.is_healthy() && !text.contains(because)) {
             return Err(format!(
                 "{restore_spec} is not offered, and: {status} {text}"
             ));
@@ -184,7 +184,7 @@ impl Site {
         Ok(())
     }
 
-    fn is_untouched(&self) -> Told<()> {
+    fn is_untouched(&self) -> Checked<()> {
         let expected = &self.model.last().seen.rows;
         let rows = self.await_writes()?;
         match rows == *expected {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde_json::json;
 
-use crate::ask::{Told, written};
+use crate::ask::{Checked, written};
 use crate::copies::{Outcome, restore};
 use crate::history::Step;
 use crate::model::{Rows, shown};
@@ -23,7 +23,7 @@ pub(crate) enum Extent {
 }
 
 /// Checks that what the cluster offers can be restored and has the rows of that moment.
-pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Told<()> {
+pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Checked<()> {
     let mut rng = Rng::new(seed ^ 0xA5);
     site.archive_all()?;
     site.has_its_backups(New::Exactly(0))?;
@@ -38,7 +38,7 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Told<()>
 }
 
 /// Restores a new cluster to every offered time, position and name, and to the end of each repository.
-fn restores_everything(site: &mut Site) -> Told<()> {
+fn restores_everything(site: &mut Site) -> Checked<()> {
     let all = 0..site.repositories.len();
     let mut marks = site.offered()?;
     marks.extend(&site.offered_before_upgrade);
@@ -55,7 +55,7 @@ fn restores_everything(site: &mut Site) -> Told<()> {
     Ok(())
 }
 
-fn restores_a_sample(site: &mut Site, seed: u64, rng: &mut Rng) -> Told<()> {
+fn restores_a_sample(site: &mut Site, seed: u64, rng: &mut Rng) -> Checked<()> {
     // A copy costs as much as most of the history, so make only one: either of an offered moment, or of the end of the archive from a single
     // repository.
     let offered = site.offered()?;
@@ -82,7 +82,7 @@ fn restores_a_sample(site: &mut Site, seed: u64, rng: &mut Rng) -> Told<()> {
 }
 
 /// Checks that a time that is not offered is refused before anything is changed. The time is before the oldest kept backup, or in the future.
-fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Told<()> {
+fn refuses_what_is_gone(site: &mut Site, rng: &mut Rng) -> Checked<()> {
     // Leave out the second in which a backup completed. Only an attempt can show whether such a time is restorable.
     let offered = site.offered_or_just_before(1_000_000)?;
     let gone: Vec<usize> = site
@@ -103,7 +103,7 @@ fn a_copy_has(
     from: Range<usize>,
     restore_spec: Option<&RestoreSpec>,
     expected: &Rows,
-) -> Told<()> {
+) -> Checked<()> {
     let of = restore_spec.map_or("the end of the archive".to_owned(), |restore_spec| {
         format!("{} {}", restore_spec.kind, restore_spec.value)
     });

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::ask::{Told, backups, look, rows, run, within, written};
+use crate::ask::{Checked, backups, look, rows, run, within, written};
 use crate::cluster::{Cluster, Node, PROGRAMS, as_database_user, give};
-use crate::history::{Fault, Harm, History, Step};
+use crate::history::{Fault, History, RepositoryFault, Step};
 use crate::model::{Model, Rows, shown};
 use crate::repository::{New, Repository, replace};
 use crate::small::Small;
@@ -87,21 +87,24 @@ pub(crate) struct Site {
     /// Rows that may or may not have been committed, because the server was stopped during the insert.
     pub(crate) unsure: Rows,
     /// Whether a step that may use the repositories began while one had a fault. A backup may then be overdue.
-    owes: bool,
+    backup_overdue: bool,
     /// A readable log of the steps, for the failure report.
     pub(crate) told: Vec<String>,
 }
 
 impl Site {
     /// Starts a member from a copy of the template.
-    pub(crate) fn start(template: &Template, history: &History) -> Told<Site> {
+    pub(crate) fn start(template: &Template, history: &History) -> Checked<Site> {
         let mut cluster = Cluster::prepare(1);
         let node = &mut cluster.nodes[0];
         let mut mounted: Vec<Box<dyn std::any::Any>> = Vec::new();
         for repository in 0..history.repositories {
             let place = place(&node.dir, repository);
-            let harm = Harm::Full;
-            if history.steps.contains(&Step::Harm { repository, harm }) {
+            let harm = RepositoryFault::Full;
+            if history
+                .steps
+                .contains(&Step::RepositoryFault { repository, harm })
+            {
                 fs::create_dir(&place).unwrap();
                 mounted.push(Box::new(Small::mount(&place, "size=32m,mode=700")));
             }
@@ -145,7 +148,7 @@ impl Site {
             last: 0,
             time_limit: history.time_limit,
             unsure: Rows::new(),
-            owes: false,
+            backup_overdue: false,
             told: Vec::new(),
         };
         site.await_writes()?;
@@ -164,8 +167,8 @@ impl Site {
     }
 
     /// Whether no repository has an injected fault.
-    pub(crate) fn is_well(&self) -> bool {
-        self.repositories.iter().all(Repository::is_well)
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.repositories.iter().all(Repository::is_healthy)
     }
 
     pub(crate) fn say(&mut self, what: &str) {
@@ -180,14 +183,14 @@ impl Site {
         self.told.push(line);
     }
 
-    pub(crate) fn await_writes(&self) -> Told<Rows> {
+    pub(crate) fn await_writes(&self) -> Checked<Rows> {
         within(self.time_limit, "the cluster takes writes", || {
             rows(self.node())
         })
     }
 
     /// Runs `statements`, and records the resulting state in the model.
-    pub(crate) fn mark(&mut self, statements: &[&str]) -> Told<()> {
+    pub(crate) fn mark(&mut self, statements: &[&str]) -> Checked<()> {
         let seen = look(self.node(), statements)?;
         self.model.go_on(seen);
         Ok(())
@@ -198,7 +201,7 @@ impl Site {
         self.last
     }
 
-    fn write(&mut self, count: u32) -> Told<()> {
+    fn write(&mut self, count: u32) -> Checked<()> {
         let rows = (0..count).map(|_| self.next_row());
         let inserts = rows.map(|row| format!("INSERT INTO kept VALUES ({row})"));
         let inserts: Vec<String> = inserts.collect();
@@ -207,9 +210,9 @@ impl Site {
     }
 
     /// Performs one step, and checks and records its result.
-    pub(crate) fn take(&mut self, step: Step) -> Told<()> {
+    pub(crate) fn take(&mut self, step: Step) -> Checked<()> {
         let is_quick = matches!(step, Step::Write(_) | Step::Name | Step::Switch);
-        self.owes |= !self.is_well() && !is_quick;
+        self.backup_overdue |= !self.is_healthy() && !is_quick;
         match step {
             Step::Write(count) => {
                 self.write(count)?;
@@ -237,12 +240,12 @@ impl Site {
             }
             Step::Failover { lost } => self.fail_over(lost)?,
             Step::StrayPartial => self.archive_a_partial()?,
-            Step::Restore(choice) => self.take_back(choice)?,
+            Step::Restore(choice) => self.restore_in_place(choice)?,
             Step::Undo => self.undo()?,
             Step::Upgrade(end) => self.upgrade(end)?,
-            Step::Harm { repository, harm } => {
+            Step::RepositoryFault { repository, harm } => {
                 self.repositories[repository].harm(harm);
-                if harm == Harm::Slow {
+                if harm == RepositoryFault::Slow {
                     replace(&self.programs(), Path::new(PGBACKREST), "sleep 0.5");
                 }
                 self.say(&format!("has repository {} {harm:?}", repository + 1));
@@ -257,7 +260,7 @@ impl Site {
     }
 
     /// Repairs the repositories, waits until the pending WAL is archived, and makes a backup if one may be overdue.
-    fn mend(&mut self) -> Told<()> {
+    fn mend(&mut self) -> Checked<()> {
         self.repositories.iter_mut().for_each(Repository::mend);
         let slow = self.programs().join("pgbackrest");
         if slow.exists() {
@@ -265,7 +268,7 @@ impl Site {
         }
         self.say("has repositories that are well");
         self.archive_all()?;
-        if std::mem::take(&mut self.owes) {
+        if std::mem::take(&mut self.backup_overdue) {
             self.make_backup("", New::Any)?;
         }
         self.say("has archived everything");
@@ -273,7 +276,7 @@ impl Site {
     }
 
     /// Waits until the cluster takes writes, and checks that it has all rows of `least` and none outside `most`.
-    pub(crate) fn goes_on_with(&mut self, least: &Rows, most: &Rows) -> Told<()> {
+    pub(crate) fn goes_on_with(&mut self, least: &Rows, most: &Rows) -> Checked<()> {
         let rows = self.await_writes()?;
         match least.is_subset(&rows) && rows.is_subset(most) {
             true => Ok(()),
@@ -288,7 +291,7 @@ impl Site {
 
     /// Simulates a failover to a standby that has the current state, after the primary wrote `lost` more rows. The standby recovers those that were
     /// archived, and the rest are lost.
-    fn fail_over(&mut self, lost: u32) -> Told<()> {
+    fn fail_over(&mut self, lost: u32) -> Checked<()> {
         let standby = self.node().dir.join("standby");
         self.cluster.nodes[0].kill();
         let from = self.model.all().end - 1;
@@ -312,7 +315,7 @@ impl Site {
         Ok(())
     }
 
-    fn archive_a_partial(&mut self) -> Told<()> {
+    fn archive_a_partial(&mut self) -> Checked<()> {
         let current = "SELECT pg_walfile_name(pg_current_wal_insert_lsn())";
         let segment = run(self.node(), &[current])?;
         let (dir, data) = (&self.node().dir, self.node().data());
@@ -330,28 +333,28 @@ impl Site {
     }
 
     /// Makes a backup while rows are written, and waits for it.
-    fn back_up(&mut self, full: bool) -> Told<()> {
+    fn back_up(&mut self, full: bool) -> Checked<()> {
         let body = if full { r#"{"type": "full"}"# } else { "" };
-        if self.is_well() {
+        if self.is_healthy() {
             self.make_backup(body, New::Exactly(1))?;
             self.say("has made a backup");
         } else {
             let answer = self.node().ask("POST", "/backup", body);
             let (status, text) = answer.ok_or("no answer to a backup")?;
-            let well = || self.repositories.iter().filter(|it| it.is_well());
+            let well = || self.repositories.iter().filter(|it| it.is_healthy());
             within(
                 self.time_limit,
                 "the repository that is well has a backup",
                 || well().all(|it| it.news() > 0).then_some(()),
             )
             .map_err(|late| format!("{late}: {status} {text}"))?;
-            self.await_rest()?;
+            self.await_no_backup()?;
             self.say(&format!("was asked for a backup: {status} {text}"));
         }
         Ok(())
     }
 
-    fn make_backup(&mut self, body: &str, new: New) -> Told<()> {
+    fn make_backup(&mut self, body: &str, new: New) -> Checked<()> {
         let mut answer = String::new();
         let begun = within(self.time_limit, "a backup begins", || {
             let (status, text) = self.node().ask("POST", "/backup", body)?;
@@ -363,7 +366,7 @@ impl Site {
     }
 
     /// Keeps writing until each repository has a new backup, then checks the backups.
-    pub(crate) fn await_backups(&mut self, new: New) -> Told<()> {
+    pub(crate) fn await_backups(&mut self, new: New) -> Checked<()> {
         let mut written = 0;
         let mut broken = None;
         within(self.time_limit, "a backup is complete", || {
@@ -380,7 +383,7 @@ impl Site {
     }
 
     /// Waits until no backup is being made.
-    pub(crate) fn await_rest(&self) -> Told<()> {
+    pub(crate) fn await_no_backup(&self) -> Checked<()> {
         within(self.time_limit, "the member rests", || {
             let told = backups(self.node());
             (told.is_object() && told["running"].is_null()).then_some(())
@@ -388,7 +391,7 @@ impl Site {
     }
 
     /// Checks that the repositories have the expected backups, and that the member lists the same ones.
-    pub(crate) fn has_its_backups(&mut self, new: New) -> Told<()> {
+    pub(crate) fn has_its_backups(&mut self, new: New) -> Checked<()> {
         let keep = self.keep;
         let mut looks = self.repositories.iter_mut().map(|it| it.look(keep, new));
         looks.try_for_each(|look| look)?;
@@ -414,7 +417,7 @@ impl Site {
     }
 
     /// Waits until all WAL written so far is archived.
-    pub(crate) fn archive_all(&self) -> Told<()> {
+    pub(crate) fn archive_all(&self) -> Checked<()> {
         let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready'";
         // Commit once more, because recovery only recognizes a target time by the first commit after it.
         let end = ["SELECT txid_current()", "SELECT pg_switch_wal()"];

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, Weak};
 
-use crate::ask::{Seen, Told, backups, look, rows, until};
+use crate::ask::{Checked, Seen, backups, look, rows, until};
 use crate::cluster::{Cluster, Node, PROGRAMS, as_database_user, give};
 use crate::site::{keep_backups, small};
 
@@ -43,7 +43,7 @@ impl Template {
         Template::make(CREATE_TABLE).unwrap()
     }
 
-    fn make(statements: &str) -> Told<Template> {
+    fn make(statements: &str) -> Checked<Template> {
         let mut cluster = Cluster::prepare(1);
         let node = &mut cluster.nodes[0];
         initdb(&node.data(), statements);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::ask::{Told, run, within};
+use crate::ask::{Checked, run, within};
 use crate::cluster::{Node, PROGRAMS};
 use crate::history::Upgrade;
 use crate::repository::{New, replace};
@@ -34,7 +34,7 @@ pub(crate) fn install(node: &mut Node) {
 
 impl Site {
     /// Runs an upgrade. Checks that the cluster keeps its rows however the upgrade ends, and has a new backup if it succeeds.
-    pub(crate) fn upgrade(&mut self, end: Upgrade) -> Told<()> {
+    pub(crate) fn upgrade(&mut self, end: Upgrade) -> Checked<()> {
         let real = Path::new(NEWER_PROGRAMS).join("pg_upgrade");
         let fault = match end {
             Upgrade::Succeeds => String::new(),
@@ -68,7 +68,7 @@ impl Site {
         self.await_backups(New::Exactly(1))
     }
 
-    fn await_upgrade(&self) -> Told<Value> {
+    fn await_upgrade(&self) -> Checked<Value> {
         let last = || {
             let (_, body) = self.node().ask("GET", "/upgrade", "")?;
             Some(serde_json::from_str::<Value>(&body).ok()?["upgrade"].take())

@@ -5,7 +5,7 @@ use howdah::types::{Moment, WallTime};
 use serde_json::json;
 
 use crate::client::{Recorder, longest_gap};
-use crate::cluster::{Cluster, PATIENCE, Store, await_quorum};
+use crate::cluster::{Cluster, Store, TIMEOUT, await_quorum};
 use crate::report::Report;
 use crate::scene::{FINE, USUAL, pass, start_stopped};
 
@@ -58,7 +58,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
             await_quorum(&cluster.nodes);
             // The agent backs off from a server that crashes again within a second, and a crash loop is not what is measured here.
             pass(std::time::Duration::from_secs(1));
-            let (gap, phases) = suffer(&cluster, &fault);
+            let (gap, phases) = measure_fault(&cluster, &fault);
             seen[0].push(gap);
             for (at, phase) in phases.into_iter().enumerate() {
                 seen[at + 1].extend(phase);
@@ -84,14 +84,14 @@ fn switch_over(cluster: &Cluster) {
 }
 
 /// Injects the fault. Returns the seconds from the last commit before it to the first commit after it, and to the end of each logged phase.
-fn suffer(cluster: &Cluster, fault: &Fault) -> (f64, Vec<Option<f64>>) {
+fn measure_fault(cluster: &Cluster, fault: &Fault) -> (f64, Vec<Option<f64>>) {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let (begin, began) = (clock::now(), clock::wall());
     (fault.begin)(cluster);
     // Docker can be slow to inject the fault, and sessions briefly outlive their postmaster. So the outage is the longest gap between commits.
     let settled = clock::now() + std::time::Duration::from_secs(1);
-    let first = recorder.written_after(settled, PATIENCE);
+    let first = recorder.written_after(settled, TIMEOUT);
     start_stopped(cluster);
     cluster.await_healthy();
     let acks = recorder.between(begin, first.acknowledged);

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::client::block_on;
-use crate::cluster::{Node, PATIENCE};
+use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};
 use crate::processes::Processes;
 use crate::report::Report;
@@ -65,10 +65,10 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         container,
         password: "bench-secret".to_owned(),
     };
-    wait_until("the first write", PATIENCE, || {
+    wait_until("the first write", TIMEOUT, || {
         node.sql("create table t (v int)").is_ok()
     });
-    wait_until("it says that it leads", PATIENCE, || {
+    wait_until("it says that it leads", TIMEOUT, || {
         let question = ["howdah", "healthcheck", "primary"];
         node.container.exec(&question).is_ok()
     });

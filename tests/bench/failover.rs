@@ -6,7 +6,7 @@ use howdah::clock;
 use serde_json::json;
 
 use crate::client::{Recorder, longest_gap};
-use crate::cluster::{Cluster, Node, PATIENCE, Store};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::report::Report;
 use crate::scene::{FINE, harmed, is_ours, short_lease, with_short_lease};
 
@@ -43,13 +43,13 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
 
 fn switchover(cluster: &Cluster) -> f64 {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let old = cluster.primary().clone();
     let target = cluster.others(&old)[0].name().to_owned();
     let wish = json!({"leader": old.name(), "candidate": target}).to_string();
     let (status, answer) = old.post("/switchover", &wish);
     assert_eq!(status, 200, "{answer}");
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let gap = longest_gap(&recorder.finish());
     cluster.await_healthy();
     gap.as_secs_f64()
@@ -60,11 +60,11 @@ fn agent_killed(cluster: &Cluster) -> f64 {
     let leader = cluster.primary().name().to_owned();
     let [ttl, ..] = short_lease();
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     cluster.primary().container.signal_agent("KILL");
     // Init gives up on an agent that dies five times within a minute.
     let later = clock::now() + Duration::from_secs(u64::from(ttl).max(15) + 1);
-    recorder.written_after(later, PATIENCE);
+    recorder.written_after(later, TIMEOUT);
     assert_eq!(cluster.primary().name(), leader, "replaced");
     longest_gap(&recorder.finish()).as_secs_f64()
 }
@@ -73,11 +73,11 @@ fn agent_killed(cluster: &Cluster) -> f64 {
 /// acknowledged writes at the same time.
 fn agent_frozen(cluster: &Cluster) -> f64 {
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let old = cluster.primary().clone();
     old.container.signal_agent("STOP");
     let new = cluster.await_new_primary(&old).clone();
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     old.container.signal_agent("CONT");
     cluster.await_healthy();
     let acks = recorder.finish();

@@ -8,7 +8,7 @@ use howdah::clock;
 use howdah::types::Moment;
 
 use crate::client::Recorder;
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::Container;
 use crate::report::Report;
 use crate::scene::{FINE, harmed, short_lease, start_stopped, with_short_lease};
@@ -67,11 +67,11 @@ fn after_the_key(runs: usize) -> Vec<f64> {
     let cluster = Cluster::start("bench-key", Store::Etcd, 3, &timings);
     let recorder = Recorder::every(FINE, cluster.primary(), &cluster.all());
     let measure = |_| {
-        recorder.written_after(clock::now(), PATIENCE);
+        recorder.written_after(clock::now(), TIMEOUT);
         let watch = DeletionWatch::start(&cluster.servers[0]);
         cluster.primary().container.kill();
         let gone = watch.wait();
-        let first = recorder.written_after(gone, PATIENCE);
+        let first = recorder.written_after(gone, TIMEOUT);
         start_stopped(&cluster);
         cluster.await_healthy();
         first.acknowledged.since(gone).as_secs_f64()

@@ -6,7 +6,7 @@ use howdah::clock;
 use serde_json::json;
 
 use crate::client::{Recorder, longest_gap};
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{setting, wait_until};
 
 /// The interval between writes when an outage is measured.
@@ -50,7 +50,7 @@ pub(crate) fn with_short_lease(story: &str, store: Store) -> Cluster {
 /// Waits for a fixed time. It is only for measurements that depend on elapsed time.
 pub(crate) fn pass(time: Duration) {
     let end = clock::now() + time;
-    wait_until("that time has passed", time + PATIENCE, || {
+    wait_until("that time has passed", time + TIMEOUT, || {
         clock::now() >= end
     });
 }
@@ -71,12 +71,12 @@ pub(crate) fn harmed(
 ) -> Vec<f64> {
     let recorder = Recorder::every(pause, cluster.primary(), &cluster.all());
     let measure = |_| {
-        recorder.written_after(clock::now(), PATIENCE);
+        recorder.written_after(clock::now(), TIMEOUT);
         let begin = clock::now();
         harm(cluster);
         // Docker can be slow to inject the fault, and sessions briefly outlive their postmaster. So the outage is the longest gap between writes.
         let harmed = clock::now() + Duration::from_secs(1);
-        let first = recorder.written_after(harmed, PATIENCE * 2);
+        let first = recorder.written_after(harmed, TIMEOUT * 2);
         mend(cluster);
         cluster.await_healthy();
         longest_gap(&recorder.between(begin, first.acknowledged)).as_secs_f64()

@@ -2,7 +2,7 @@
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, Node, PATIENCE, Store};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};
 use crate::report::Report;
 
@@ -33,7 +33,7 @@ fn first_write(_: usize) -> f64 {
         container,
         password: password.to_owned(),
     };
-    wait_until("the first write", PATIENCE, || {
+    wait_until("the first write", TIMEOUT, || {
         node.sql("create table t (v int)").is_ok()
     });
     clock::now().since(begin).as_secs_f64()
@@ -41,7 +41,7 @@ fn first_write(_: usize) -> f64 {
 
 fn standbys_stream(_: usize) -> f64 {
     let mut cluster = Cluster::start_without_waiting("bench-clone", Store::Etcd, 0, &[]);
-    wait_until("etcd answers", PATIENCE, || {
+    wait_until("etcd answers", TIMEOUT, || {
         cluster.servers[0]
             .exec(&["etcdctl", "endpoint", "health"])
             .is_ok()

@@ -8,7 +8,7 @@ use howdah::types::Moment;
 
 use crate::client::{Ack, Recorder, longest_gap, missing};
 use crate::cluster::{
-    Cluster, Node, PATIENCE, Store, await_lifelines, await_members_lease, await_quorum,
+    Cluster, Node, Store, TIMEOUT, await_lifelines, await_members_lease, await_quorum,
 };
 use crate::docker::image;
 use crate::number;
@@ -32,8 +32,8 @@ const SILENT: [(Harm, Harm); 2] = [
         |node| node.container.unpause(),
     ),
     (
-        |node| node.container.draw_cable(),
-        |node| node.container.mend_cable(),
+        |node| node.container.drop_packets(),
+        |node| node.container.clear_firewall(),
     ),
 ];
 
@@ -229,7 +229,7 @@ impl Field {
 
     fn written(&self, after: Moment, routed: bool) -> Ack {
         self.recorder
-            .written("a write is acknowledged", PATIENCE, |ack| {
+            .written("a write is acknowledged", TIMEOUT, |ack| {
                 ack.sent > after && is_routed(ack) == routed
             })
     }

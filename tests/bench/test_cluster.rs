@@ -2,7 +2,7 @@
 
 use howdah::clock;
 
-use crate::cluster::{Node, PATIENCE};
+use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Lab, image, wait_until};
 use crate::processes::Processes;
 use crate::report::Report;
@@ -39,11 +39,11 @@ fn start(_: usize) -> [f64; 3] {
         password: "secret".to_owned(),
     };
     let seconds = || clock::now().since(begin).as_secs_f64();
-    wait_until("the first write", PATIENCE, || {
+    wait_until("the first write", TIMEOUT, || {
         db.sql("create table t ()").is_ok()
     });
     let written = seconds();
-    wait_until("it is ready", PATIENCE, || db.answers("/readiness", 200));
+    wait_until("it is ready", TIMEOUT, || db.answers("/readiness", 200));
     [
         written,
         seconds(),

@@ -3,7 +3,7 @@
 use howdah::clock;
 
 use crate::client::{Recorder, longest_gap};
-use crate::cluster::{Node, PATIENCE};
+use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Lab, docker, image_of_major, image_with_older};
 use crate::report::Report;
 use crate::scene::FINE;
@@ -45,9 +45,9 @@ fn without_writes(scale: u32) -> f64 {
 
     let new = run(&image_with_older(17));
     let recorder = Recorder::every(FINE, &new, &[&new]);
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let upgrade = ["patronictl", "upgrade", "17", "--force"];
     new.container.exec(&upgrade).unwrap();
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     longest_gap(&recorder.finish()).as_secs_f64()
 }

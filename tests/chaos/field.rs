@@ -16,9 +16,9 @@ use crate::recorder::Addresses;
 
 const MEMBERS: usize = 3;
 /// If the cluster is not healthy after this time, members whose logs ask for a reinitialization get one.
-const PATIENT: Duration = Duration::from_secs(10);
+const ASSIST_AFTER: Duration = Duration::from_secs(10);
 /// How long a switchover may leave the cluster without a leader.
-const HAND_OVER: Duration = Duration::from_secs(10);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Field {
     has_members_lease: AtomicBool,
@@ -109,7 +109,7 @@ impl Field {
 
     /// Returns the leader, waiting for one if necessary. A leader may notice its full disk only after the round, and switch over then.
     pub(crate) fn present_leader(&self) -> Result<&Node, String> {
-        let end = clock::now() + HAND_OVER;
+        let end = clock::now() + SWITCHOVER_TIMEOUT;
         loop {
             match self.leader() {
                 Some(leader) => return Ok(leader),
@@ -177,7 +177,7 @@ impl Field {
             let Some(serving_problem) = self.serving_problem(mode) else {
                 return Ok(clock::now().since(begin));
             };
-            if !assisted && clock::now().since(begin) > PATIENT {
+            if !assisted && clock::now().since(begin) > ASSIST_AFTER {
                 assisted = true;
                 self.assist(mode);
             }

@@ -8,16 +8,16 @@ use crate::plan::{Fault, Harm, Target};
 
 /// A fault and the containers that it affects.
 #[derive(Clone)]
-pub(crate) struct Strike {
+pub(crate) struct InjectedFault {
     pub(crate) fault: Fault,
     pub(crate) victims: Vec<Container>,
     /// Whether the fault targets the member that was the leader when the victims were chosen.
     pub(crate) hits_leader: bool,
 }
 
-impl Strike {
+impl InjectedFault {
     /// Resolves the fault's target to containers, using the members' current roles.
-    pub(crate) fn aim(field: &Field, fault: Fault) -> Result<Strike, String> {
+    pub(crate) fn aim(field: &Field, fault: Fault) -> Result<InjectedFault, String> {
         let leader = field.present_leader()?;
         let standbys = field.cluster.others(leader);
         let etcd = &field.cluster.servers;
@@ -35,7 +35,7 @@ impl Strike {
                 _ => etcd.clone(),
             },
         };
-        Ok(Strike {
+        Ok(InjectedFault {
             fault,
             victims,
             hits_leader: fault.target == Target::Leader,

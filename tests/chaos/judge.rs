@@ -58,37 +58,37 @@ pub(crate) fn missing<'a>(acks: impl Iterator<Item = &'a Ack>, rows: &Rows) -> V
 
 /// The period in which one node accepted writes on one timeline.
 #[derive(Debug, Clone)]
-pub(crate) struct Reign {
+pub(crate) struct WritePeriod {
     pub(crate) node: Arc<str>,
     pub(crate) timeline: u32,
     pub(crate) first: Moment,
     pub(crate) last: Moment,
 }
 
-pub(crate) fn reigns<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<Reign> {
-    let mut found: BTreeMap<(Arc<str>, u32), Reign> = BTreeMap::new();
+pub(crate) fn write_periods<'a>(acks: impl Iterator<Item = &'a Ack>) -> Vec<WritePeriod> {
+    let mut found: BTreeMap<(Arc<str>, u32), WritePeriod> = BTreeMap::new();
     for ack in acks {
-        let reign = found
+        let period = found
             .entry((ack.node.clone(), ack.timeline))
-            .or_insert_with(|| Reign {
+            .or_insert_with(|| WritePeriod {
                 node: ack.node.clone(),
                 timeline: ack.timeline,
                 first: ack.executed,
                 last: ack.executed,
             });
-        reign.first = reign.first.min(ack.executed);
-        reign.last = reign.last.max(ack.executed);
+        period.first = period.first.min(ack.executed);
+        period.last = period.last.max(ack.executed);
     }
-    let mut reigns: Vec<Reign> = found.into_values().collect();
-    reigns.sort_by_key(|reign| reign.first);
-    reigns
+    let mut write_periods: Vec<WritePeriod> = found.into_values().collect();
+    write_periods.sort_by_key(|period| period.first);
+    write_periods
 }
 
-/// Finds two overlapping reigns of different nodes. At both ends of a reign the server inserted a row that was later acknowledged, so an overlap
+/// Finds two overlapping periods of different nodes. At both ends of a period the server inserted a row that was later acknowledged, so an overlap
 /// cannot be a measurement error.
-pub(crate) fn overlap(reigns: &[Reign]) -> Option<(&Reign, &Reign)> {
-    reigns.iter().enumerate().find_map(|(at, early)| {
-        let late = reigns[at + 1..]
+pub(crate) fn overlap(write_periods: &[WritePeriod]) -> Option<(&WritePeriod, &WritePeriod)> {
+    write_periods.iter().enumerate().find_map(|(at, early)| {
+        let late = write_periods[at + 1..]
             .iter()
             .find(|late| late.node != early.node && late.first < early.last)?;
         Some((early, late))
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn two_writers_are_found() {
-        let judge = |acks: &[Ack]| overlap(&reigns(acks.iter())).is_some();
+        let judge = |acks: &[Ack]| overlap(&write_periods(acks.iter())).is_some();
         let handed_over = [ack(1, "a", 1, 10), ack(2, "b", 2, 20), ack(3, "a", 3, 30)];
         assert!(!judge(&handed_over), "there and back again");
         let late = [ack(1, "a", 1, 10), ack(2, "b", 2, 20), ack(3, "a", 1, 30)];

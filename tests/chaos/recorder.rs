@@ -22,8 +22,8 @@ pub(crate) type Addresses = Arc<Mutex<Vec<IpAddr>>>;
 /// primaries at once.
 const ROAMING: usize = 2;
 /// The timeout of a pinned writer. It is long, so that a late answer from a server that was frozen is still recorded.
-const PINNED_PATIENCE: Duration = Duration::from_secs(15);
-const ROAMING_PATIENCE: Duration = Duration::from_secs(3);
+const PINNED_TIMEOUT: Duration = Duration::from_secs(15);
+const ROAMING_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) struct Recorder {
@@ -102,8 +102,8 @@ enum Said {
 impl Shared {
     async fn write(&self, pin: Option<usize>) {
         let time_limit = match pin {
-            Some(_) => PINNED_PATIENCE,
-            None => ROAMING_PATIENCE,
+            Some(_) => PINNED_TIMEOUT,
+            None => ROAMING_TIMEOUT,
         };
         let mut turn = pin.unwrap_or(0);
         while !self.stop.load(Ordering::Relaxed) {
@@ -192,7 +192,7 @@ fn read(messages: &[SimpleQueryMessage]) -> Option<(u32, i64)> {
 impl Session {
     async fn is_writable(&self) -> Option<bool> {
         let question = self.client.simple_query("select pg_is_in_recovery()");
-        let messages = tokio::time::timeout(ROAMING_PATIENCE, question)
+        let messages = tokio::time::timeout(ROAMING_TIMEOUT, question)
             .await
             .ok()?
             .ok()?;
@@ -225,7 +225,7 @@ async fn connect(address: IpAddr, password: &str) -> Option<Session> {
     });
     // An address can move to another container, so ask the server for its host name.
     let question = client.simple_query("select trim(e'\\n' from pg_read_file('/etc/hostname'))");
-    let messages = tokio::time::timeout(ROAMING_PATIENCE, question)
+    let messages = tokio::time::timeout(ROAMING_TIMEOUT, question)
         .await
         .ok()?
         .ok()?;

@@ -12,8 +12,8 @@ use howdah::types::Moment;
 use crate::cluster::Node;
 use crate::docker::{docker_output, setting, wait_until};
 use crate::field::Field;
-use crate::harm::Strike;
-use crate::judge::{Ack, Reign, Rows, missing, outage, overlap, reigns};
+use crate::harm::InjectedFault;
+use crate::judge::{Ack, Rows, WritePeriod, missing, outage, overlap, write_periods};
 use crate::plan::{Mode, Plan, Round};
 use crate::recorder::Recorder;
 use crate::summary::{Entry, Summary};
@@ -41,7 +41,7 @@ pub(crate) struct Run<'a> {
 }
 
 /// The times of a round's events that the checks depend on.
-struct Course {
+struct RoundTimes {
     /// When the last frozen member was thawed.
     thawed: Moment,
     /// When the leader was cut off from the store and all members, if that was the round's only fault.
@@ -82,9 +82,9 @@ impl<'a> Run<'a> {
         let aimed = round
             .faults
             .iter()
-            .map(|fault| Strike::aim(self.field, *fault));
+            .map(|fault| InjectedFault::aim(self.field, *fault));
         let strikes = aimed.collect::<Result<Vec<_>, _>>()?;
-        let names: Vec<String> = strikes.iter().map(Strike::describe).collect();
+        let names: Vec<String> = strikes.iter().map(InjectedFault::describe).collect();
         let number = self.summary.rounds() + 1;
         let name = format!(
             "round {number}, {}: {}",
@@ -148,15 +148,15 @@ impl<'a> Run<'a> {
     }
 
     /// Injects and repairs each fault at its planned time.
-    fn harm(&mut self, strikes: &[Strike]) -> Result<Course, String> {
+    fn harm(&mut self, strikes: &[InjectedFault]) -> Result<RoundTimes, String> {
         let begin = clock::now();
-        let mut events: Vec<(Duration, bool, &Strike)> = Vec::new();
+        let mut events: Vec<(Duration, bool, &InjectedFault)> = Vec::new();
         for strike in strikes {
             events.push((strike.fault.begins, true, strike));
             events.push((strike.fault.begins + strike.fault.lasts, false, strike));
         }
         events.sort_by_key(|(at, ..)| *at);
-        let mut course = Course {
+        let mut course = RoundTimes {
             thawed: begin,
             isolated: None,
         };
@@ -204,14 +204,22 @@ impl<'a> Run<'a> {
     }
 
     /// Checks for safety violations. Returns how many rows were lost and how many were acknowledged too late, where the guarantees allow that.
-    fn judge(&mut self, strikes: &[Strike], course: &Course) -> Result<(usize, usize), String> {
+    fn judge(
+        &mut self,
+        strikes: &[InjectedFault],
+        course: &RoundTimes,
+    ) -> Result<(usize, usize), String> {
         let late = self.judge_writers(strikes, course.thawed)?;
         let lost = self.judge_rows(strikes, course.isolated)?;
         Ok((lost, late))
     }
 
-    fn judge_writers(&mut self, strikes: &[Strike], thawed: Moment) -> Result<usize, String> {
-        let all = reigns(
+    fn judge_writers(
+        &mut self,
+        strikes: &[InjectedFault],
+        thawed: Moment,
+    ) -> Result<usize, String> {
+        let all = write_periods(
             self.acks
                 .iter()
                 .filter(|ack| !self.written_off.contains(&ack.id)),
@@ -242,7 +250,7 @@ impl<'a> Run<'a> {
 
     fn judge_rows(
         &mut self,
-        strikes: &[Strike],
+        strikes: &[InjectedFault],
         isolated: Option<Moment>,
     ) -> Result<usize, String> {
         let until = clock::now();
@@ -255,11 +263,11 @@ impl<'a> Run<'a> {
         let gone = missing(promised.into_iter(), &present);
         if let Some(first) = gone.first() {
             return Err(format!(
-                "{} acknowledged rows are not on {}, the first of them {first:?}, the last {:?}; reigns {:?}",
+                "{} acknowledged rows are not on {}, the first of them {first:?}, the last {:?}; write periods {:?}",
                 gone.len(),
                 leader.name(),
                 gone.last(),
-                reigns(self.acks.iter()),
+                write_periods(self.acks.iter()),
             ));
         }
         let lost = missing(open.into_iter(), &present);
@@ -383,7 +391,7 @@ impl<'a> Run<'a> {
     }
 }
 
-fn tell(early: &Reign, late: &Reign) -> String {
+fn tell(early: &WritePeriod, late: &WritePeriod) -> String {
     format!(
         "{} on timeline {} until {:?}, {} on timeline {} from {:?}: {:?} too long",
         early.node,
@@ -397,7 +405,7 @@ fn tell(early: &Reign, late: &Reign) -> String {
 }
 
 /// The name of the round's row in the table. A fault at the leader and at a standby get separate rows, because their outages differ greatly.
-fn entry_name(strikes: &[Strike]) -> String {
+fn entry_name(strikes: &[InjectedFault]) -> String {
     match strikes {
         [one] if !one.fault.harm.strikes_a_member() => one.fault.harm.name().to_owned(),
         [one] if one.hits_leader => format!("{}: leader", one.fault.harm.name()),

@@ -15,7 +15,7 @@ use crate::docker::{
 };
 
 /// The default timeout of a wait. It allows for initdb and a clone on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 const SUPERUSER: &str = "super-secret";
 
 /// The store that a cluster uses.
@@ -89,7 +89,7 @@ impl Node {
 
     /// Waits until this member is the leader and its server accepts writes. `/primary` alone already answers 200 during the promotion.
     pub(crate) fn await_primary(&self) {
-        wait_until(&format!("{} is primary", self.name()), PATIENCE, || {
+        wait_until(&format!("{} is primary", self.name()), TIMEOUT, || {
             self.is_primary() && self.status().is_some_and(|told| told["role"] == "primary")
         });
     }
@@ -105,7 +105,7 @@ impl Node {
     pub(crate) fn await_streaming(&self) {
         wait_until(
             &format!("{} is a streaming standby", self.name()),
-            PATIENCE,
+            TIMEOUT,
             || self.is_streaming(),
         );
     }
@@ -304,7 +304,7 @@ impl Cluster {
 
     /// Waits until a member other than `old` is the primary.
     pub(crate) fn await_new_primary(&self, old: &Node) -> &Node {
-        wait_for("another member is primary", PATIENCE, || {
+        wait_for("another member is primary", TIMEOUT, || {
             self.others(old).into_iter().find(|node| node.is_primary())
         })
     }
@@ -314,7 +314,7 @@ impl Cluster {
 pub(crate) fn await_healthy(nodes: &[Node]) {
     wait_until(
         "one member leads and the others stream",
-        PATIENCE * 2,
+        TIMEOUT * 2,
         || {
             let primaries = nodes.iter().filter(|node| node.is_primary()).count();
             let standbys = nodes.iter().filter(|node| node.is_streaming()).count();
@@ -325,14 +325,14 @@ pub(crate) fn await_healthy(nodes: &[Node]) {
 
 /// Waits until one of these members answers as primary, and returns it.
 pub(crate) fn primary(nodes: &[Node]) -> &Node {
-    wait_for("somebody is primary", PATIENCE, || {
+    wait_for("somebody is primary", TIMEOUT, || {
         nodes.iter().find(|node| node.is_primary())
     })
 }
 
 /// Waits until two standbys are voters. Until the primary has published them, no standby may take over and commits are not guaranteed.
 pub(crate) fn await_quorum(nodes: &[Node]) {
-    wait_until("both standbys are voters", PATIENCE, || {
+    wait_until("both standbys are voters", TIMEOUT, || {
         let answer = primary(nodes).get("/cluster");
         answer.is_some_and(|(_, body)| body.matches("\"quorum_standby\"").count() == 2)
     });
@@ -342,7 +342,7 @@ pub(crate) fn await_quorum(nodes: &[Node]) {
 pub(crate) fn await_lifelines(nodes: &[Node]) {
     wait_until(
         "both standbys watch the leader's container",
-        PATIENCE,
+        TIMEOUT,
         || {
             let watches =
                 |node: &&Node| node.status().is_some_and(|it| it["leader_watched"] == true);
@@ -353,7 +353,7 @@ pub(crate) fn await_lifelines(nodes: &[Node]) {
 
 /// Waits until the leader has listed both standbys for the members' lease.
 pub(crate) fn await_members_lease(nodes: &[Node]) {
-    wait_until("both standbys are listed in tenure", PATIENCE * 2, || {
+    wait_until("both standbys are listed in tenure", TIMEOUT * 2, || {
         let is_listed = |node: &&Node| {
             node.status()
                 .is_some_and(|it| it["members_lease"].is_object())

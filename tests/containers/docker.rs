@@ -393,12 +393,12 @@ impl Container {
     }
 
     /// Drops all packets silently, like an unplugged cable. Established connections stay open at both ends.
-    pub(crate) fn draw_cable(&self) {
+    pub(crate) fn drop_packets(&self) {
         let rules = "iptables -I INPUT ! -i lo -j DROP && iptables -I OUTPUT ! -o lo -j DROP";
         self.in_its_network(rules).unwrap();
     }
 
-    pub(crate) fn mend_cable(&self) {
+    pub(crate) fn clear_firewall(&self) {
         self.in_its_network("iptables -F INPUT && iptables -F OUTPUT")
             .unwrap();
     }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use self::server::Certificates;
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::docker::{Lab, etcd_image, wait_until};
 
 /// The number of pod objects. No test has this many members.
@@ -72,7 +72,7 @@ impl Kubernetes {
             certificates,
             address: container.ip().unwrap(),
         };
-        wait_until("the API server is ready", PATIENCE, || {
+        wait_until("the API server is ready", TIMEOUT, || {
             server.ask(&["get", "--raw", "/readyz"], "").is_ok()
         });
         let manifests = Path::new(env!("CARGO_MANIFEST_DIR")).join("compose/kubernetes");

@@ -19,12 +19,12 @@ use tokio::time::Instant;
 use crate::consul_server::{Consul, MASTER};
 use crate::disk::HungDisk;
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, distrusts, document, done, eventually, latest,
-    name, one_leads, own, refused,
+    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
+    one_leads, own, refused, rejects_certificate,
 };
 use crate::proxy::{Proxies, Proxy};
 use crate::server::Certificates;
-use crate::wall_clock::{self, Trial};
+use crate::wall_clock::{self, ClockCheck};
 
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(3);
@@ -248,12 +248,12 @@ impl Ensemble for ThreeServers {
     }
 
     /// Consul's leader sends heartbeats without its disk. While that disk hangs, Consul accepts no writes and elects no other leader.
-    async fn can_miss(&self, server: usize) -> anyhow::Result<bool> {
+    async fn tolerates_hang_of(&self, server: usize) -> anyhow::Result<bool> {
         Ok(!self.servers[server].leads().await?)
     }
 
-    fn all_turn_to(&self, server: usize) {
-        self.agent.lead_to(&self.servers[server].address());
+    fn route_all_to(&self, server: usize) {
+        self.agent.redirect(&self.servers[server].address());
     }
 
     async fn hang(&self, server: usize) -> anyhow::Result<()> {
@@ -677,7 +677,7 @@ async fn a_reload_changes_token_and_services() -> Outcome {
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let consul = server().await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&consul)) });
-    let trial = Trial {
+    let trial = ClockCheck {
         leader: &a,
         other: &b,
         ttl: TTL,
@@ -834,7 +834,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
         ..settings(&consul)
     };
     let store: Store = open("a", &stranger);
-    distrusts(&store).await?;
+    rejects_certificate(&store).await?;
     let unverified = Settings {
         verify: false,
         ..stranger

@@ -20,12 +20,12 @@ use tokio::net::TcpStream;
 
 use crate::etcd_server::{Etcd, Options, reloaded};
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, distrusts, document, done, eventually, latest,
-    name, one_leads, own, refused,
+    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
+    one_leads, own, refused, rejects_certificate,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;
-use crate::wall_clock::{self, DAY, Trial};
+use crate::wall_clock::{self, ClockCheck, DAY};
 
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(3);
@@ -584,7 +584,7 @@ async fn forgotten_history() -> Outcome {
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let etcd = nodes(1).await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&etcd)) });
-    let trial = Trial {
+    let trial = ClockCheck {
         leader: &a,
         other: &b,
         ttl: TTL,
@@ -683,6 +683,6 @@ async fn unknown_authority_is_an_error() -> Outcome {
         ..settings(&etcd)
     };
     let store: Store = open("a", &stranger);
-    distrusts(&store).await?;
+    rejects_certificate(&store).await?;
     Ok(())
 }

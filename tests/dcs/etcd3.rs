@@ -18,12 +18,12 @@ use tokio::time::Instant;
 use crate::etcd_front::Front;
 use crate::etcd_server::{Etcd, Options, newer, newest, reloaded};
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, distrusts, document, done, eventually, latest,
-    name, one_leads, own, refused,
+    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
+    one_leads, own, refused, rejects_certificate,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;
-use crate::wall_clock::{self, DAY, Trial};
+use crate::wall_clock::{self, ClockCheck, DAY};
 
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(3);
@@ -769,8 +769,8 @@ fn trial<'a>(
     etcd: &'a Etcd,
     leader: &'a Store,
     other: &'a Store,
-) -> Trial<'a, impl AsyncFn(i64) -> anyhow::Result<i64>> {
-    Trial {
+) -> ClockCheck<'a, impl AsyncFn(i64) -> anyhow::Result<i64>> {
+    ClockCheck {
         leader,
         other,
         ttl: TTL,
@@ -983,7 +983,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
         ..settings(&etcd, Some(("howdah", "secret")))
     };
     let store: Store = open("a", &settings);
-    distrusts(&store).await
+    rejects_certificate(&store).await
 }
 
 /// An expired certificate counts as denied access, like a removed user, and not as an unreachable store.

@@ -134,12 +134,12 @@ pub(crate) trait Ensemble {
     async fn open(&self, name: &str) -> Store;
 
     /// Whether the other servers keep working while this server's disk hangs.
-    async fn can_miss(&self, _server: usize) -> anyhow::Result<bool> {
+    async fn tolerates_hang_of(&self, _server: usize) -> anyhow::Result<bool> {
         Ok(true)
     }
 
     /// Routes all members to this server, for stores whose clients would not reach each server in turn anyway.
-    fn all_turn_to(&self, _server: usize) {}
+    fn route_all_to(&self, _server: usize) {}
 
     /// Blocks this server's disk flushes. The process keeps running and answers requests that need no disk.
     async fn hang(&self, server: usize) -> anyhow::Result<()>;
@@ -286,7 +286,7 @@ pub(crate) async fn eventually<T>(
 }
 
 /// Checks that reads fail because of the server's certificate. It retries, because the first handshake can time out on a busy machine.
-pub(crate) async fn distrusts(store: &Store) -> anyhow::Result<()> {
+pub(crate) async fn rejects_certificate(store: &Store) -> anyhow::Result<()> {
     let mut reasons = Vec::new();
     for _ in 0..10 {
         match store.load(Freshness::Latest).await {

@@ -21,15 +21,15 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::harness::{
-    Backend, Case, Cut, Harness, acquired, distrusts, document, done, eventually, latest, name,
-    one_leads, own, refused, unknown,
+    Backend, Case, Cut, Harness, acquired, document, done, eventually, latest, name, one_leads,
+    own, refused, rejects_certificate, unknown,
 };
-use crate::kubernetes_front::{Front, Instead};
+use crate::kubernetes_front::{Front, Injected};
 use crate::kubernetes_server::{ACCOUNT, ADMIN, Kind, Kubernetes, Options, STRANGER};
 use crate::proxy::{Proxies, Proxy};
 use crate::server::Certificates;
 use crate::suite::idle_for_a_minute;
-use crate::wall_clock::{self, Trial};
+use crate::wall_clock::{self, ClockCheck};
 
 type Outcome = anyhow::Result<()>;
 
@@ -465,7 +465,7 @@ async fn clock_of_the_server_is_no_matter() -> Outcome {
         )?)
     };
     let (a, b) = (open("a")?, open("b")?);
-    let trial = Trial {
+    let trial = ClockCheck {
         leader: &a,
         other: &b,
         ttl: TTL,
@@ -553,7 +553,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
         &identity("a"),
         &settings(access.with_token(ADMIN), Kind::ConfigMaps, "authority"),
     )?;
-    distrusts(&store).await
+    rejects_certificate(&store).await
 }
 
 /// Kubernetes reports a missing namespace like a missing object. That must not be mistaken for a lost race.
@@ -720,9 +720,9 @@ async fn retriable_statuses_are_tried_again() -> Outcome {
     let (told, untold) = (open(&[422])?, open(&[])?);
     done(told.put(Document::Config, "{}", Expect::Anything).await)?;
 
-    front.next(Instead::Refuse(422));
+    front.next(Injected::Refuse(422));
     latest(&told).await?;
-    front.next(Instead::Refuse(422));
+    front.next(Injected::Refuse(422));
     let error = latest(&untold).await.err().context("read past a refusal")?;
     ensure!(format!("{error:#}").contains("422"), "{error:#}");
 
@@ -732,11 +732,11 @@ async fn retriable_statuses_are_tried_again() -> Outcome {
         store.put(Document::Config, &text, Expect::Anything).await
     };
     let before = front.seen("PATCH").len();
-    front.next(Instead::Conceal(422));
+    front.next(Injected::Conceal(422));
     done(put(&told, 1).await)?;
-    front.next(Instead::Refuse(422));
+    front.next(Injected::Refuse(422));
     unknown(put(&told, 2).await)?;
-    front.next(Instead::Refuse(422));
+    front.next(Injected::Refuse(422));
     let refused = put(&untold, 3).await;
     ensure!(
         matches!(&refused, Write::Refused(Refusal::Rejected(reason)) if reason.contains("422")),
@@ -760,7 +760,7 @@ async fn busy_server_ends_no_lease() -> Outcome {
     })
     .await?;
     let lease = acquired(&store).await?;
-    front.next(Instead::Postpone(60));
+    front.next(Injected::Postpone(60));
     done(store.renew(&lease).await)
 }
 

@@ -20,7 +20,7 @@ use crate::kubernetes_server::Kubernetes;
 
 /// A fault to inject into one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Instead {
+pub(crate) enum Injected {
     /// Answers with this status without forwarding the request.
     Refuse(u16),
     /// Answers 429 with a `Retry-After` of this many seconds, without forwarding the request.
@@ -46,7 +46,7 @@ pub(crate) struct Front {
 
 struct State {
     kubernetes: Rc<Kubernetes>,
-    next: RefCell<VecDeque<Instead>>,
+    next: RefCell<VecDeque<Injected>>,
     said: RefCell<BTreeMap<String, Value>>,
     seen: RefCell<Vec<Seen>>,
 }
@@ -88,7 +88,7 @@ impl Front {
     }
 
     /// Queues a fault for the next request. Requests for a path set with `say` are exempt.
-    pub(crate) fn next(&self, instead: Instead) {
+    pub(crate) fn next(&self, instead: Injected) {
         self.state.next.borrow_mut().push_back(instead);
     }
 
@@ -142,19 +142,19 @@ impl State {
         let instead = self.next.borrow_mut().pop_front();
         let refusal = json!({ "message": "an answer of the front" });
         match instead {
-            Some(Instead::Refuse(status)) => return own(status, &refusal),
-            Some(Instead::Postpone(seconds)) => {
+            Some(Injected::Refuse(status)) => return own(status, &refusal),
+            Some(Injected::Postpone(seconds)) => {
                 let mut answer = own(429, &refusal)?;
                 answer.headers_mut().insert(RETRY_AFTER, seconds.into());
                 return Ok(answer);
             }
-            Some(Instead::Conceal(_)) | None => {}
+            Some(Injected::Conceal(_)) | None => {}
         }
         let (head, body) = request.into_parts();
         let body = Full::new(body.collect().await?.to_bytes());
         let mut sender = self.kubernetes.connect(0).await?;
         let answer = sender.send_request(Request::from_parts(head, body)).await?;
-        if let Some(Instead::Conceal(status)) = instead {
+        if let Some(Injected::Conceal(status)) = instead {
             return own(status, &refusal);
         }
         Ok(answer.map(Either::Left))

@@ -163,7 +163,7 @@ fn may_mean(filter: &str, store: &str, stores: &[&str]) -> bool {
 }
 
 async fn run(filter: &str) -> Vec<Line> {
-    tokio::task::spawn_local(watch::come_round());
+    tokio::task::spawn_local(watch::heartbeat());
     let mut running = Vec::new();
     let mut lines = Vec::new();
     let all_turns = Rc::new(Semaphore::new(AT_ONCE));

@@ -95,13 +95,13 @@ impl Proxy {
     }
 
     /// Switches to another server and closes the existing connections.
-    pub(crate) fn lead_to(&self, target: &str) {
-        self.lead_next_to(target);
+    pub(crate) fn redirect(&self, target: &str) {
+        self.redirect_new_connections(target);
         self.state.send_modify(|state| state.generation += 1);
     }
 
-    /// Like `lead_to`, but keeps the existing connections open.
-    pub(crate) fn lead_next_to(&self, target: &str) {
+    /// Like `redirect`, but keeps the existing connections open.
+    pub(crate) fn redirect_new_connections(&self, target: &str) {
         self.target.replace(target.to_owned());
     }
 

@@ -53,7 +53,7 @@ impl Backend for Raft {
             nodes: Vec::new(),
             links: BTreeMap::new(),
             clients: Mutex::default(),
-            foreigner: ExternalClient::new(addresses.clone(), None),
+            external_client: ExternalClient::new(addresses.clone(), None),
             addresses: addresses.clone(),
             disks: Vec::new(),
             _permit: permit,
@@ -114,7 +114,7 @@ struct RaftHarness {
     links: BTreeMap<(usize, usize), Link>,
     /// The link of each member that connects as a client.
     clients: Mutex<BTreeMap<String, Link>>,
-    foreigner: ExternalClient,
+    external_client: ExternalClient,
     addresses: Vec<String>,
     disks: Vec<TempDir>,
     _permit: OwnedSemaphorePermit,
@@ -195,12 +195,12 @@ impl Harness for RaftHarness {
     }
 
     async fn kill_session(&self, session: &str) {
-        self.foreigner.end_session(session).await.unwrap();
+        self.external_client.end_session(session).await.unwrap();
     }
 
     async fn put_raw(&self, relative: &str, value: &str) {
         let key = format!("{BASE}/{relative}");
-        self.foreigner.put(&key, value).await.unwrap();
+        self.external_client.put(&key, value).await.unwrap();
     }
 }
 

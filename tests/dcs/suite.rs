@@ -1052,10 +1052,10 @@ async fn server_that_is_asked_hangs_on_its_disk(h: &dyn Harness) -> Outcome {
     let mut lease = acquired(&stores[leader].1).await?;
     let mut hung = 0;
     for server in 0..ensemble.servers() {
-        if !ensemble.can_miss(server).await? {
+        if !ensemble.tolerates_hang_of(server).await? {
             continue;
         }
-        ensemble.all_turn_to(server);
+        ensemble.route_all_to(server);
         // The lease may have expired, because nobody renewed it while the previous server was catching up.
         if !matches!(stores[leader].1.renew(&lease).await, Write::Done(())) {
             lease = acquired(&stores[leader].1).await?;

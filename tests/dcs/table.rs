@@ -49,7 +49,7 @@ impl Line {
 }
 
 /// Why a store does not implement a server-failure case that other stores have.
-fn excuse(family: &str, case: &str) -> Option<&'static str> {
+fn reason_not_applicable(family: &str, case: &str) -> Option<&'static str> {
     Some(match (family, case) {
         ("memory", _) => "it has no server",
         ("consul", "server_after_server_fails" | "black_holed_server") => {
@@ -168,7 +168,7 @@ fn write_own(out: &mut impl Write, lines: &[Line]) -> usize {
             };
             let cell = if let Some(line) = here().find(|line| line.is_bad()).or(here().next()) {
                 line.cell()
-            } else if let Some(reason) = excuse(family, case) {
+            } else if let Some(reason) = reason_not_applicable(family, case) {
                 excuses.push((*family, case, reason));
                 "n/a"
             } else if !started() {

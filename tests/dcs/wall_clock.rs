@@ -165,7 +165,7 @@ pub(crate) async fn ahead_at(address: &str) -> anyhow::Result<i64> {
 }
 
 /// Checks how a lease behaves when a server's clock is set ahead or back by a day.
-pub(crate) struct Trial<'a, S> {
+pub(crate) struct ClockCheck<'a, S> {
     pub(crate) leader: &'a Store,
     pub(crate) other: &'a Store,
     pub(crate) ttl: Duration,
@@ -173,7 +173,7 @@ pub(crate) struct Trial<'a, S> {
     pub(crate) set: S,
 }
 
-impl<S: AsyncFn(i64) -> anyhow::Result<i64>> Trial<'_, S> {
+impl<S: AsyncFn(i64) -> anyhow::Result<i64>> ClockCheck<'_, S> {
     async fn set(&self, ahead: i64) -> Outcome {
         let said = (self.set)(ahead).await?;
         ensure!((said - ahead).abs() < 60, "set by {ahead} s, says {said}");

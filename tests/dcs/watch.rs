@@ -34,7 +34,7 @@ impl Drop for Running {
 }
 
 /// Records a heartbeat of the test thread twice a second.
-pub(crate) async fn come_round() {
+pub(crate) async fn heartbeat() {
     loop {
         *LAST_ROUND.lock().unwrap() = Some(clock::now());
         tokio::time::sleep(Duration::from_millis(500)).await;

@@ -23,7 +23,7 @@ use crate::harness::{
 use crate::port::free_port;
 use crate::proxy::{Proxy, each_goes_silent};
 use crate::server::Process;
-use crate::wall_clock::{self, DAY, Trial};
+use crate::wall_clock::{self, ClockCheck, DAY};
 
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(4);
@@ -90,7 +90,7 @@ impl Witnesses {
     }
 
     /// Waits until this witness serves a linearizable read.
-    async fn is_of_use(&self, index: usize) -> Outcome {
+    async fn wait_until_serving(&self, index: usize) -> Outcome {
         let address = vec![self.addresses().swap_remove(index)];
         let store = raft::client(address, password(), &identity("", "/own"));
         eventually("its return", async || latest(&store).await.ok()).await?;
@@ -146,7 +146,7 @@ impl Backend for OneSet {
         self.clusters.set(self.clusters.get() + 1);
         Ok(Box::new(OnWitnesses {
             base: format!("/service/{case}-{}", self.clusters.get()),
-            foreigner: ExternalClient::new(self.witnesses.addresses(), password()),
+            external_client: ExternalClient::new(self.witnesses.addresses(), password()),
             witnesses: Rc::clone(&self.witnesses),
             ways: RefCell::default(),
         }))
@@ -167,7 +167,7 @@ impl Backend for OneSet {
 struct OnWitnesses {
     witnesses: Rc<Witnesses>,
     base: String,
-    foreigner: ExternalClient,
+    external_client: ExternalClient,
     /// Each member's proxies, one for each witness.
     ways: RefCell<BTreeMap<String, Vec<Rc<Proxy>>>>,
 }
@@ -224,12 +224,12 @@ impl Harness for OnWitnesses {
     }
 
     async fn kill_session(&self, session: &str) {
-        self.foreigner.end_session(session).await.unwrap();
+        self.external_client.end_session(session).await.unwrap();
     }
 
     async fn put_raw(&self, relative: &str, value: &str) {
         let key = format!("{}/{relative}", self.base);
-        self.foreigner.put(&key, value).await.unwrap();
+        self.external_client.put(&key, value).await.unwrap();
     }
 
     fn has_ensemble(&self) -> bool {
@@ -273,7 +273,7 @@ impl Ensemble for OnDisks {
 
     async fn mend(&self, server: usize) -> Outcome {
         drop(self.hung.borrow_mut().remove(&server));
-        self.witnesses.is_of_use(server).await
+        self.witnesses.wait_until_serving(server).await
     }
 }
 
@@ -303,7 +303,7 @@ async fn server_after_server_fails() -> Outcome {
         ensure!(seen.status.optime.0 == u64::try_from(index)? && seen.leader_member().is_some());
         witnesses.run(index)?;
         // The witness must be back before the next one is killed, or the quorum is lost.
-        witnesses.is_of_use(index).await?;
+        witnesses.wait_until_serving(index).await?;
     }
     Ok(())
 }
@@ -357,7 +357,7 @@ async fn forbidden_write_is_rejected() -> Outcome {
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let witnesses = Witnesses::start().await?;
     let (a, b) = (open(&witnesses, "a"), open(&witnesses, "b"));
-    let trial = Trial {
+    let trial = ClockCheck {
         leader: &a,
         other: &b,
         ttl: TTL,

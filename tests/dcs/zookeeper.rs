@@ -19,13 +19,13 @@ use tokio::sync::Notify;
 
 use crate::disk::HungDisk;
 use crate::harness::{
-    Backend, Case, Cut, Ensemble, Harness, acquired, distrusts, document, done, eventually, latest,
-    name, one_leads, own, refused, unknown,
+    Backend, Case, Cut, Ensemble, Harness, acquired, document, done, eventually, latest, name,
+    one_leads, own, refused, rejects_certificate, unknown,
 };
 use crate::proxy::{Proxies, Proxy, each_goes_silent};
 use crate::server::Certificates;
-use crate::wall_clock::{self, Trial};
-use crate::zookeeper_server::{Stranger, Zookeeper};
+use crate::wall_clock::{self, ClockCheck};
+use crate::zookeeper_server::{RawClient, Zookeeper};
 
 const TTL: Duration = Duration::from_secs(4);
 const RETRY: Duration = Duration::from_secs(3);
@@ -192,7 +192,7 @@ impl Harness for ZookeeperHarness {
     async fn kill_session(&self, session: &str) {
         let session = session.parse().unwrap();
         let address = self.zookeeper.admin_address();
-        let owner = Stranger::impostor(&address, session).await.unwrap();
+        let owner = RawClient::join_session(&address, session).await.unwrap();
         owner.close().await.unwrap();
     }
 
@@ -201,7 +201,7 @@ impl Harness for ZookeeperHarness {
         if relative.ends_with('/') {
             return;
         }
-        let mut stranger = Stranger::connect(&self.zookeeper.admin_address())
+        let mut stranger = RawClient::connect(&self.zookeeper.admin_address())
             .await
             .unwrap();
         let path = format!("{}/{relative}", self.base);
@@ -230,7 +230,7 @@ impl Harness for ZookeeperHarness {
 struct ThreeServers {
     /// Declared first so that it is dropped first: waiting for a traced process to exit also waits for its tracer.
     hung: RefCell<Option<HungDisk>>,
-    /// One proxy for each server. `all_turn_to` temporarily points them all at the same server.
+    /// One proxy for each server. `route_all_to` temporarily points them all at the same server.
     ways: Vec<Rc<Proxy>>,
     servers: Zookeeper,
 }
@@ -259,9 +259,9 @@ impl Ensemble for ThreeServers {
         connect(&identity, &settings).unwrap()
     }
 
-    fn all_turn_to(&self, server: usize) {
+    fn route_all_to(&self, server: usize) {
         for way in &self.ways {
-            way.lead_to(&self.servers.address(server));
+            way.redirect(&self.servers.address(server));
         }
     }
 
@@ -269,7 +269,7 @@ impl Ensemble for ThreeServers {
         let hung = HungDisk::of(self.servers.id(server)?).await?;
         self.hung.replace(Some(hung));
         for (way, address) in self.ways.iter().zip(self.servers.addresses()) {
-            way.lead_next_to(&address);
+            way.redirect_new_connections(&address);
         }
         Ok(())
     }
@@ -308,7 +308,7 @@ async fn what_python_nodes_see() -> Outcome {
             .await,
     )?;
     done(store.delete(Document::Sync, Expect::Anything).await)?;
-    let mut stranger = Stranger::connect(&zookeeper.admin_address()).await?;
+    let mut stranger = RawClient::connect(&zookeeper.admin_address()).await?;
     let mut see = async |relative: &str| stranger.get(&format!("/service/demo/{relative}")).await;
     let config = see("config").await?.context("no config")?;
     ensure!(config == ("{\"ttl\":31}".to_owned(), 1, 0), "{config:?}");
@@ -327,7 +327,7 @@ async fn what_python_nodes_see() -> Outcome {
 /// A simulated Patroni member holds the leader key. When its session ends, a Howdah member takes over at once.
 async fn python_holds_and_lets_go() -> Outcome {
     let zookeeper = server().await?;
-    let mut python = Stranger::connect(&zookeeper.admin_address()).await?;
+    let mut python = RawClient::connect(&zookeeper.admin_address()).await?;
     python
         .put(
             "/service/demo/members/python",
@@ -402,7 +402,7 @@ async fn adopting_does_not_hit_another_leader() -> Outcome {
     let session: i64 = leader.session.as_ref().context("no session")?.parse()?;
     let in_between = async {
         gate.reached.notified().await;
-        let owner = Stranger::impostor(&zookeeper.admin_address(), session).await?;
+        let owner = RawClient::join_session(&zookeeper.admin_address(), session).await?;
         owner.close().await?;
         let lease = acquired(&other).await?;
         gate.open.notify_one();
@@ -468,7 +468,7 @@ async fn a_longer_ttl_does_not_hit_another_leader() -> Outcome {
     store.set_timings(Duration::from_secs(30), RETRY * 4);
     let in_between = async {
         gate.reached.notified().await;
-        let owner = Stranger::impostor(&zookeeper.admin_address(), session).await?;
+        let owner = RawClient::join_session(&zookeeper.admin_address(), session).await?;
         owner.close().await?;
         let lease = acquired(&other).await?;
         // This also delivers the transaction that seemed lost.
@@ -603,7 +603,7 @@ async fn restarted_server() -> Outcome {
     .await?;
     let mut changes = store.changes();
     changes.borrow_and_update();
-    let mut stranger = Stranger::connect(&zookeeper.admin_address()).await?;
+    let mut stranger = RawClient::connect(&zookeeper.admin_address()).await?;
     stranger.put("/service/demo/config", "{}", false).await?;
     tokio::time::timeout(Duration::from_secs(15), changes.changed()).await??;
     eventually("the new config", async || {
@@ -690,13 +690,13 @@ async fn history_begins_anew() -> Outcome {
 async fn clock_of_the_server_is_no_matter() -> Outcome {
     let zookeeper = server().await?;
     let [a, b] = ["a", "b"].map(|name| -> Store { open(name, &settings(&zookeeper)) });
-    let trial = Trial {
+    let trial = ClockCheck {
         leader: &a,
         other: &b,
         ttl: TTL,
         set: async |ahead| {
             wall_clock::set(zookeeper.id(0)?, ahead).await?;
-            let mut stranger = Stranger::connect(&zookeeper.admin_address()).await?;
+            let mut stranger = RawClient::connect(&zookeeper.admin_address()).await?;
             Ok(wall_clock::ahead(stranger.time().await?))
         },
     };
@@ -828,7 +828,7 @@ async fn unknown_authority_is_an_error() -> Outcome {
         ..settings(&zookeeper)
     };
     let store: Store = open("a", &stranger);
-    distrusts(&store).await?;
+    rejects_certificate(&store).await?;
     let unverified = Settings {
         verify: false,
         ..stranger
@@ -851,7 +851,7 @@ async fn a_certificate_with_another_name_is_believed_unless_told_otherwise() -> 
         check_hostname: true,
         ..by_another_name
     };
-    distrusts(&(open("b", &strict) as Store)).await?;
+    rejects_certificate(&(open("b", &strict) as Store)).await?;
     let strict = Settings {
         check_hostname: true,
         ..settings(&zookeeper)

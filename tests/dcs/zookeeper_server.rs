@@ -293,19 +293,19 @@ impl Zookeeper {
 }
 
 /// A minimal ZooKeeper client that acts as an outside user. It encodes its requests itself, so it shares nothing with the code under test.
-pub(crate) struct Stranger {
+pub(crate) struct RawClient {
     stream: TcpStream,
     number: i32,
 }
 
-impl Stranger {
+impl RawClient {
     /// Connects with a new session.
     pub(crate) async fn connect(address: &str) -> anyhow::Result<Self> {
         Self::on_session(address, 0, [0; 16]).await
     }
 
     /// Connects to an existing session. The session's password is derived from its ID (`ZooKeeperServer.generatePasswd`).
-    pub(crate) async fn impostor(address: &str, session: i64) -> anyhow::Result<Self> {
+    pub(crate) async fn join_session(address: &str, session: i64) -> anyhow::Result<Self> {
         const SUPER_SECRET: i64 = 0xB341_5C00;
         const FACTOR: i64 = 0x5_DEEC_E66D;
         const MASK: i64 = (1 << 48) - 1;
@@ -332,7 +332,7 @@ impl Stranger {
         write(&mut stream, &body).await?;
         let answer = read(&mut stream).await?;
         ensure!(answer.get(8..16) != Some(&[0; 8]), "the session is refused");
-        Ok(Stranger { stream, number: 0 })
+        Ok(RawClient { stream, number: 0 })
     }
 
     /// Sends a request and returns the answer's error code and body.

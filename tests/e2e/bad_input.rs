@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Node, PATIENCE, Store, fails, one_off};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, fails, one_off};
 use crate::docker::{Lab, image, try_run_once, wait_until};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -109,7 +109,7 @@ fn a_foreign_data_directory_is_left_alone() {
         &[],
     );
     // Wait for the bootstrap to finish. A stop in the middle of it would leave no data.
-    wait_until("it has data", PATIENCE, || {
+    wait_until("it has data", TIMEOUT, || {
         other.exec(&["howdah", "healthcheck", "primary"]).is_ok()
             && other
                 .exec(&[
@@ -146,7 +146,7 @@ fn a_foreign_data_directory_is_left_alone() {
     assert!(said.contains("system"), "{said}");
     // The original cluster still has its data.
     other.start();
-    wait_until("the table is still there", PATIENCE, || {
+    wait_until("the table is still there", TIMEOUT, || {
         other
             .exec(&["psql", "-U", "postgres", "-Xqc", "select * from mine"])
             .is_ok()
@@ -204,7 +204,7 @@ fn two_members_with_one_name() {
 fn a_wrong_replication_password_shows_in_the_log() {
     let cluster = Cluster::start("wrong-password", Store::LoneEtcd, 1, &[]);
     let node = cluster.start_member(2, 2, &["PATRONI_REPLICATION_PASSWORD=wrong"]);
-    wait_until("the log says so", PATIENCE, || {
+    wait_until("the log says so", TIMEOUT, || {
         node.container
             .logs()
             .contains("password authentication failed")
@@ -260,7 +260,7 @@ fn a_port_in_use_is_named_and_waited_for() {
     let lab = Lab::new("port");
     let settings = ["-e", "PATRONI_SCOPE=a", "-e", "PATRONI_NAME=one"];
     let squatter = lab.run("squatter", &image(), &settings, &[]);
-    wait_until("the first one leads", PATIENCE, || {
+    wait_until("the first one leads", TIMEOUT, || {
         squatter
             .exec(&["psql", "-U", "postgres", "-XAtqc", "select 1"])
             .is_ok()
@@ -301,7 +301,7 @@ fn a_volume_of_another_user_is_named_and_waited_for() {
             .all(|part| said.contains(part))
     });
     as_root("chown 999:999 /var/lib/postgresql");
-    wait_until("it leads", PATIENCE, || {
+    wait_until("it leads", TIMEOUT, || {
         node.exec(&["howdah", "healthcheck", "primary"]).is_ok()
     });
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Node, PATIENCE};
+use crate::cluster::{Node, TIMEOUT};
 use crate::docker::{Container, Lab, image, wait_for, wait_until};
 
 /// Waits for the first write inside the container, where no password is needed.
 fn await_writable(container: &Container) {
-    wait_until("the database takes a write", PATIENCE, || {
+    wait_until("the database takes a write", TIMEOUT, || {
         container
             .exec(&[
                 "psql",
@@ -58,16 +58,16 @@ fn two_variables_are_enough_and_data_survives_a_restart() {
 fn the_first_write_survives_a_stop_in_the_same_moment() {
     let lab = Lab::new("first");
     let container = start(&lab, &[]);
-    wait_until("psql is there", PATIENCE, || {
+    wait_until("psql is there", TIMEOUT, || {
         container.exec(&["psql", "--version"]).is_ok()
     });
     let write = "psql -U postgres -Xqc 'create table first (v int)' 2>/dev/null";
     // Write and signal from one script inside the container, so that there is no delay between them.
     let script = format!("until {write}; do :; done; kill -TERM 1");
     let _ = container.shell(&script);
-    wait_until("it has ended", PATIENCE, || !container.is_running());
+    wait_until("it has ended", TIMEOUT, || !container.is_running());
     container.start();
-    wait_until("the table is there", PATIENCE, || {
+    wait_until("the table is there", TIMEOUT, || {
         container
             .exec(&["psql", "-U", "postgres", "-XAtqc", "select * from first"])
             .is_ok()
@@ -115,7 +115,7 @@ fn the_generated_password_is_the_one_that_works() {
 fn the_image_says_when_it_is_healthy() {
     let lab = Lab::new("health");
     let container = start(&lab, &["--health-interval", "1s"]);
-    wait_until("docker calls it healthy", PATIENCE, || {
+    wait_until("docker calls it healthy", TIMEOUT, || {
         container.inspect()["State"]["Health"]["Status"] == "healthy"
     });
     container.exec(&["patronictl", "list"]).unwrap();
@@ -142,7 +142,7 @@ fn a_file_says_where_the_data_lies_and_where_the_health_check_asks() {
     ];
     let script = r#"printf %s "$SETTINGS" > /tmp/patroni.yml; exec patroni /tmp/patroni.yml"#;
     let container = lab.run("one", &image(), &options, &["sh", "-c", script]);
-    wait_until("docker calls it healthy", PATIENCE, || {
+    wait_until("docker calls it healthy", TIMEOUT, || {
         container.inspect()["State"]["Health"]["Status"] == "healthy"
     });
     await_writable(&container);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{Lab, docker, image, try_run_once, wait_until};
 
 fn postmaster(cluster: &Cluster) -> String {
@@ -21,7 +21,7 @@ fn a_crashed_agent_comes_back_without_postgres_noticing() {
     wait_until("init reports it", Duration::from_secs(5), || {
         node.container.logs().contains("starting it again")
     });
-    wait_until("it leads again", PATIENCE, || node.is_primary());
+    wait_until("it leads again", TIMEOUT, || node.is_primary());
     assert_eq!(
         postmaster(&cluster),
         before,
@@ -60,7 +60,7 @@ fn another_program_may_be_pid_1() {
     for (name, options) in [("one", &settings[..]), ("nameless", &nameless)] {
         let node = lab.run(name, &image(), options, &[]);
         let leads = || node.exec(&["howdah", "healthcheck", "primary"]).is_ok();
-        wait_until("it leads", PATIENCE, leads);
+        wait_until("it leads", TIMEOUT, leads);
         let first = node.shell("cat /proc/1/comm").unwrap();
         assert_ne!(first, "howdah");
         // Howdah's init still supervises the agent.
@@ -69,7 +69,7 @@ fn another_program_may_be_pid_1() {
             node.logs()
                 .contains("starting it again in 0 ms; PostgreSQL keeps running")
         });
-        wait_until("it leads again", PATIENCE, leads);
+        wait_until("it leads again", TIMEOUT, leads);
         node.stop();
         assert_eq!(node.exit_status(), Some(0), "{}", node.logs());
         assert!(node.logs().contains("database system is shut down"));
@@ -90,7 +90,7 @@ fn a_witness_is_healthy() {
         "PATRONI_RAFT_PASSWORD=secret",
     ];
     let witness = lab.run("witness", &image(), &settings, &["patroni_raft_controller"]);
-    wait_until("Docker calls it healthy", PATIENCE, || {
+    wait_until("Docker calls it healthy", TIMEOUT, || {
         witness.inspect()["State"]["Health"]["Status"] == "healthy"
     });
     // The health check can fail here, so "healthy" is a real result.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::docker::{Container, Lab, docker, setting, wait_until};
 
 /// The timeout of a wait. It allows for packages being installed meanwhile.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What `pg_createconfig_patroni` would write, with a store on the same host.
 const CONFIGURATION: &str = "\
@@ -55,7 +55,7 @@ fn sql(host: &Container, text: &str) -> Result<String, String> {
 
 fn await_write(host: &Container, text: &str) {
     let mut last = Ok(String::new());
-    wait_until("the member takes a write", PATIENCE, || {
+    wait_until("the member takes a write", TIMEOUT, || {
         last = sql(host, text);
         last.is_ok()
     });
@@ -105,7 +105,7 @@ fn takes_the_place_of_patroni() {
     let system = "select system_identifier from pg_control_system()";
     let cluster = sql(&host, system).unwrap();
     host.shell("pkill -TERM -x patroni").unwrap();
-    wait_until("Patroni has stopped PostgreSQL", PATIENCE, || {
+    wait_until("Patroni has stopped PostgreSQL", TIMEOUT, || {
         host.shell("pgrep -x 'patroni|postgres'").is_err()
     });
 

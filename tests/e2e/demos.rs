@@ -8,7 +8,7 @@ use howdah::clock;
 use tempfile::TempDir;
 
 use crate::client::{self, Recorder, SILENCE, assert_one_writer, longest_gap, missing};
-use crate::cluster::{Node, PATIENCE, await_healthy, await_quorum, primary};
+use crate::cluster::{Node, TIMEOUT, await_healthy, await_quorum, primary};
 use crate::docker::{Container, docker, setting, wait_until};
 use crate::port::free_port;
 
@@ -115,15 +115,15 @@ fn fails_over(flavour: &'static str) {
     let old = primary(&members).clone();
     await_quorum(&members);
     let recorder = Recorder::start(&old, &members.iter().collect::<Vec<_>>());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let through_router = |sql| demo.sql(0, &old, sql);
-    wait_until("the router takes a write", PATIENCE, || {
+    wait_until("the router takes a write", TIMEOUT, || {
         through_router("create table if not exists t (v int primary key)").is_ok()
     });
     through_router("insert into t values (1)").unwrap();
 
     let router = demo.container("router").full;
-    wait_until("the router's container is healthy", PATIENCE, || {
+    wait_until("the router's container is healthy", TIMEOUT, || {
         docker(&["inspect", "-f", "{{.State.Health.Status}}", &router]) == "healthy"
     });
 
@@ -134,17 +134,17 @@ fn fails_over(flavour: &'static str) {
         answer.is_ok() || answer == Err(SILENCE.to_owned()),
         "a client that came while the leader was going was refused: {answer:?}"
     );
-    recorder.written_after(killed, PATIENCE);
-    wait_until("the page is there without the leader", PATIENCE, || {
+    recorder.written_after(killed, TIMEOUT);
+    wait_until("the page is there without the leader", TIMEOUT, || {
         demo.shows_the_cluster()
     });
-    wait_until("the router takes a write again", PATIENCE, || {
+    wait_until("the router takes a write again", TIMEOUT, || {
         // An earlier attempt may have committed and then lost its connection.
         through_router("insert into t values (2) on conflict do nothing").is_ok()
     });
     old.container.start();
     await_healthy(&members);
-    wait_until("a replica shows both rows", PATIENCE, || {
+    wait_until("a replica shows both rows", TIMEOUT, || {
         demo.sql(1, &old, "select string_agg(v::text, ',' order by v) from t")
             .is_ok_and(|rows| rows == "1,2")
     });

@@ -1,6 +1,6 @@
 //! Changes to the dynamic configuration reach all members of a running cluster.
 
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 
 #[test]
@@ -13,7 +13,7 @@ fn a_parameter_reaches_every_member() {
     );
     assert_eq!(status, 200, "{answer}");
     for node in &cluster.nodes {
-        wait_until(&format!("{} uses it", node.name()), PATIENCE, || {
+        wait_until(&format!("{} uses it", node.name()), TIMEOUT, || {
             node.sql("show work_mem").is_ok_and(|found| found == "7MB")
         });
     }
@@ -48,18 +48,18 @@ fn paused_means_paused() {
     let primary = cluster.primary().clone();
     let (status, answer) = primary.patch("/config", r#"{"pause": true}"#);
     assert_eq!(status, 200, "{answer}");
-    wait_until("every member knows", PATIENCE, || {
+    wait_until("every member knows", TIMEOUT, || {
         cluster
             .nodes
             .iter()
             .all(|node| node.status().is_some_and(|status| status["pause"] == true))
     });
     primary.container.signal_postmaster("INT");
-    wait_until("PostgreSQL is down", PATIENCE, || {
+    wait_until("PostgreSQL is down", TIMEOUT, || {
         primary.sql("select 1").is_err()
     });
     let later = howdah::clock::now() + std::time::Duration::from_secs(8);
-    wait_until("a ttl is over", PATIENCE, || howdah::clock::now() > later);
+    wait_until("a ttl is over", TIMEOUT, || howdah::clock::now() > later);
     assert!(
         cluster.nodes.iter().all(|node| !node.is_primary()),
         "nobody acts in pause"

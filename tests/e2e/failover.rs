@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 
 use crate::client::{Recorder, assert_one_writer, missing};
-use crate::cluster::{Cluster, PATIENCE, Store, await_quorum};
+use crate::cluster::{Cluster, Store, TIMEOUT, await_quorum};
 
 /// Checks what must hold after any single failure: writes resume, the failed member rejoins, and no acknowledged row is lost.
 fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&Cluster)) {
@@ -13,10 +13,10 @@ fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&C
     let old = cluster.primary().name().to_owned();
     await_quorum(&cluster.nodes);
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     harm(&cluster);
     let harmed = clock::now();
-    let first = recorder.written_after(harmed, PATIENCE);
+    let first = recorder.written_after(harmed, TIMEOUT);
     println!(
         "{story}: {old} harmed, {} writes after {} ms",
         first.node,
@@ -25,7 +25,7 @@ fn survives(story: &str, store: Store, harm: impl Fn(&Cluster), mend: impl Fn(&C
     mend(&cluster);
     cluster.await_healthy();
     let count = recorder.count();
-    crate::docker::wait_until("writes go on", PATIENCE, || recorder.count() > count + 20);
+    crate::docker::wait_until("writes go on", TIMEOUT, || recorder.count() > count + 20);
     let acks = recorder.finish();
     assert_one_writer(&acks);
     assert_eq!(
@@ -50,11 +50,11 @@ fn agent_killed_costs_no_write() {
     let cluster = Cluster::start("agent", Store::LoneEtcd, 3, &[]);
     let old = cluster.primary().name().to_owned();
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     cluster.primary().container.signal_agent("KILL");
     // Wait longer than the `ttl`. A member whose agent was restarted must stay the leader.
     let later = clock::now() + Duration::from_secs(8);
-    crate::docker::wait_until("a ttl is over", PATIENCE, || clock::now() > later);
+    crate::docker::wait_until("a ttl is over", TIMEOUT, || clock::now() > later);
     assert_eq!(cluster.primary().name(), old);
     let acks = recorder.finish();
     assert!(
@@ -91,7 +91,7 @@ fn a_lost_history_is_rewound() {
     old.sql("create table t (v int)").unwrap();
     // Freeze the standbys' WAL receivers, so that they do not receive the next writes before the primary is killed.
     for other in cluster.others(&old) {
-        crate::docker::wait_until("the table arrives", PATIENCE, || {
+        crate::docker::wait_until("the table arrives", TIMEOUT, || {
             other.sql("select from t").is_ok()
         });
         other
@@ -110,12 +110,12 @@ fn a_lost_history_is_rewound() {
     }
     let new = cluster.await_new_primary(&old).clone();
     // The member holds the leader key before its promotion has finished.
-    crate::docker::wait_until("the new primary takes writes", PATIENCE, || {
+    crate::docker::wait_until("the new primary takes writes", TIMEOUT, || {
         new.sql("insert into t values (-1)").is_ok()
     });
     old.container.start();
     old.await_streaming();
-    crate::docker::wait_until("the new row arrives", PATIENCE, || {
+    crate::docker::wait_until("the new row arrives", TIMEOUT, || {
         old.sql("select min(v) from t")
             .is_ok_and(|found| found == "-1")
     });

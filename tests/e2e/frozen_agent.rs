@@ -5,17 +5,17 @@ use std::time::Duration;
 use howdah::clock;
 
 use crate::client::{Recorder, missing};
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 
 fn frozen(story: &str, store: Store) {
     let cluster = Cluster::start(story, store, 3, &[]);
     let old = cluster.primary().clone();
     let recorder = Recorder::start(&old, &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     old.container.signal_agent("STOP");
     let new = cluster.await_new_primary(&old).clone();
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     assert!(
         old.container
             .logs()
@@ -79,7 +79,7 @@ fn the_only_member_comes_back_by_itself() {
     assert!(node.sql("select 1").is_err());
     node.container.signal_agent("CONT");
     // The API may still answer from the view that the agent published before it froze, so only a write proves recovery.
-    wait_until("it takes writes again", PATIENCE, || {
+    wait_until("it takes writes again", TIMEOUT, || {
         node.sql("create table if not exists t (v int)").is_ok()
     });
 }

@@ -1,6 +1,6 @@
 //! A full volume. The log names the problem, existing data stays intact, and the member recovers by itself once there is space.
 
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{Container, Lab, image, wait_until};
 
 const NO_SPACE: &str = "No space left on device";
@@ -13,7 +13,7 @@ fn fill(lab: &Lab, volume: &str, free: u32) -> Container {
     );
     let mount = format!("{volume}:{PLACE}");
     let filler = lab.run("filler", &image(), &["-v", &mount], &["sh", "-c", &script]);
-    wait_until("the volume is full", PATIENCE, || {
+    wait_until("the volume is full", TIMEOUT, || {
         filler.logs().contains("full")
     });
     filler
@@ -30,7 +30,7 @@ fn under_a_copy() {
     let filler = fill(&cluster.lab, &volume, 20);
     let mount = format!("{volume}:{PLACE}");
     let node = cluster.start_member_of(&image(), 2, 2, &[], &["-v", &mount]);
-    wait_until("the log names the lack", PATIENCE, || {
+    wait_until("the log names the lack", TIMEOUT, || {
         node.container.logs().contains(NO_SPACE)
     });
     assert!(node.container.is_running(), "it waits for space");
@@ -59,29 +59,29 @@ fn under_a_leader_and_its_store() {
     options.extend(settings.iter().flat_map(|setting| ["-e", *setting]));
     let container = lab.run("one", &image(), &options, &[]);
     let sql = |text: &str| container.exec(&["psql", "-U", "postgres", "-XAtqc", text]);
-    wait_until("the first write", PATIENCE, || {
+    wait_until("the first write", TIMEOUT, || {
         sql("create table t (v text)").is_ok()
     });
     sql("insert into t values ('precious')").unwrap();
     let began = container.inspect()["State"]["StartedAt"].clone();
 
     let _ = container.shell(&format!("cat /dev/zero > {PLACE}/filler"));
-    wait_until("no write is taken", PATIENCE, || {
+    wait_until("no write is taken", TIMEOUT, || {
         sql("insert into t select repeat('x', 1000) from generate_series(1, 40000)").is_err()
     });
-    wait_until("the log names what cannot be written", PATIENCE, || {
+    wait_until("the log names what cannot be written", TIMEOUT, || {
         let log = container.logs();
         log.contains(&format!("raft: cannot write the log in {PLACE}/raft"))
             && log.contains(NO_SPACE)
     });
     // The store cannot write, so the lease expires.
-    wait_until("nobody leads", PATIENCE, || {
+    wait_until("nobody leads", TIMEOUT, || {
         container
             .exec(&["howdah", "healthcheck", "primary"])
             .is_err()
     });
     make_room(&container);
-    wait_until("writes go on", PATIENCE, || {
+    wait_until("writes go on", TIMEOUT, || {
         sql("insert into t values ('later')").is_ok()
     });
     assert_eq!(

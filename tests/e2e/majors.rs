@@ -1,7 +1,7 @@
 //! Tests the image of every major version of PostgreSQL that Debian 11 and later package, and of the next one. A leader and a replica must keep all
 //! data through a switchover and a restart of both.
 
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::{Container, Lab, image_of_major, wait_until};
 
 fn lives(major: u32) {
@@ -90,7 +90,7 @@ fn a_cluster_of_the_oldest_moves_to_the_newest_by_an_import() {
     let in_database = |container: &Container, statement: &str| {
         container.exec(&["psql", "-XAtqU", "postgres", "-c", statement])
     };
-    wait_until("the old server answers", PATIENCE, || {
+    wait_until("the old server answers", TIMEOUT, || {
         old.exec(&["patronictl", "list"])
             .is_ok_and(|list| list.contains("running"))
     });
@@ -112,7 +112,7 @@ fn a_cluster_of_the_oldest_moves_to_the_newest_by_an_import() {
         ],
         &[],
     );
-    wait_until("the new server has everything", PATIENCE, || {
+    wait_until("the new server has everything", TIMEOUT, || {
         in_database(&new, checksum).is_ok_and(|after| after == before)
     });
     let version = in_database(&new, "show server_version_num").unwrap();

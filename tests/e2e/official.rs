@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::docker::{
     Container, Lab, docker, docker_output, image, image_of_major, try_run_once, wait_until,
 };
@@ -53,7 +53,7 @@ fn a_service_is_healthy_when_its_scripts_are_done() {
         ],
         &["-c", "fsync=off", "-N", "150"],
     );
-    wait_until("the first script runs", PATIENCE, || {
+    wait_until("the first script runs", TIMEOUT, || {
         container
             .logs()
             .contains("running /docker-entrypoint-initdb.d/1.sh")
@@ -62,9 +62,7 @@ fn a_service_is_healthy_when_its_scripts_are_done() {
     assert!(ask(&container, "me", "SELECT 1").is_err());
     assert_eq!(health(&container), "starting");
     container.exec(&["touch", "/tmp/go"]).unwrap();
-    wait_until("it is healthy", PATIENCE, || {
-        health(&container) == "healthy"
-    });
+    wait_until("it is healthy", TIMEOUT, || health(&container) == "healthy");
 
     let tables = "SELECT string_agg(relname, ' ' ORDER BY relname) FROM pg_class WHERE relnamespace = 'public'::regnamespace";
     assert_eq!(ask(&container, "me", tables).unwrap(), "gz plain xz zst");
@@ -85,7 +83,7 @@ fn a_service_is_healthy_when_its_scripts_are_done() {
     }
     // A restart empties the tmpfs, so the cluster is initialized again.
     container.restart();
-    wait_until("it is there again", PATIENCE, || {
+    wait_until("it is there again", TIMEOUT, || {
         ask(&container, "me", tables).is_ok_and(|found| found == "gz plain xz zst")
     });
 }
@@ -109,7 +107,7 @@ fn the_data_directory_may_be_the_only_volume_and_outlives_its_container() {
         let start = |host: &str| {
             let settings = ["-e", "PATRONI_SCOPE=demo", "-v", &mount, "--hostname", host];
             let container = lab.run(&format!("{host}-{number}"), &image, &settings, &[]);
-            wait_until("it leads", PATIENCE, || {
+            wait_until("it leads", TIMEOUT, || {
                 container
                     .exec(&["howdah", "healthcheck", "primary"])
                     .is_ok()
@@ -216,7 +214,7 @@ fn a_derived_image_has_another_extension() {
     let built = docker(&["build", "--quiet", "--force-rm", "--label", label, &context]);
     let container = lab.run("db", &built, &["-e", "POSTGRES_PASSWORD=secret"], &[]);
     let create = "CREATE EXTENSION IF NOT EXISTS postgis";
-    wait_until("it has the extension", PATIENCE, || {
+    wait_until("it has the extension", TIMEOUT, || {
         ask(&container, "postgres", create).is_ok()
     });
     let distance = "SELECT ST_Distance('POINT(0 0)'::geometry, 'POINT(3 4)')";
@@ -239,7 +237,7 @@ fn a_secret_may_be_for_root_alone() {
         let login = format!("host=$(hostname -i) user=postgres password={password}");
         container.shell(&format!("psql -wXAtqc 'SELECT 1' \"{login}\""))
     };
-    wait_until("the password in the file counts", PATIENCE, || {
+    wait_until("the password in the file counts", TIMEOUT, || {
         over_the_network("hidden").is_ok()
     });
     assert!(over_the_network("wrong").is_err());

@@ -1,6 +1,6 @@
 //! Two containers share one volume, as when a service is scaled up or a pod's predecessor is still running.
 
-use crate::cluster::{Cluster, PATIENCE, Store};
+use crate::cluster::{Cluster, Store, TIMEOUT};
 use crate::docker::wait_until;
 
 /// The containers have separate PID namespaces, so the second cannot detect the first one's server by its process id.
@@ -14,7 +14,7 @@ fn only_one_has_the_data(story: &str, mount_point: &str) {
         cluster.nodes[0].await_primary();
     }
     let (one, two) = (&cluster.nodes[0], &cluster.nodes[1]);
-    wait_until("the second container says why it waits", PATIENCE, || {
+    wait_until("the second container says why it waits", TIMEOUT, || {
         let log = two.container.logs();
         log.contains("/var/lib/postgresql/data is locked by another container")
     });
@@ -23,7 +23,7 @@ fn only_one_has_the_data(story: &str, mount_point: &str) {
     // The server outlives a killed agent, and keeps holding the lock.
     one.container.signal_agent("KILL");
     one.sql("insert into precious values (1)").unwrap();
-    wait_until("the next agent has the server", PATIENCE, || {
+    wait_until("the next agent has the server", TIMEOUT, || {
         one.container.logs().matches("starting it again").count() == 1 && one.is_primary()
     });
     one.sql("insert into precious values (2)").unwrap();

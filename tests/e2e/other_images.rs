@@ -1,6 +1,6 @@
 //! Migration from other images. Their data directories must work with this image, using the compose files from the manual.
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::docker::{Lab, image, try_run_once, wait_until};
 use crate::manual::Example;
 
@@ -52,7 +52,7 @@ volumes: {{data: {{external: true, name: {volume}}}}}\n"
     let ask = |statement: &str| container.exec(&["psql", "-wXAtqc", statement, &login]);
     wait_until(
         "everything is there, and can be written to",
-        PATIENCE,
+        TIMEOUT,
         || ask("insert into kept values (2) returning v").is_ok(),
     );
     assert_eq!(ask("select min(v) from kept").unwrap(), "1");

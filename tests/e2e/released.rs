@@ -6,7 +6,7 @@ use howdah::clock;
 use serde_json::Value;
 
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
-use crate::cluster::{Cluster, Node, PATIENCE, Store, await_healthy, primary};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_healthy, primary};
 use crate::docker::{Lab, docker, docker_output, image, wait_until};
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/b649a89");
@@ -61,7 +61,7 @@ fn a_single_node_opens_under_another_host_name() {
     assert_eq!(sql(&node, ORDERS), "1000|1|1000");
     assert_eq!(sql(&node, SYSTEM), "7721759476822016032");
     assert_eq!(sql(&node, "show work_mem"), "5MB");
-    wait_until("the slot is there", PATIENCE, || {
+    wait_until("the slot is there", TIMEOUT, || {
         sql(&node, SLOTS) == "audit"
     });
     assert_eq!(configuration(&node)["ttl"], 21);
@@ -120,14 +120,14 @@ fn three_members_open_as_the_cluster_that_they_were() {
     assert_eq!(configuration["synchronous_mode"], "quorum");
     let history = leader.get("/history").unwrap().1;
     assert!(history.contains("pg2"), "{history}");
-    wait_until("the slot is there", PATIENCE, || {
+    wait_until("the slot is there", TIMEOUT, || {
         sql(leader, SLOTS) == "audit"
     });
     assert!(
         configuration["slots"]["feed"].is_object(),
         "{configuration}"
     );
-    wait_until("both standbys are voters", PATIENCE, || {
+    wait_until("both standbys are voters", TIMEOUT, || {
         leader
             .get("/cluster")
             .is_some_and(|(_, body)| body.matches("\"quorum_standby\"").count() == 2)
@@ -189,7 +189,7 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
     }
     cluster.await_healthy();
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     for image in [image(), released.0.clone()] {
         for at in 0..3 {
             let container = cluster.nodes[at].container.clone();
@@ -198,7 +198,7 @@ fn a_running_cluster_is_updated_member_by_member_and_goes_back() {
             cluster.nodes[at] = start(&cluster, &image, at);
             cluster.await_healthy();
         }
-        recorder.written_after(clock::now(), PATIENCE);
+        recorder.written_after(clock::now(), TIMEOUT);
         if image != released.0 {
             // Each member warns once about each older member that it has contacted. The first to be updated has contacted at least its leader.
             let warnings: Vec<usize> = (cluster.nodes.iter())

@@ -1,6 +1,6 @@
 //! Uses that need the container to start as root, as the `postgres` image does.
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::docker::{Lab, image, try_run_once, wait_until};
 
 #[test]
@@ -21,7 +21,7 @@ fn it_prepares_what_belongs_to_root_and_keeps_no_privilege() {
         &mount("sockets", "/var/run/postgresql"),
     ];
     let db = lab.run("db", &image, &options, &[]);
-    wait_until("`su - postgres` reaches it", PATIENCE, || {
+    wait_until("`su - postgres` reaches it", TIMEOUT, || {
         db.shell("su - postgres -c \"psql -c 'CREATE TABLE t ()'\"")
             .is_ok()
     });

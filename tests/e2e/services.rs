@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::docker::{Container, Lab, image, try_run_once, wait_until};
 
 /// How many services run in parallel.
@@ -425,7 +425,7 @@ fn run(lab: &Lab, service: &Service) {
         let mut last = None;
         let what = format!("{} is as it was written {moment}", service.name);
         let asked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            wait_until(&what, PATIENCE, || {
+            wait_until(&what, TIMEOUT, || {
                 last = wrong(&container, service);
                 last.is_none()
             });
@@ -478,7 +478,7 @@ fn existing_data_start_without_a_variable() {
         &[],
     );
     let is_there = |container: &Container| {
-        wait_until("it takes writes", PATIENCE, || {
+        wait_until("it takes writes", TIMEOUT, || {
             let ask = ["psql", "-wXAtqU", "me", "-c", "CREATE TEMP TABLE t ()"];
             container.exec(&ask).is_ok()
         });
@@ -532,7 +532,7 @@ fn derived_images_find_the_programs_of_the_official_one() {
         "SHOW work_mem",
     ];
     for container in [start("plain", "own.sh"), start("member", "member.sh")] {
-        wait_until("it has its setting", PATIENCE, || {
+        wait_until("it has its setting", TIMEOUT, || {
             container.exec(&show).as_deref() == Ok("5MB")
         });
     }

@@ -12,16 +12,16 @@ use howdah::clock;
 use crate::docker::{Container, Lab};
 
 /// A proxy that listens on the host's address in the lab's network until the test program exits.
-pub(crate) struct SlowWay {
+pub(crate) struct DelayProxy {
     address: SocketAddr,
     delay_ms: Arc<AtomicU64>,
 }
 
-impl SlowWay {
+impl DelayProxy {
     /// Starts a proxy to a container's port, at first without delay.
-    pub(crate) fn to(lab: &Lab, container: &Container, port: u16) -> SlowWay {
+    pub(crate) fn to(lab: &Lab, container: &Container, port: u16) -> DelayProxy {
         let listener = TcpListener::bind((lab.gateway(), 0)).unwrap();
-        let way = SlowWay {
+        let way = DelayProxy {
             address: listener.local_addr().unwrap(),
             delay_ms: Arc::default(),
         };

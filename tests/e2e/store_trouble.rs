@@ -5,16 +5,16 @@ use std::time::Duration;
 use howdah::clock;
 
 use crate::client::{Ack, Recorder, assert_one_writer, longest_gap, missing};
-use crate::cluster::{Cluster, Node, PATIENCE, Store};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 use crate::docker::wait_until;
-use crate::slow_network::SlowWay;
+use crate::slow_network::DelayProxy;
 
 /// A time that is longer than the lease of these clusters.
 const LONGER_THAN_TTL: Duration = Duration::from_secs(8);
 
 fn pass(time: Duration) {
     let end = clock::now() + time;
-    wait_until("the time is over", PATIENCE, || clock::now() > end);
+    wait_until("the time is over", TIMEOUT, || clock::now() > end);
 }
 
 /// Whether the row was acknowledged right before the leader stopped. Without synchronous commits a standby may not have received it.
@@ -31,10 +31,10 @@ fn is_of_the_last_moment(acks: &[Ack], value: u64) -> bool {
 #[test]
 fn a_slow_store_at_the_start_and_later() {
     let mut cluster = Cluster::start_without_waiting("slow-store", Store::Etcd, 0, &[]);
-    let ways: Vec<SlowWay> = cluster
+    let ways: Vec<DelayProxy> = cluster
         .servers
         .iter()
-        .map(|etcd| SlowWay::to(&cluster.lab, etcd, 2379))
+        .map(|etcd| DelayProxy::to(&cluster.lab, etcd, 2379))
         .collect();
     let delay = |time| ways.iter().for_each(|way| way.delay(time));
     let addresses: Vec<String> = ways.iter().map(|way| way.address().to_string()).collect();
@@ -53,15 +53,15 @@ fn a_slow_store_at_the_start_and_later() {
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
     pass(LONGER_THAN_TTL);
     assert_eq!(cluster.primary().name(), leader, "slow is not silent");
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
 
     // A store whose latency exceeds the lease is as good as unreachable.
     delay(Duration::from_secs(20));
-    wait_until("nobody is primary", PATIENCE, || {
+    wait_until("nobody is primary", TIMEOUT, || {
         cluster.nodes.iter().all(Node::denies_being_primary)
     });
     // The API denies being the primary shortly before the lease ends. PostgreSQL stops only after that.
-    wait_until("no node takes a write", PATIENCE, || {
+    wait_until("no node takes a write", TIMEOUT, || {
         cluster.nodes.iter().all(|node| {
             node.sql("create table if not exists never (v int)")
                 .is_err()
@@ -69,7 +69,7 @@ fn a_slow_store_at_the_start_and_later() {
     });
     delay(Duration::ZERO);
     cluster.await_healthy();
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let acks = recorder.finish();
     assert_one_writer(&acks);
     let lost = missing(&acks, cluster.primary());
@@ -87,15 +87,15 @@ fn a_store_that_is_restarted() {
     let cluster = Cluster::start("restarted-store", Store::Etcd, 2, &[]);
     let leader = cluster.primary().name().to_owned();
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
 
     // A rolling restart, as in an upgrade of etcd, must not cause a failover.
     for etcd in &cluster.servers {
         etcd.restart();
-        wait_until("the server is back", PATIENCE, || {
+        wait_until("the server is back", TIMEOUT, || {
             etcd.exec(&["etcdctl", "endpoint", "health"]).is_ok()
         });
-        recorder.written_after(clock::now(), PATIENCE);
+        recorder.written_after(clock::now(), TIMEOUT);
     }
     assert_eq!(cluster.primary().name(), leader);
 
@@ -107,7 +107,7 @@ fn a_store_that_is_restarted() {
         etcd.start();
     }
     cluster.await_healthy();
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let acks = recorder.finish();
     println!("restarted-store: no writes for {:?}", longest_gap(&acks));
     assert_one_writer(&acks);

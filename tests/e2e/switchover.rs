@@ -5,13 +5,13 @@ use std::time::Duration;
 use howdah::clock;
 
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
-use crate::cluster::{Cluster, Node, PATIENCE, Store};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT};
 
 /// Switches over twice under load. `ask` requests a switchover from its first argument to its second.
 fn switchover(story: &str, store: Store, members: usize, ask: impl Fn(&Node, &Node)) -> Cluster {
     let cluster = Cluster::start(story, store, members, &[]);
     let recorder = Recorder::start(cluster.primary(), &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     for _ in 0..2 {
         let old = cluster.primary();
         let target = cluster.others(old)[0];
@@ -20,7 +20,7 @@ fn switchover(story: &str, store: Store, members: usize, ask: impl Fn(&Node, &No
         assert_eq!(new.name(), target.name());
         cluster.await_healthy();
     }
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let acks = recorder.finish();
     let gap = longest_gap(&acks);
     println!("{story}: no writes for {} ms", gap.as_millis());

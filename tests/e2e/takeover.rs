@@ -10,11 +10,11 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Node, PATIENCE, Store, await_lifelines, await_quorum};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_lifelines, await_quorum};
 use crate::docker::{Container, docker, image, wait_for, wait_until};
-use crate::judge::{Ack, Rows, missing, outage, overlap, reigns};
+use crate::judge::{Ack, Rows, missing, outage, overlap, write_periods};
 use crate::recorder::{Addresses, Recorder};
-use crate::slow_network::SlowWay;
+use crate::slow_network::DelayProxy;
 
 const QUORUM: &str = "PATRONI_SYNCHRONOUS_MODE=quorum";
 const SETTINGS: [&str; 4] = [
@@ -76,7 +76,7 @@ impl Trial {
         let begin = clock::now();
         let written = |after| {
             // Elections in the embedded store are slow on a busy disk, so the timeout is long. Callers that care about the duration check it.
-            wait_until("a row is written", PATIENCE * 2, || {
+            wait_until("a row is written", TIMEOUT * 2, || {
                 self.recorder.wrote_after(after)
             });
         };
@@ -118,8 +118,11 @@ impl Trial {
     }
 
     fn judge(&self, what: &str) {
-        let reigns = reigns(self.acks.iter());
-        assert!(overlap(&reigns).is_none(), "{what}: {reigns:?}");
+        let write_periods = write_periods(self.acks.iter());
+        assert!(
+            overlap(&write_periods).is_none(),
+            "{what}: {write_periods:?}"
+        );
         if !self.is_synchronous {
             return;
         }
@@ -145,7 +148,7 @@ fn await_successors(cluster: &Cluster, is_synchronous: bool) {
 
 /// Waits until `explain` gives this reason why a failover would wait for the lease.
 fn await_explanation(cluster: &Cluster, reason: &str) {
-    wait_until(&format!("explain says: {reason}"), PATIENCE, || {
+    wait_until(&format!("explain says: {reason}"), TIMEOUT, || {
         let said = cluster.nodes[0].container.exec(&["patronictl", "explain"]);
         said.is_ok_and(|said| said.contains("would wait for the lease") && said.contains(reason))
     });
@@ -160,8 +163,8 @@ fn is_replaced_early(story: &'static str, store: Store) {
     let mut trial = Trial::start(story, store);
     trial.loses_early(
         "leader cut off",
-        |_, leader| leader.container.draw_cable(),
-        |_, leader| leader.container.mend_cable(),
+        |_, leader| leader.container.drop_packets(),
+        |_, leader| leader.container.clear_firewall(),
     );
     trial.cluster.renew_agents();
     trial.loses_early(
@@ -210,7 +213,7 @@ fn leader_of_etcd(cluster: &Cluster) -> usize {
         let status = &answer[0]["Status"];
         status["leader"].is_number() && status["leader"] == status["header"]["member_id"]
     };
-    wait_for("etcd has a leader", PATIENCE, || {
+    wait_for("etcd has a leader", TIMEOUT, || {
         cluster.servers.iter().position(leads)
     })
 }
@@ -404,7 +407,7 @@ fn silence_is_no_death(story: &'static str, store: Store) {
             leader.container.in_its_network(&rules).unwrap();
             cluster.await_new_primary(leader);
         },
-        |_, leader| leader.container.mend_cable(),
+        |_, leader| leader.container.clear_firewall(),
     );
     trial.lose(
         "leader cut off, and its address given to another container",
@@ -428,7 +431,7 @@ fn silence_is_no_death(story: &'static str, store: Store) {
             cluster.await_new_primary(leader);
         },
         |_, leader| {
-            leader.container.draw_cable();
+            leader.container.drop_packets();
             leader.container.kill();
             leader.container.start();
         },
@@ -473,7 +476,7 @@ fn a_proxy_between_the_members_leaves_the_failover_to_the_lease() {
     for number in 1..=2 {
         let name = format!("node{number}");
         let full = format!("{}-{name}", cluster.lab.network());
-        let proxy = SlowWay::to(&cluster.lab, &Container { name, full }, 8008);
+        let proxy = DelayProxy::to(&cluster.lab, &Container { name, full }, 8008);
         let address = format!("PATRONI_RESTAPI_CONNECT_ADDRESS={}", proxy.address());
         cluster
             .nodes

@@ -9,9 +9,9 @@ use howdah::clock;
 use serde_json::Value;
 
 use crate::client;
-use crate::cluster::{Node, PATIENCE, one_off};
+use crate::cluster::{Node, TIMEOUT, one_off};
 use crate::docker::{Lab, image, wait_for, wait_until};
-use crate::judge::{Rows, missing, overlap, reigns};
+use crate::judge::{Rows, missing, overlap, write_periods};
 use crate::recorder::Recorder;
 
 const PASSWORD: [&str; 2] = ["-e", "POSTGRES_PASSWORD=secret"];
@@ -24,7 +24,7 @@ fn start(lab: &Lab, options: &[&str], words: &[&str]) -> Node {
 }
 
 fn await_health(db: &Node) {
-    wait_until("Docker calls it healthy", PATIENCE * 2, || {
+    wait_until("Docker calls it healthy", TIMEOUT * 2, || {
         db.container.inspect()["State"]["Health"]["Status"] == "healthy"
     });
 }
@@ -35,7 +35,7 @@ fn command(db: &Node, words: &str) -> String {
 }
 
 fn leader(db: &Node) -> String {
-    wait_for("there is a leader", PATIENCE, || {
+    wait_for("there is a leader", TIMEOUT, || {
         let status: Value = serde_json::from_str(&db.get("/faults")?.1).ok()?;
         Some(status["leader"].as_str()?.to_owned())
     })
@@ -70,11 +70,11 @@ fn every_fault_has_its_effect_and_loses_nothing() {
         let (hit, begin) = (said.split(':').next().unwrap(), clock::now());
         wait_until(
             &format!("another member leads after: {said}"),
-            PATIENCE,
+            TIMEOUT,
             || leader(&db) != hit,
         );
         let replaced = clock::now();
-        wait_until("writes go on", PATIENCE, || recorder.wrote_after(replaced));
+        wait_until("writes go on", TIMEOUT, || recorder.wrote_after(replaced));
         println!("{said}: replaced after {:?}", replaced.since(begin));
         command(&db, "heal");
     }
@@ -87,7 +87,7 @@ fn every_fault_has_its_effect_and_loses_nothing() {
     command(&db, "heal");
 
     let started = || {
-        wait_for("it answers", PATIENCE, || {
+        wait_for("it answers", TIMEOUT, || {
             db.sql("select pg_postmaster_start_time()").ok()
         })
     };
@@ -96,14 +96,14 @@ fn every_fault_has_its_effect_and_loses_nothing() {
     assert_ne!(started(), before);
 
     command(&db, "kill replica --for 500ms");
-    wait_until("the fault ends by itself", PATIENCE, || {
+    wait_until("the fault ends by itself", TIMEOUT, || {
         command(&db, "status").contains("\"healthy\": true")
     });
 
     let acks = recorder.take();
     let rows = Rows::read(&db.sql(Rows::QUERY).unwrap());
     assert_eq!(missing(acks.iter(), &rows).len(), 0, "of {}", acks.len());
-    assert!(overlap(&reigns(acks.iter())).is_none());
+    assert!(overlap(&write_periods(acks.iter())).is_none());
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn it_behaves_like_the_official_image_and_survives_a_restart() {
     let options = [&PASSWORD[..], &["-v", &mount, "--user", "0"]].concat();
     let settings = ["cluster", "-c", "max_connections=77", "-c", "work_mem=5MB"];
     let db = start(&lab, &options, &settings);
-    wait_until("pg_isready says so", PATIENCE, || {
+    wait_until("pg_isready says so", TIMEOUT, || {
         db.container.shell("pg_isready -U postgres").is_ok()
     });
     let inside = db
@@ -136,10 +136,10 @@ fn it_behaves_like_the_official_image_and_survives_a_restart() {
     };
     assert_eq!(ask(5432, "secret").unwrap(), "f");
     assert!(ask(5432, "wrong").unwrap_err().starts_with("28P01"));
-    wait_until("reads go to a replica", PATIENCE, || {
+    wait_until("reads go to a replica", TIMEOUT, || {
         ask(5433, "secret").as_deref() == Ok("t")
     });
-    wait_until("the page is served", PATIENCE, || db.answers("/ui", 200));
+    wait_until("the page is served", TIMEOUT, || db.answers("/ui", 200));
     assert_eq!(db.post("/faults/kill/member4", "").0, 409);
     assert_eq!(db.post("/faults/burn/leader", "").0, 400);
 

@@ -6,7 +6,7 @@ use howdah::clock;
 use serde_json::Value;
 
 use crate::client::{Recorder, assert_one_writer, longest_gap, missing};
-use crate::cluster::{Cluster, Node, PATIENCE, Store, await_quorum};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older, wait_until};
 
 const VOLUME: &str = "/var/lib/postgresql";
@@ -62,7 +62,7 @@ fn upgrade(node: &Node, arguments: &[&str]) -> Result<String, String> {
 fn begin(node: &Node) {
     let (status, answer) = node.post("/upgrade", r#"{"to": "17"}"#);
     assert_eq!(status, 202, "{answer}");
-    wait_until("pg_upgrade is at work", PATIENCE, || {
+    wait_until("pg_upgrade is at work", TIMEOUT, || {
         let looking = "grep -qx pg_upgrade /proc/[0-9]*/comm";
         node.container.shell(looking).is_ok()
     });
@@ -106,10 +106,10 @@ fn clients_miss_a_moment_and_no_data() {
     assert_eq!(major(leader), 15);
 
     let recorder = Recorder::start(leader, &cluster.all());
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     let said = upgrade(leader, &["17"]).unwrap();
     assert!(said.contains("runs PostgreSQL 17"), "{said}");
-    recorder.written_after(clock::now(), PATIENCE);
+    recorder.written_after(clock::now(), TIMEOUT);
     cluster.await_healthy();
     await_quorum(&cluster.nodes);
     let acks = recorder.finish();
@@ -122,10 +122,10 @@ fn clients_miss_a_moment_and_no_data() {
     assert_eq!(missing(&acks, leader), Vec::<u64>::new());
     for node in &cluster.nodes {
         assert_eq!(major(node), 17, "{}", node.name());
-        wait_until("everything is there", PATIENCE, || {
+        wait_until("everything is there", TIMEOUT, || {
             sql(node, CHECKSUM) == before
         });
-        wait_until("nothing is left over", PATIENCE, || {
+        wait_until("nothing is left over", TIMEOUT, || {
             leftovers(node).is_empty()
         });
     }
@@ -169,7 +169,7 @@ fn whoever_dies_on_the_way_leaves_the_old_cluster() {
 }
 
 /// Upgrades the leader and kills it before any other member has copied its data. Returns the cluster, that leader and the data's checksum.
-fn bereft(story: &str, settings: &[&str]) -> (Cluster, Node, String) {
+fn upgrade_and_kill_leader(story: &str, settings: &[&str]) -> (Cluster, Node, String) {
     let cluster = ready(story, Store::LoneEtcd, settings);
     let leader = cluster.primary().clone();
     let others = cluster.others(&leader);
@@ -178,14 +178,14 @@ fn bereft(story: &str, settings: &[&str]) -> (Cluster, Node, String) {
     for other in &others {
         other.container.pause();
     }
-    wait_until("the leader has upgraded", PATIENCE, || {
+    wait_until("the leader has upgraded", TIMEOUT, || {
         major(&leader) == 17 && leader.is_primary()
     });
     leader.container.kill();
     for other in &others {
         other.container.unpause();
     }
-    wait_until("the others say what to do", PATIENCE, || {
+    wait_until("the others say what to do", TIMEOUT, || {
         others.iter().all(|other| {
             let told = other.get("/explain").map(|(_, body)| body);
             told.is_some_and(|told| told.contains("patronictl upgrade --undo"))
@@ -196,7 +196,7 @@ fn bereft(story: &str, settings: &[&str]) -> (Cluster, Node, String) {
 
 #[test]
 fn the_others_go_on_with_the_old_data_when_the_upgraded_ones_are_lost() {
-    let (cluster, leader, before) = bereft("upgrade-lost", &[]);
+    let (cluster, leader, before) = upgrade_and_kill_leader("upgrade-lost", &[]);
     let said = upgrade(cluster.others(&leader)[0], &["--undo"]).unwrap();
     assert!(said.contains("from before the upgrade"), "{said}");
     let next = cluster.await_new_primary(&leader);
@@ -210,7 +210,7 @@ fn the_others_go_on_with_the_old_data_when_the_upgraded_ones_are_lost() {
 #[test]
 fn the_one_with_the_upgraded_data_leads_again_when_it_is_back() {
     let settings = ["PATRONI_SYNCHRONOUS_MODE=quorum"];
-    let (cluster, leader, before) = bereft("upgrade-back", &settings);
+    let (cluster, leader, before) = upgrade_and_kill_leader("upgrade-back", &settings);
     leader.container.start();
     leader.await_primary();
     cluster.await_healthy();
@@ -231,7 +231,7 @@ fn goes_back(node: &Node) {
     let second = || sql(node, "select date_trunc('second', now())");
     // The repository stores backup times in whole seconds, so wait for the next second.
     let now = second();
-    wait_until("another second", PATIENCE, || second() != now);
+    wait_until("another second", TIMEOUT, || second() != now);
     sql(node, "create table kept ()");
     let moment = sql(node, "select clock_timestamp()");
     sql(node, "drop table kept");
@@ -276,7 +276,7 @@ fn goes(from: u32, to: u32, place: &str) {
         "update pg_attribute set attoptions = null from pg_class as c where attrelid = c.oid and relnamespace = 'public'::regnamespace",
     );
     let before = sql(&old, CHECKSUM);
-    wait_until("there is a backup", PATIENCE, || made(&old) == 1);
+    wait_until("there is a backup", TIMEOUT, || made(&old) == 1);
     let moment = sql(&old, "select now()");
     sql(&old, "create table later ()");
     old.container.stop();
@@ -288,13 +288,13 @@ fn goes(from: u32, to: u32, place: &str) {
     assert_eq!((major(&new), sql(&new, CHECKSUM)), (to, before.clone()));
     let updated =
         "select count(*) from pg_available_extensions where installed_version <> default_version";
-    wait_until("extensions and statistics are up to date", PATIENCE, || {
+    wait_until("extensions and statistics are up to date", TIMEOUT, || {
         let analyzed = "select count(*) > 0 from pg_stats where tablename = 'pgbench_accounts'";
         sql(&new, updated) == "0" && sql(&new, analyzed) == "t"
     });
     // Backups of the new version go to the same repository, which keeps those of the old version.
     let backup = ["patronictl", "backup", "now"];
-    wait_until("there is a backup of the upgraded data", PATIENCE, || {
+    wait_until("there is a backup of the upgraded data", TIMEOUT, || {
         new.container.exec(&backup).is_ok()
     });
     assert!(made(&new) >= 1);
@@ -341,7 +341,7 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
         node
     };
     let old = run(&image_of_major(15));
-    wait_until("there is a backup", PATIENCE, || made(&old) == 1);
+    wait_until("there is a backup", TIMEOUT, || made(&old) == 1);
     old.container.stop();
     docker(&["rm", &old.container.full]);
     let node = run(&image_with_older(17));
@@ -356,7 +356,7 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
         sql(&node, "create table if not exists t (); drop table t");
         sql(&node, "select pg_switch_wal()");
         let waiting = "select count(*) from pg_ls_dir('pg_wal/archive_status') as name where name like '%.ready'";
-        wait_until("everything is archived", PATIENCE, || {
+        wait_until("everything is archived", TIMEOUT, || {
             sql(&node, waiting) == "0"
         });
     }
@@ -433,7 +433,7 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
         "{log}"
     );
     let backup = ["patronictl", "backup", "now"];
-    wait_until("there is a backup of the upgraded data", PATIENCE, || {
+    wait_until("there is a backup of the upgraded data", TIMEOUT, || {
         node.container.exec(&backup).is_ok()
     });
     goes_back(&node);

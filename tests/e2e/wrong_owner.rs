@@ -1,6 +1,6 @@
 //! A data directory that belongs to another user. The log names the owner, and the data is not changed.
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::docker::{Lab, image, try_run_once, wait_until};
 
 #[test]
@@ -18,7 +18,7 @@ fn a_directory_of_another_user_is_named_and_left_alone() {
     ];
     let container = lab.run("one", &image(), &settings, &[]);
     let sql = |text: &str| container.exec(&["psql", "-U", "postgres", "-XAtqc", text]);
-    wait_until("the first write", PATIENCE, || {
+    wait_until("the first write", TIMEOUT, || {
         sql("create table precious (v int)").is_ok()
     });
     container.stop();
@@ -32,14 +32,14 @@ fn a_directory_of_another_user_is_named_and_left_alone() {
     as_root("chown -R 4321:4321 /var/lib/postgresql/data");
     let before = as_root(contents);
     container.start();
-    wait_until("the log says whose it is", PATIENCE, || {
+    wait_until("the log says whose it is", TIMEOUT, || {
         let log = container.logs();
         log.contains("/var/lib/postgresql/data") && log.contains("4321")
     });
     assert!(container.is_running(), "it waits for a remedy");
     assert_eq!(as_root(contents), before, "something was written");
     as_root("chown -R 999:999 /var/lib/postgresql/data");
-    wait_until("the table is still there", PATIENCE, || {
+    wait_until("the table is still there", TIMEOUT, || {
         sql("select * from precious").is_ok()
     });
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, give, wait_until};
 use crate::etcd::{Etcd, Wire};
 use crate::members::{self, Kind};
 use crate::picture;
@@ -194,7 +194,7 @@ fn configure_until(change: &'static str, field: &'static str) -> impl Fn(&mut Si
     move |side| {
         let said = configure(change)(side);
         for node in &side.cluster.nodes {
-            wait_until(field, PATIENCE, || {
+            wait_until(field, TIMEOUT, || {
                 let status = node.ask("GET", "/patroni", "");
                 status.is_some_and(|(_, body)| body.contains(&format!("\"{field}\"")))
             });
@@ -211,7 +211,7 @@ fn with_tags(side: &mut Side, tags: &str) -> Vec<String> {
     give(&file);
     let said = side.ask(1, "POST", "/reload", "");
     // A reload is asynchronous. Wait for it, because the clusters would also match if neither had reloaded yet.
-    wait_until("the member has its new tags", PATIENCE, || {
+    wait_until("the member has its new tags", TIMEOUT, || {
         let status = side.cluster.nodes[1].ask("GET", "/patroni", "");
         status.is_some_and(|(_, body)| body.contains("nofailover") == tags.contains("nofailover"))
     });
@@ -349,7 +349,7 @@ fn pauses(story: &mut Story) {
         let node = &side.cluster.nodes[1];
         let postmaster = node.postmaster().expect("it runs");
         kill_process(postmaster, Signal::INT).unwrap();
-        wait_until("it is down", PATIENCE, || node.postmaster().is_none());
+        wait_until("it is down", TIMEOUT, || node.postmaster().is_none());
         vec![]
     });
     story.scene("the pause is over", |side| {
@@ -407,7 +407,7 @@ fn troubles(story: &mut Story) {
         };
         members::configure(node, &members::etcd3(side.etcd.port), kind);
         node.start();
-        let status = node.ended(PATIENCE);
+        let status = node.ended(TIMEOUT);
         let mut said: Vec<String> = picture::told(node, 0).into_iter().collect();
         said.push(format!("the second n2 ends with {status}"));
         said
@@ -416,12 +416,12 @@ fn troubles(story: &mut Story) {
         side.cluster.nodes[1].stop();
         side.wires[0].cut();
         side.cluster.nodes[0].await_log("Demoting self (offline)");
-        wait_until("its lease is over", PATIENCE, || {
+        wait_until("its lease is over", TIMEOUT, || {
             let documents = picture::documents(&side.etcd);
             !documents.iter().any(|(name, _)| name == "leader")
         });
         side.wires[0].mend();
-        wait_until("it leads again", PATIENCE, || {
+        wait_until("it leads again", TIMEOUT, || {
             side.cluster.nodes[0].is_primary()
         });
         side.cluster.nodes[1].start();
@@ -431,7 +431,7 @@ fn troubles(story: &mut Story) {
     story.scene("the leader ends", |side| {
         let leader = side.cluster.await_primary();
         let status = side.cluster.nodes[leader].stop();
-        side.cluster.await_other(leader, PATIENCE);
+        side.cluster.await_other(leader, TIMEOUT);
         side.cluster.nodes[leader].start();
         side.cluster.await_healthy();
         vec![format!("{status}")]

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
-use crate::tools::{Said, Tools};
+use crate::tools::{CommandResult, Tools};
 
 const BOTH: [Kind; 2] = [Kind::Patroni, Kind::Howdah];
 const LATER: &str = "2044-05-01T02:00+00:00";
@@ -44,7 +44,7 @@ fn every_command(kind: Kind) {
 fn await_told(cluster: &Cluster) {
     cluster.await_healthy();
     let leader = &cluster.nodes[cluster.await_primary()];
-    wait_until("all members have told that they stream", PATIENCE, || {
+    wait_until("all members have told that they stream", TIMEOUT, || {
         let told = leader
             .ask("GET", "/cluster", "")
             .and_then(|(_, body)| serde_json::from_str::<Value>(&body).ok());
@@ -96,7 +96,7 @@ fn reading(tools: &Tools) {
     let [theirs, ours] = BOTH.map(|whose| tools.run(whose, &["version", "demo"], ""));
     // The first line is the version of the tool itself.
     assert!(ours.out.starts_with("patronictl version "), "{ours:#?}");
-    let members = |said: &Said| {
+    let members = |said: &CommandResult| {
         said.out
             .lines()
             .skip(1)
@@ -107,7 +107,7 @@ fn reading(tools: &Tools) {
 }
 
 fn settings(cluster: &Cluster, tools: &Tools) {
-    let undo = |change: &'static str| move |_: &Said| cluster.configure(change);
+    let undo = |change: &'static str| move |_: &CommandResult| cluster.configure(change);
     let edit = ["edit-config", "demo", "--force"];
     let with = |more: &[&'static str]| [&edit[..], more].concat();
     let said = tools.alike(&with(&["-s", "ttl=25"]), "", undo(r#"{"ttl": 20}"#));
@@ -130,7 +130,7 @@ fn settings(cluster: &Cluster, tools: &Tools) {
     let said = tools.run(Kind::Patroni, &with(&["-p", "work_mem=7MB"]), "");
     said.must_contain("Configuration changed");
     for node in &cluster.nodes {
-        wait_until("the member has the setting", PATIENCE, || {
+        wait_until("the member has the setting", TIMEOUT, || {
             node.sql("SHOW work_mem").as_deref() == Ok("7MB")
         });
     }
@@ -138,7 +138,7 @@ fn settings(cluster: &Cluster, tools: &Tools) {
 
 fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
     await_told(cluster);
-    let rest = |_: &Said| await_told(cluster);
+    let rest = |_: &CommandResult| await_told(cluster);
     tools.alike(&["reload", "demo", "n2", "--force"], "", rest);
     tools.alike(&["reload", "demo", "n2"], "y\n", rest);
     tools.alike(&["reload", "demo", "n2"], "n\n", rest);
@@ -192,7 +192,7 @@ fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
         let flushed = tools.run(other, &flush, "");
         flushed.must_contain("Success: flush scheduled restart for member n2");
         // Match more than the year, because a port may be 20440.
-        wait_until("nothing is scheduled", PATIENCE, || {
+        wait_until("nothing is scheduled", TIMEOUT, || {
             let told = tools.run(Kind::Howdah, &["list", "demo"], "");
             !told.out.contains("2044-05")
         });
@@ -228,7 +228,7 @@ fn reloads_and_restarts(cluster: &Cluster, tools: &Tools) {
     );
     said.must_contain("Success: restart on member n3");
     cluster.await_healthy();
-    wait_until("no restart is pending", PATIENCE, || {
+    wait_until("no restart is pending", TIMEOUT, || {
         !tools
             .run(Kind::Howdah, &["list", "demo"], "")
             .out
@@ -316,7 +316,7 @@ fn changes_of_the_leader(cluster: &Cluster, tools: &Tools) {
                 "",
             );
             said.must_contain(&format!("{word} \"{}\"", to.name));
-            wait_until("the candidate leads", PATIENCE, || to.is_primary());
+            wait_until("the candidate leads", TIMEOUT, || to.is_primary());
             await_told(cluster);
         }
         tools.same(&["list", "demo"]);
@@ -364,7 +364,7 @@ fn changes_of_the_kind(cluster: &Cluster, tools: &Tools) {
             cluster.nodes.iter().all(|node| !node.is_primary()),
             "a primary in a standby cluster"
         );
-        wait_until("all follow the standby leader", PATIENCE, || {
+        wait_until("all follow the standby leader", TIMEOUT, || {
             let states = cluster.nodes.iter().map(|node| {
                 let about = node.about();
                 about["replication_state"].as_str().map(str::to_owned)

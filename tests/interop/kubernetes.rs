@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use howdah::clock;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Node, PATIENCE, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::kubernetes_server::{Kind, Kubernetes, Options};
 use crate::members::{self, Kind::Howdah, Kind::Patroni};
 use crate::writer::{Writer, assert_one_writer, missing};
@@ -49,7 +49,7 @@ fn mixed(kind: Kind) {
             r#"{{"postgresql": {{"parameters": {{"work_mem": "{to}MB"}}}}}}"#
         ));
         for node in &cluster.nodes {
-            wait_until("the setting is taken up", PATIENCE, || {
+            wait_until("the setting is taken up", TIMEOUT, || {
                 node.sql("SHOW work_mem").as_deref() == Ok(format!("{to}MB").as_str())
             });
         }
@@ -86,7 +86,7 @@ fn mixed(kind: Kind) {
 #[track_caller]
 fn await_voters(cluster: &Cluster) {
     let leader = &cluster.nodes[cluster.await_primary()];
-    wait_until("both standbys vote", PATIENCE, || {
+    wait_until("both standbys vote", TIMEOUT, || {
         let Some((_, body)) = leader.ask("GET", "/cluster", "") else {
             return false;
         };
@@ -205,7 +205,7 @@ kubernetes:
         for (at, node) in cluster.nodes.iter().enumerate() {
             let role = if at == leader { "primary" } else { "replica" };
             let what = format!("the pod {} is labelled {role}", node.name);
-            wait_until(&what, PATIENCE, || {
+            wait_until(&what, TIMEOUT, || {
                 self.get(&format!("pods/{}", node.name))["metadata"]["labels"]["role"] == role
             });
         }
@@ -214,7 +214,7 @@ kubernetes:
             Kind::ConfigMaps => "configmaps/demo-leader",
             Kind::Endpoints => "endpoints/demo",
         };
-        wait_until("the leader is written down", PATIENCE, || {
+        wait_until("the leader is written down", TIMEOUT, || {
             let object = self.get(object);
             let named = object["metadata"]["annotations"]["leader"] == name.as_str();
             let led = match self.kind {
@@ -263,7 +263,7 @@ fn members_start_while_the_api_server_is_away() {
         let served = writer.await_write(clock::now(), ttl);
         assert_eq!(served.port, cluster.nodes[leader].port);
     }
-    wait_until("the member follows the leader", PATIENCE, || {
+    wait_until("the member follows the leader", TIMEOUT, || {
         cluster.nodes[replica].streams()
     });
 
@@ -274,7 +274,7 @@ fn members_start_while_the_api_server_is_away() {
         node.start();
     }
     let away = clock::now();
-    wait_until("the last leader answers reads", PATIENCE, || {
+    wait_until("the last leader answers reads", TIMEOUT, || {
         let answer = cluster.nodes[leader].sql("SELECT pg_is_in_recovery()");
         clock::now().since(away) > ttl && answer.as_deref() == Ok("t")
     });
@@ -282,11 +282,11 @@ fn members_start_while_the_api_server_is_away() {
     server.kubernetes.run(0).unwrap();
     cluster.await_healthy();
     server.await_roles(&cluster);
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
     assert_one_writer(&acks);
     for node in &cluster.nodes {
-        wait_until("every acknowledged row is there", PATIENCE, || {
+        wait_until("every acknowledged row is there", TIMEOUT, || {
             missing(&acks, node).is_empty()
         });
     }
@@ -296,7 +296,7 @@ fn members_start_while_the_api_server_is_away() {
 fn in_failsafe_mode(server: &Server) -> Cluster {
     let cluster = members::start_over(&[Howdah; 3], |at, node| server.section(at, node));
     cluster.configure(r#"{"failsafe_mode": true, "ttl": 10, "loop_wait": 1, "retry_timeout": 3}"#);
-    wait_until("everybody knows the members", PATIENCE, || {
+    wait_until("everybody knows the members", TIMEOUT, || {
         cluster.nodes.iter().all(|node| {
             let answer = node.ask("GET", "/failsafe", "");
             answer.is_some_and(|(_, body)| body.matches("http").count() == 3)
@@ -323,14 +323,14 @@ fn a_leader_whose_pod_is_deleted_by_force_makes_way() {
     pod.start();
     // The API server keeps accepting the revoked token from its cache for a few seconds.
     let leader = cluster.await_other(0, ELECTION);
-    let first = writer.await_write(clock::now(), PATIENCE);
+    let first = writer.await_write(clock::now(), TIMEOUT);
     println!(
         "the leader's pod deleted by force: the next primary writes after {} ms",
         first.at.since(deleted).as_millis()
     );
     assert_eq!(first.port, cluster.nodes[leader].port);
-    wait_until("the new pod follows", PATIENCE, || next.nodes[0].streams());
-    wait_until("the Service leads to the leader", PATIENCE, || {
+    wait_until("the new pod follows", TIMEOUT, || next.nodes[0].streams());
+    wait_until("the Service leads to the leader", TIMEOUT, || {
         let role = |name: &str| {
             let pod = server.get(&format!("pods/{name}"));
             pod["metadata"]["labels"]["role"].clone()

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::cluster::{Cluster, Node, PATIENCE, PROGRAMS, give, wait_until};
+use crate::cluster::{Cluster, Node, PROGRAMS, TIMEOUT, give, wait_until};
 
 /// Which implementation runs a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +111,7 @@ pub(crate) fn start_over(kinds: &[Kind], store: impl Fn(usize, &mut Node) -> Str
         configure(node, &store, kinds[at]);
     }
     cluster.nodes[0].start();
-    wait_until("the first member leads", PATIENCE, || {
+    wait_until("the first member leads", TIMEOUT, || {
         cluster.nodes[0].is_primary()
     });
     for node in &mut cluster.nodes[1..] {

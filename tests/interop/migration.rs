@@ -2,7 +2,7 @@
 
 use howdah::clock;
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, TIMEOUT};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind, assign};
 use crate::tools::Tools;
@@ -20,7 +20,7 @@ fn a_running_cluster_moves_to_ours_and_back_and_loses_nothing() {
         leader.query("DROP TABLE IF EXISTS written");
         let mut writer = Writer::start(&cluster);
         roll(&mut cluster, to);
-        writer.await_write(clock::now(), PATIENCE);
+        writer.await_write(clock::now(), TIMEOUT);
         let acks = writer.finish();
         assert_one_writer(&acks);
         let leader = cluster.await_primary();

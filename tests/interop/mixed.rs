@@ -6,7 +6,7 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE, wait_until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
 use crate::tools::Tools;
@@ -59,7 +59,7 @@ fn mixed(kinds: [Kind; 3]) {
         }
     }
     cluster.configure(r#"{"synchronous_mode": false}"#);
-    wait_until("commits wait for nobody", PATIENCE, || {
+    wait_until("commits wait for nobody", TIMEOUT, || {
         cluster.nodes[0]
             .sql("SHOW synchronous_standby_names")
             .as_deref()
@@ -81,7 +81,7 @@ fn mixed(kinds: [Kind; 3]) {
         wire.mend();
     }
     // Check the store first. Patroni's `/primary` succeeds until Patroni sees that the key is gone, and then fails until it has acquired it again.
-    wait_until("the leader has its key again", PATIENCE, || {
+    wait_until("the leader has its key again", TIMEOUT, || {
         assert!(!cluster.nodes[1].is_primary() && !cluster.nodes[2].is_primary());
         with_role(&tools, "Leader") == [cluster.nodes[0].name.as_str()]
     });
@@ -92,7 +92,7 @@ fn mixed(kinds: [Kind; 3]) {
     cluster.configure(r#"{"synchronous_mode": "quorum"}"#);
     synchronous(&cluster, &tools, "Quorum Standby", 2);
     assert!(cluster.nodes[1].stop().success());
-    wait_until("commits wait for the other kind alone", PATIENCE, || {
+    wait_until("commits wait for the other kind alone", TIMEOUT, || {
         with_role(&tools, "Quorum Standby") == [cluster.nodes[2].name.as_str()]
     });
     let killed = clock::now();
@@ -113,13 +113,13 @@ fn mixed(kinds: [Kind; 3]) {
     synchronous(&cluster, &tools, "Quorum Standby", 0);
     // On a clean shutdown, the leader releases the key at once and a member of the other kind takes it.
     assert!(cluster.nodes[2].stop().success());
-    cluster.await_other(2, PATIENCE);
+    cluster.await_other(2, TIMEOUT);
     cluster.nodes[2].start();
     cluster.await_healthy();
     tools.same_shape(&["list", "demo"]);
     tools.same(&["history", "demo"]);
 
-    writer.await_write(clock::now(), PATIENCE);
+    writer.await_write(clock::now(), TIMEOUT);
     let acks = writer.finish();
     assert_one_writer(&acks);
     println!(
@@ -134,7 +134,7 @@ fn mixed(kinds: [Kind; 3]) {
 /// Waits until every member reports a failsafe topology with all three members.
 #[track_caller]
 fn all_are_asked(cluster: &Cluster) {
-    wait_until("everybody knows the members", PATIENCE, || {
+    wait_until("everybody knows the members", TIMEOUT, || {
         cluster.nodes.iter().all(|node| {
             node.ask("GET", "/failsafe", "").is_some_and(|(_, body)| {
                 let members: Value = serde_json::from_str(&body).unwrap_or_default();
@@ -176,7 +176,7 @@ fn config(cluster: &Cluster, work_mem: &str) {
         r#"{{"postgresql": {{"parameters": {{"work_mem": "{work_mem}"}}}}}}"#
     ));
     for node in &cluster.nodes {
-        wait_until("the setting is taken up", PATIENCE, || {
+        wait_until("the setting is taken up", TIMEOUT, || {
             node.sql("SHOW work_mem").as_deref() == Ok(work_mem)
         });
     }
@@ -188,7 +188,7 @@ fn reinitialize(cluster: &Cluster, at: usize) {
     let before = node.postmaster();
     let (status, answer) = node.ask("POST", "/reinitialize", "{}").unwrap();
     assert_eq!(status, 200, "{answer}");
-    wait_until("the new copy streams", PATIENCE, || {
+    wait_until("the new copy streams", TIMEOUT, || {
         node.postmaster().is_some_and(|pid| Some(pid) != before) && node.streams()
     });
     cluster.await_healthy();
@@ -197,7 +197,7 @@ fn reinitialize(cluster: &Cluster, at: usize) {
 /// Checks that there is no failover when the primary is stopped manually during a pause.
 fn pause(cluster: &Cluster) {
     cluster.configure(r#"{"pause": true}"#);
-    wait_until("all know of the pause", PATIENCE, || {
+    wait_until("all know of the pause", TIMEOUT, || {
         cluster
             .nodes
             .iter()
@@ -207,7 +207,7 @@ fn pause(cluster: &Cluster) {
     let node = &cluster.nodes[leader];
     let postmaster = node.postmaster().expect("it runs");
     rustix::process::kill_process(postmaster, rustix::process::Signal::INT).unwrap();
-    wait_until("PostgreSQL is down", PATIENCE, || {
+    wait_until("PostgreSQL is down", TIMEOUT, || {
         node.postmaster().is_none()
     });
     let seen = clock::now();
@@ -226,7 +226,7 @@ fn pause(cluster: &Cluster) {
 /// Waits until the store says that commits wait for both standbys.
 #[track_caller]
 fn synchronous(cluster: &Cluster, tools: &Tools, role: &str, to: usize) {
-    wait_until("the standbys are synchronous", PATIENCE, || {
+    wait_until("the standbys are synchronous", TIMEOUT, || {
         with_role(tools, role).len() == 2 && with_role(tools, "Replica").is_empty()
     });
     // Compare only the shape, because the client keeps writing and the WAL positions change between calls.

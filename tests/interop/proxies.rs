@@ -7,30 +7,30 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::cluster::{Cluster, PATIENCE, PROGRAMS, wait_until};
+use crate::cluster::{Cluster, PROGRAMS, TIMEOUT, wait_until};
 use crate::etcd::Etcd;
 use crate::members::{self, Kind};
 use crate::network::{Host, ip, leave_the_network};
 use crate::port::free_port;
 
 /// A child process that is killed when this is dropped.
-struct Beside(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Beside {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn beside(command: &mut Command, log: &Path) -> Beside {
+fn beside(command: &mut Command, log: &Path) -> KillOnDrop {
     let log = fs::File::create(log).unwrap();
     let child = command
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .spawn();
-    Beside(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
+    KillOnDrop(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
 }
 
 /// The port of the PostgreSQL that answers at this address, or `None` if none does.
@@ -116,10 +116,10 @@ listen plain
     let first = cluster.await_primary();
     let follows = |cluster: &Cluster, leader: usize| {
         let leader = cluster.nodes[leader].port;
-        wait_until("the proxy leads to the primary", PATIENCE, || {
+        wait_until("the proxy leads to the primary", TIMEOUT, || {
             [primary, plain].map(|port| answers("127.0.0.1", port)) == [Some(leader); 2]
         });
-        wait_until("the proxy leads to both replicas", PATIENCE, || {
+        wait_until("the proxy leads to both replicas", TIMEOUT, || {
             let seen: std::collections::BTreeSet<_> =
                 (0..6).map(|_| answers("127.0.0.1", replicas)).collect();
             seen.len() == 2 && !seen.contains(&None) && !seen.contains(&Some(leader))
@@ -132,8 +132,8 @@ listen plain
     follows(&cluster, second);
     // The proxy must stop sending clients to a member that has stopped.
     assert!(cluster.nodes[second].stop().success());
-    let third = cluster.await_other(second, PATIENCE);
-    wait_until("the proxy leads to the new primary", PATIENCE, || {
+    let third = cluster.await_other(second, TIMEOUT);
+    wait_until("the proxy leads to the new primary", TIMEOUT, || {
         answers("127.0.0.1", primary) == Some(cluster.nodes[third].port)
     });
 }
@@ -176,7 +176,7 @@ fn haproxy_parts_with_a_host_that_is_gone_and_not_with_a_server_that_waits() {
         );
         let mut connected = None;
         server.set_nonblocking(true).unwrap();
-        wait_until("the proxy leads to the server", PATIENCE, || {
+        wait_until("the proxy leads to the server", TIMEOUT, || {
             let client = TcpStream::connect("127.0.0.1:5000").ok();
             let session = client.as_ref().and_then(|client| {
                 client
@@ -210,7 +210,7 @@ fn haproxy_parts_with_a_host_that_is_gone_and_not_with_a_server_that_waits() {
 
         host.vanish();
         (&client).write_all(b"Q").unwrap();
-        client.set_read_timeout(Some(PATIENCE)).unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
         assert_eq!((&client).read(&mut [0]).unwrap_or_default(), 0);
     });
     story.join().unwrap();
@@ -254,7 +254,7 @@ fn debians_vip_manager_moves_the_address_to_each_leader() {
         }
         cluster.await_healthy();
         let follows = |leader: usize| {
-            wait_until("the leader alone has the address", PATIENCE, || {
+            wait_until("the leader alone has the address", TIMEOUT, || {
                 let has = |at: usize| {
                     let card = &cluster.nodes[at].name;
                     ip(&format!("-o address show dev {card}")).contains(ADDRESS)

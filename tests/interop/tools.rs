@@ -11,26 +11,26 @@ use howdah::types::Lsn;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 use crate::members::{Kind, upstream};
 
 /// The exit status and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(crate) struct Said {
+pub(crate) struct CommandResult {
     pub(crate) status: Option<i32>,
     pub(crate) out: String,
     pub(crate) err: String,
 }
 
-impl Said {
+impl CommandResult {
     #[track_caller]
     pub(crate) fn must_contain(&self, text: &str) {
         assert!(self.out.contains(text), "no {text:?} in {self:#?}");
     }
 
     /// The output with times and WAL positions masked, and without the column widths that depend on them.
-    fn shape(&self) -> Said {
-        Said {
+    fn shape(&self) -> CommandResult {
+        CommandResult {
             out: shape(&self.out),
             err: shape(&self.err),
             status: self.status,
@@ -81,7 +81,7 @@ impl Patronictl {
         Patronictl { process, answers }
     }
 
-    fn call(&mut self, arguments: &[&str], input: &str) -> Said {
+    fn call(&mut self, arguments: &[&str], input: &str) -> CommandResult {
         let call = json!({ "arguments": arguments, "input": input });
         writeln!(self.process.stdin.as_mut().unwrap(), "{call}").unwrap();
         let mut answer = String::new();
@@ -129,7 +129,7 @@ impl Tools {
     }
 
     /// Runs one of the tools, with `input` on its standard input.
-    pub(crate) fn run(&self, whose: Kind, arguments: &[&str], input: &str) -> Said {
+    pub(crate) fn run(&self, whose: Kind, arguments: &[&str], input: &str) -> CommandResult {
         let arguments = [&["-c", self.config.to_str().unwrap()], arguments].concat();
         if whose == Kind::Patroni {
             return self.patronictl.borrow_mut().call(&arguments, input);
@@ -140,7 +140,7 @@ impl Tools {
         // The command may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
-        Said {
+        CommandResult {
             status: output.status.code(),
             out: String::from_utf8(output.stdout).unwrap(),
             err: String::from_utf8(output.stderr).unwrap(),
@@ -149,24 +149,29 @@ impl Tools {
 
     /// Checks that both tools give identical results on an unchanging cluster. Returns Patroni's result.
     #[track_caller]
-    pub(crate) fn same(&self, arguments: &[&str]) -> Said {
+    pub(crate) fn same(&self, arguments: &[&str]) -> CommandResult {
         self.same_when(arguments, "", Clone::clone)
     }
 
     /// Like `same`, but ignores times, WAL positions and column widths.
     #[track_caller]
-    pub(crate) fn same_shape(&self, arguments: &[&str]) -> Said {
-        self.same_when(arguments, "", Said::shape)
+    pub(crate) fn same_shape(&self, arguments: &[&str]) -> CommandResult {
+        self.same_when(arguments, "", CommandResult::shape)
     }
 
     /// Like `same_shape`, with `input` on standard input.
     #[track_caller]
-    pub(crate) fn same_asked(&self, arguments: &[&str], input: &str) -> Said {
-        self.same_when(arguments, input, Said::shape)
+    pub(crate) fn same_asked(&self, arguments: &[&str], input: &str) -> CommandResult {
+        self.same_when(arguments, input, CommandResult::shape)
     }
 
     /// Retries for up to 30 seconds before it records a difference, because members may write to the store between the two runs.
-    fn same_when(&self, arguments: &[&str], input: &str, look: impl Fn(&Said) -> Said) -> Said {
+    fn same_when(
+        &self,
+        arguments: &[&str],
+        input: &str,
+        look: impl Fn(&CommandResult) -> CommandResult,
+    ) -> CommandResult {
         let began = clock::now();
         loop {
             let theirs = self.run(Kind::Patroni, arguments, input);
@@ -183,7 +188,12 @@ impl Tools {
 
     /// Runs a command with each tool, calling `restore` after each to undo it. The results must have the same shape. Returns Patroni's result.
     #[track_caller]
-    pub(crate) fn alike(&self, arguments: &[&str], input: &str, restore: impl Fn(&Said)) -> Said {
+    pub(crate) fn alike(
+        &self,
+        arguments: &[&str],
+        input: &str,
+        restore: impl Fn(&CommandResult),
+    ) -> CommandResult {
         let said = [Kind::Patroni, Kind::Howdah].map(|whose| {
             let said = self.run(whose, arguments, input);
             restore(&said);
@@ -206,13 +216,13 @@ impl Tools {
                 return;
             }
             assert!(
-                clock::now().since(began) < PATIENCE,
+                clock::now().since(began) < TIMEOUT,
                 "{whose:?} {arguments:?} never says {text:?}: {said:#?}"
             );
         }
     }
 
-    fn differ(&self, arguments: &[&str], theirs: &Said, ours: &Said) {
+    fn differ(&self, arguments: &[&str], theirs: &CommandResult, ours: &CommandResult) {
         self.differences.borrow_mut().push(format!(
             "patronictl {}\n--- Patroni's: {:?}\n{}\n{}\n--- ours: {:?}\n{}\n{}\n",
             arguments.join(" "),

@@ -126,7 +126,7 @@ fn commands_of_page(words: &str) -> String {
 }
 
 /// Runs one event. Returns the longest time without a write for each writer.
-fn undergo(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Duration; 2] {
+fn run_event(cluster: &Kubernetes, writers: &[Writer; 2], event: &Event) -> [Duration; 2] {
     let leader = cluster.await_health();
     writers.iter().for_each(Writer::await_steady);
     let begin = clock::now();
@@ -178,12 +178,12 @@ fn clients_reach_the_leader_whatever_happens_to_its_pod_and_node() {
     cluster.await_health();
     let writers = [("demo", 5432), ("demo-router", 5000)]
         .map(|(service, port)| Writer::start(cluster.expose(service, port)));
-    let harmless = undergo(&cluster, &writers, &HARMLESS);
+    let harmless = run_event(&cluster, &writers, &HARMLESS);
     let runs = setting("RUNS").map_or(1, |runs| runs.parse().unwrap());
     let round = |_| {
         EVENTS
             .each_ref()
-            .map(|event| undergo(&cluster, &writers, event))
+            .map(|event| run_event(&cluster, &writers, event))
     };
     let rounds: Vec<_> = (0..runs).map(round).collect();
     print_row(&HARMLESS, &[harmless]);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use howdah::clock;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One page in a browser of its own.
 pub(crate) struct Browser {
@@ -116,7 +116,7 @@ impl Browser {
         loop {
             let message = self
                 .messages
-                .recv_timeout(PATIENCE)
+                .recv_timeout(TIMEOUT)
                 .unwrap_or_else(|why| panic!("{method}: {why}"));
             if message["id"] == self.last_id {
                 assert!(message.get("error").is_none(), "{method}: {message}");
@@ -144,7 +144,7 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub(crate) fn until(&mut self, expression: &str) {
-        let end = clock::now() + PATIENCE;
+        let end = clock::now() + TIMEOUT;
         while self.eval(expression) != Value::Bool(true) {
             assert!(
                 clock::now() < end,
@@ -181,7 +181,7 @@ fn pipe(path: &Path, how: &OpenOptions) -> File {
     let (sender, opened) = channel();
     std::thread::spawn(move || sender.send(how.open(path)));
     opened
-        .recv_timeout(PATIENCE)
+        .recv_timeout(TIMEOUT)
         .expect("chromium starts: it is Debian's package of that name")
         .unwrap()
 }

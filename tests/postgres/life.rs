@@ -23,10 +23,10 @@ use crate::cluster::{Cluster, drop_root, eventually};
 
 /// Records the hook calls of a stop, in order.
 #[derive(Default)]
-struct Diary(Vec<&'static str>, Option<ControlData>);
+struct HookCalls(Vec<&'static str>, Option<ControlData>);
 
 #[async_trait(?Send)]
-impl Hooks for Diary {
+impl Hooks for HookCalls {
     async fn safepoint(&mut self) {
         self.0.push("safe");
     }
@@ -59,7 +59,7 @@ async fn start_find_and_stop() {
     ));
     assert_eq!(cluster.psql("show cluster_name"), "batman: the \"test\"");
 
-    let mut diary = Diary::default();
+    let mut diary = HookCalls::default();
     let how = stop::stop(
         settings,
         &postmaster,
@@ -217,7 +217,7 @@ async fn a_server_somebody_else_started_is_adopted() {
         ready::now(&cluster.settings, &postmaster).await,
         Some(Readiness::Accepting)
     );
-    let mut diary = Diary::default();
+    let mut diary = HookCalls::default();
     stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut diary)
         .await
         .unwrap();
@@ -245,7 +245,7 @@ async fn a_smart_stop_waits_for_its_clients_then_escalates() {
         cluster.psql("select count(*) from pg_stat_activity where query like '%sleep(600)' and state = 'active' and pid <> pg_backend_pid()") == "1"
     })
     .await;
-    let mut diary = Diary::default();
+    let mut diary = HookCalls::default();
     let how = stop::stop(
         &cluster.settings,
         &postmaster,
@@ -293,8 +293,8 @@ async fn a_hanging_server_is_killed_with_all_its_children() {
 /// Otherwise the other clients would have no server for as long as one backend hangs.
 #[tokio::test]
 async fn a_client_that_hangs_does_not_hold_up_a_fast_stop() {
-    struct Hasty;
-    impl Hooks for Hasty {
+    struct ShortClientTimeout;
+    impl Hooks for ShortClientTimeout {
         fn clients_limit(&self) -> Duration {
             Duration::from_millis(300)
         }
@@ -307,7 +307,7 @@ async fn a_client_that_hangs_does_not_hold_up_a_fast_stop() {
     let pid = pid[0][0].as_ref().unwrap().parse().unwrap();
     let client = Process::open(pid).unwrap().expect("it runs");
     client.signal(Signal::STOP).unwrap();
-    let mut hooks = Hasty;
+    let mut hooks = ShortClientTimeout;
     let stopping = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);
     let how = tokio::time::timeout(Duration::from_secs(20), stopping).await;
     // PostgreSQL itself kills a backend five seconds into an immediate stop, but the timeout here is shorter.

@@ -54,7 +54,7 @@ impl World {
         );
     }
 
-    pub(crate) fn suffer(&mut self, fault: Fault) {
+    pub(crate) fn inject(&mut self, fault: Fault) {
         fault.apply(self);
     }
 
@@ -116,7 +116,7 @@ pub(crate) fn number(node: usize) -> Pick {
 #[test]
 fn b02_a_starved_agent_wakes_after_somebody_else_has_led() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Freeze {
+        world.inject(Fault::Freeze {
             node: number(leader),
             millis: 2 * ttl(),
         });
@@ -130,12 +130,12 @@ fn b02_a_starved_agent_wakes_after_somebody_else_has_led() {
 fn b03_members_lead_in_turns_while_the_other_is_dead() {
     history(2, Synchronous::Off, |world, first| {
         let second = 1 - first;
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(first),
             back: 60_000,
         });
         world.next_writer(first, ttl() + 5000);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(second),
             back: 60_000,
         });
@@ -147,11 +147,11 @@ fn b03_members_lead_in_turns_while_the_other_is_dead() {
 #[test]
 fn b04_a_zone_is_cut_off_and_comes_back_with_old_readings() {
     history(5, QUORUM, |world, leader| {
-        world.suffer(Fault::Isolate {
+        world.inject(Fault::Isolate {
             node: number(leader),
             millis: 25_000,
         });
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 25_000,
         });
@@ -169,12 +169,12 @@ fn b04_a_zone_is_cut_off_and_comes_back_with_old_readings() {
 fn b05_watches_are_cancelled_without_a_word() {
     history(3, Synchronous::Off, |world, leader| {
         for node in 0..3 {
-            world.suffer(Fault::Deaf {
+            world.inject(Fault::WatchStall {
                 node: number(node),
                 millis: 60_000,
             });
         }
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 60_000,
         });
@@ -185,7 +185,7 @@ fn b05_watches_are_cancelled_without_a_word() {
 #[test]
 fn b06_the_store_answers_with_errors_of_no_meaning() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Errors {
+        world.inject(Fault::Errors {
             per_mille: 1000,
             millis: 4000,
         });
@@ -203,7 +203,7 @@ fn b06_the_store_answers_with_errors_of_no_meaning() {
 #[test]
 fn b07_the_primary_alone_loses_the_store() {
     history(3, QUORUM, |world, leader| {
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 2 * ttl(),
         });
@@ -232,7 +232,7 @@ fn b10_a_reading_of_the_synchronous_state_is_out_of_date() {
         let standby = other(leader, 4);
         for _ in 0..3 {
             world.stop_watch(leader, 1500);
-            world.suffer(Fault::KillContainer {
+            world.inject(Fault::KillContainer {
                 node: number(standby),
                 back: 2500,
             });
@@ -245,12 +245,12 @@ fn b10_a_reading_of_the_synchronous_state_is_out_of_date() {
 fn b11_store_operations_are_refused_and_the_watch_hangs() {
     history(3, PRIORITY, |world, leader| {
         for node in 0..3 {
-            world.suffer(Fault::Deaf {
+            world.inject(Fault::WatchStall {
                 node: number(node),
                 millis: 20_000,
             });
         }
-        world.suffer(Fault::Errors {
+        world.inject(Fault::Errors {
             per_mille: 500,
             millis: 6000,
         });
@@ -266,7 +266,7 @@ fn b11_store_operations_are_refused_and_the_watch_hangs() {
 #[test]
 fn b07_an_agent_that_has_just_been_restarted_is_cut_off_from_everybody() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::KillAgent {
+        world.inject(Fault::KillAgent {
             node: number(leader),
         });
         let takes_up = |world: &mut World| {
@@ -276,8 +276,8 @@ fn b07_an_agent_that_has_just_been_restarted_is_cut_off_from_everybody() {
         assert!((0..ttl()).any(|_| takes_up(world)));
         // The new agent's first write to the store is in flight.
         let (node, millis) = (number(leader), 2 * ttl());
-        world.suffer(Fault::CutStore { node, millis });
-        world.suffer(Fault::Isolate { node, millis });
+        world.inject(Fault::CutStore { node, millis });
+        world.inject(Fault::Isolate { node, millis });
         world.after(2 * ttl());
     });
 }
@@ -323,18 +323,18 @@ fn b15_a_slow_start_in_synchronous_mode_without_synchronous_members() {
 fn b16_standbys_come_and_go_around_a_switchover() {
     history(4, QUORUM, |world, leader| {
         let standby = other(leader, 4);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(standby),
             back: 600,
         });
         world.after(300);
-        world.suffer(Fault::Switchover {
+        world.inject(Fault::Switchover {
             candidate: None,
             leader: true,
             scheduled: None,
         });
         world.after(1500);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(standby),
             back: 600,
         });
@@ -345,11 +345,11 @@ fn b16_standbys_come_and_go_around_a_switchover() {
 #[test]
 fn b18_the_source_dies_during_the_rewind() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Isolate {
+        world.inject(Fault::Isolate {
             node: number(leader),
             millis: 2 * ttl(),
         });
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 2 * ttl(),
         });
@@ -361,7 +361,7 @@ fn b18_the_source_dies_during_the_rewind() {
             }
         }
         assert!(world.did("Start(Rewind"), "no rewind began");
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(new),
             back: 2 * ttl(),
         });
@@ -376,11 +376,11 @@ fn b18_the_source_dies_during_the_rewind() {
 #[test]
 fn b19_b20_nobody_is_wiped_who_has_not_diverged() {
     history(4, QUORUM, |world, leader| {
-        world.suffer(Fault::Lag {
+        world.inject(Fault::Lag {
             node: number(other(leader, 4)),
             millis: 5000,
         });
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 3 * ttl(),
         });
@@ -394,7 +394,7 @@ fn b19_b20_nobody_is_wiped_who_has_not_diverged() {
 #[test]
 fn b21_the_store_is_gone_for_a_moment() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 2500,
             extends: false,
         });
@@ -408,7 +408,7 @@ fn b21_the_store_is_gone_for_a_moment() {
 #[test]
 fn b24_the_store_hangs_for_long() {
     history(3, QUORUM, |world, leader| {
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 3 * ttl(),
             extends: false,
         });
@@ -429,16 +429,16 @@ fn b25_outages_in_an_order_that_leaves_an_old_standby() {
                 1 => (0, 2),
                 _ => (0, 1),
             };
-            world.suffer(Fault::Isolate {
+            world.inject(Fault::Isolate {
                 node: number(one),
                 millis: 6000,
             });
             world.after(5900);
-            world.suffer(Fault::Isolate {
+            world.inject(Fault::Isolate {
                 node: number(two),
                 millis: 3 * ttl(),
             });
-            world.suffer(Fault::KillContainer {
+            world.inject(Fault::KillContainer {
                 node: number(leader),
                 back: 3 * ttl(),
             });
@@ -450,11 +450,11 @@ fn b25_outages_in_an_order_that_leaves_an_old_standby() {
 #[test]
 fn b26_the_primarys_node_is_cut_off_from_everything() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Isolate {
+        world.inject(Fault::Isolate {
             node: number(leader),
             millis: 3 * ttl(),
         });
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 3 * ttl(),
         });
@@ -468,13 +468,13 @@ fn b26_the_primarys_node_is_cut_off_from_everything() {
 fn b27_the_leader_dies_while_a_standby_is_copied() {
     history(3, QUORUM, |world, leader| {
         let copied = other(leader, 3);
-        world.suffer(Fault::Ask {
+        world.inject(Fault::Ask {
             node: number(copied),
             reinitialize: true,
             force: true,
         });
         world.after(500);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 2 * ttl(),
         });
@@ -486,11 +486,11 @@ fn b27_the_leader_dies_while_a_standby_is_copied() {
 #[test]
 fn b30_a_member_that_does_not_answer_does_not_hold_up_the_election() {
     history(4, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Freeze {
+        world.inject(Fault::Freeze {
             node: number(other(leader, 4)),
             millis: 3 * ttl(),
         });
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 3 * ttl(),
         });
@@ -504,17 +504,17 @@ fn a_standby_that_missed_a_timeline_waits_for_the_leader_that_opened_it() {
     history(3, Synchronous::Off, |world, first| {
         let late = other(first, 3);
         let next = 3 - first - late;
-        world.suffer(Fault::Halt {
+        world.inject(Fault::Halt {
             node: number(late),
             millis: 2 * ttl(),
         });
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(first),
             back: 6 * ttl(),
         });
         assert_eq!(world.next_writer(first, ttl() + 5000), next);
         world.after(2000);
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 3 * ttl(),
             extends: false,
         });

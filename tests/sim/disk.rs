@@ -11,7 +11,7 @@ use crate::world::World;
 #[test]
 fn a_leader_whose_disk_hangs_makes_way_and_comes_back() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::HangDisk {
+        world.inject(Fault::HangDisk {
             node: number(leader),
             millis: 4 * ttl(),
         });
@@ -26,7 +26,7 @@ fn a_leader_whose_disk_hangs_makes_way_and_comes_back() {
 fn a_disk_that_stalls_for_a_moment_costs_no_leader_its_place() {
     history(3, Synchronous::Off, |world, leader| {
         for _ in 0..3 {
-            world.suffer(Fault::HangDisk {
+            world.inject(Fault::HangDisk {
                 node: number(leader),
                 millis: 3000,
             });
@@ -39,11 +39,11 @@ fn a_disk_that_stalls_for_a_moment_costs_no_leader_its_place() {
 #[test]
 fn nobody_else_can_lead_and_the_leader_waits_for_its_disk() {
     history(2, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(1 - leader),
             back: 6 * ttl(),
         });
-        world.suffer(Fault::HangDisk {
+        world.inject(Fault::HangDisk {
             node: number(leader),
             millis: 2 * ttl(),
         });
@@ -56,12 +56,12 @@ fn nobody_else_can_lead_and_the_leader_waits_for_its_disk() {
 fn a_standby_whose_disk_hangs_is_no_candidate() {
     history(3, Synchronous::Off, |world, leader| {
         let hung = (leader + 1) % 3;
-        world.suffer(Fault::HangDisk {
+        world.inject(Fault::HangDisk {
             node: number(hung),
             millis: 5 * ttl(),
         });
         world.after(ttl());
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 5 * ttl(),
         });
@@ -76,7 +76,7 @@ fn a_promotion_that_outlives_its_agent_keeps_the_key() {
         count: 1,
     };
     history(3, quorum, |world, leader| {
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 6 * ttl(),
         });
@@ -86,12 +86,12 @@ fn a_promotion_that_outlives_its_agent_keeps_the_key() {
             promoted(world)
         });
         let next = next.expect("a successor");
-        world.suffer(Fault::HangDisk {
+        world.inject(Fault::HangDisk {
             node: number(next),
             millis: ttl(),
         });
-        world.suffer(Fault::Pause(true));
-        world.suffer(Fault::KillAgent { node: number(next) });
+        world.inject(Fault::Pause(true));
+        world.inject(Fault::KillAgent { node: number(next) });
         for _ in 0..2 * ttl() / 100 {
             world.after(100);
             assert_eq!(world.leader(), Some(next), "it will take writes");

@@ -38,11 +38,11 @@ fn a_leader_that_the_store_has_dropped_ends_soon() {
             world.guarantees_full_ttl = false;
             // The shorter lease applies from the next renewal.
             world.after(4_000);
-            world.suffer(Fault::CutStore {
+            world.inject(Fault::CutStore {
                 node: number(leader),
                 millis: 3 * ttl(),
             });
-            world.suffer(Fault::LoseSession {
+            world.inject(Fault::LoseSession {
                 node: number(leader),
             });
             world.after(ttl());

@@ -177,7 +177,7 @@ impl Model {
     ) -> Self {
         let mut primary = Pg::empty();
         primary.initdb(1);
-        primary.newborn = false;
+        primary.never_led = false;
         primary.names = names.to_owned();
         let names = (!names.is_empty()).then(|| names.to_owned());
         let nodes = (0..NODES)

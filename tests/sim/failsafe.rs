@@ -30,7 +30,7 @@ impl World {
 #[test]
 fn b06_failsafe_mode_begins_with_any_error_of_the_store() {
     history_of(3, FAILSAFE, |world, leader| {
-        world.suffer(Fault::Errors {
+        world.inject(Fault::Errors {
             per_mille: 1000,
             millis: 3 * ttl(),
         });
@@ -41,7 +41,7 @@ fn b06_failsafe_mode_begins_with_any_error_of_the_store() {
 #[test]
 fn b07_the_primary_alone_loses_the_store_and_its_member_key() {
     history_of(3, FAILSAFE, |world, leader| {
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 3 * ttl(),
         });
@@ -56,12 +56,12 @@ fn b07_the_primary_alone_loses_the_store_and_its_member_key() {
 #[test]
 fn b08_a_promotion_shortly_after_failsafe_mode_lasts() {
     history_of(3, FAILSAFE, |world, leader| {
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 4 * ttl(),
         });
         world.goes_on(leader, 2 * ttl());
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 5000,
         });
@@ -73,7 +73,7 @@ fn b08_a_promotion_shortly_after_failsafe_mode_lasts() {
 #[test]
 fn a_store_that_is_away_for_everybody_stops_nobody() {
     history_of(5, FAILSAFE, |world, leader| {
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 4 * ttl(),
             extends: false,
         });
@@ -85,7 +85,7 @@ fn a_store_that_is_away_for_everybody_stops_nobody() {
 
 fn refuse(world: &mut World, node: usize, millis: u64) {
     let node = number(node);
-    world.suffer(Fault::RefuseStore { node, millis });
+    world.inject(Fault::RefuseStore { node, millis });
 }
 
 #[test]
@@ -110,12 +110,12 @@ fn one_that_shares_its_credentials_with_all_members_goes_on() {
 #[test]
 fn a_leader_that_is_stopped_without_the_store_binds_nobody_any_more() {
     history_of(3, FAILSAFE, |world, leader| {
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 4 * ttl(),
         });
         world.goes_on(leader, 2 * ttl());
-        world.suffer(Fault::Stop {
+        world.inject(Fault::Stop {
             node: number(leader),
         });
         world.next_writer(leader, 5000);
@@ -126,11 +126,11 @@ fn a_leader_that_is_stopped_without_the_store_binds_nobody_any_more() {
 #[test]
 fn without_one_members_word_the_leader_stops_and_another_follows() {
     history_of(4, FAILSAFE, |world, leader| {
-        world.suffer(Fault::Freeze {
+        world.inject(Fault::Freeze {
             node: number(other(leader, 4)),
             millis: 4 * ttl(),
         });
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 4 * ttl(),
         });
@@ -145,7 +145,7 @@ fn without_one_members_word_the_leader_stops_and_another_follows() {
 fn one_that_the_topology_leaves_out_leads_when_it_alone_has_data() {
     history_of(3, FAILSAFE, |world, leader| {
         let absent = other(leader, 3);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(absent),
             back: 2 * ttl(),
         });
@@ -176,7 +176,7 @@ fn only_breaks(core: Core, story: impl Fn(&mut World, usize)) {
 }
 
 fn cut_from_store(world: &mut World, leader: usize) {
-    world.suffer(Fault::CutStore {
+    world.inject(Fault::CutStore {
         node: number(leader),
         millis: 60_000,
     });
@@ -184,7 +184,7 @@ fn cut_from_store(world: &mut World, leader: usize) {
 
 /// Cuts `member` off from all other members but not from the store, so that no member can object when it races for the key.
 fn alone_with_the_store(world: &mut World, member: usize) {
-    world.suffer(Fault::Isolate {
+    world.inject(Fault::Isolate {
         node: number(member),
         millis: 60_000,
     });
@@ -194,7 +194,7 @@ fn alone_with_the_store(world: &mut World, member: usize) {
 fn planted_race_of_one_that_was_not_asked_is_found() {
     only_breaks(planted::races_unasked, |world, leader| {
         let absent = other(leader, 4);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(absent),
             back: 2 * ttl(),
         });
@@ -208,7 +208,7 @@ fn planted_race_of_one_that_was_not_asked_is_found() {
 fn planted_belief_that_a_leader_without_the_store_has_heard_is_found() {
     only_breaks(planted::believes_that_all_have_heard, |world, leader| {
         let absent = other(leader, 4);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(absent),
             back: 2 * ttl(),
         });
@@ -217,7 +217,7 @@ fn planted_belief_that_a_leader_without_the_store_has_heard_is_found() {
             cut_from_store(world, node);
         }
         alone_with_the_store(world, absent);
-        world.suffer(Fault::Failsafe(false));
+        world.inject(Fault::Failsafe(false));
     });
 }
 
@@ -236,7 +236,7 @@ fn planted_forgotten_word_is_found() {
         cut_from_store(world, leader);
         world.after_regardless(ttl() + 2000);
         let member = other(leader, 4);
-        world.suffer(Fault::KillAgent {
+        world.inject(Fault::KillAgent {
             node: number(member),
         });
         alone_with_the_store(world, member);

@@ -62,7 +62,7 @@ pub(crate) enum Fault {
     /// The node's requests reach the store, but the answers are lost.
     Unanswered { node: Pick, millis: u64 },
     /// The node's watch is silently cancelled.
-    Deaf { node: Pick, millis: u64 },
+    WatchStall { node: Pick, millis: u64 },
     /// The node reads stale data from its watch's cache.
     Stale { node: Pick, millis: u64 },
     /// The member's session ends at once. The leader's session ends only if the store does not guarantee the full `ttl`.
@@ -72,7 +72,7 @@ pub(crate) enum Fault {
     /// Store messages are delayed by up to `most` milliseconds.
     Delay { most: u64, millis: u64 },
     /// The node keeps running but could not serve as leader, for example for lack of disk space.
-    Ail { node: Pick, millis: u64 },
+    CannotServe { node: Pick, millis: u64 },
     /// The node's disk hangs.
     HangDisk { node: Pick, millis: u64 },
     /// The node's data directory is removed.
@@ -284,7 +284,7 @@ impl Plan {
                 node,
                 millis: rng.between(300, ttl),
             },
-            21 => Fault::Deaf {
+            21 => Fault::WatchStall {
                 node,
                 millis: rng.between(1000, 2 * ttl),
             },
@@ -442,7 +442,7 @@ impl Fault {
                 world.network.unanswered.insert(node);
                 world.later(millis, Fault::Mend(Mend::Answers(node)));
             }
-            Fault::Deaf { node, millis } => {
+            Fault::WatchStall { node, millis } => {
                 let node = node.of(world);
                 world.network.watch_stalled.insert(node);
                 world.later(millis, Fault::Mend(Mend::Watch(node)));
@@ -471,7 +471,7 @@ impl Fault {
                 let node = node.of(world);
                 world.nodes[node].lags_until = world.now + std::time::Duration::from_millis(millis);
             }
-            Fault::Ail { node, millis } => {
+            Fault::CannotServe { node, millis } => {
                 let node = node.of(world);
                 world.ail(node, millis);
             }
@@ -556,7 +556,7 @@ impl Fault {
                 };
                 world.request(node, request);
             }
-            Fault::Room { wanted, restarts } => world.make_room(wanted, &restarts),
+            Fault::Room { wanted, restarts } => world.change_max_connections(wanted, &restarts),
             Fault::Upgrade => world.ask_for_upgrade(),
             Fault::Pause(on) => {
                 world.store.dynamic.pause = on;

@@ -23,7 +23,7 @@ pub(crate) use edition::uses_data;
 pub(crate) use election::{may_have_won, won};
 pub(crate) use failsafe::agreed;
 pub(crate) use history::pointed;
-pub(crate) use isolation::look_around;
+pub(crate) use isolation::track_isolation;
 pub(crate) use kept::{Promise, acknowledged};
 pub(crate) use logical::{decodes, decodes_anew};
 pub(crate) use one_writer::gives_away;

@@ -38,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use invariants::Violation;
-use world::{Core, Twist, World};
+use world::{Core, SlotFault, World};
 
 /// The number of seeds if `HOWDAH_SIM_SEEDS` is not set. `make test` runs more, in the optimised build.
 const SEEDS: u64 = 300;
@@ -63,7 +63,7 @@ fn run(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> World {
 /// Runs a seed without recording a trace, and returns its violation, if any.
 fn broken(seed: u64, core: Core, prepare: impl FnOnce(&mut World)) -> Option<Violation> {
     let quietly = |world: &mut World| {
-        world.untold = true;
+        world.no_trace = true;
         prepare(world);
     };
     run(seed, core, quietly).violation
@@ -197,7 +197,7 @@ fn work(next: &AtomicU64, end: u64) -> Seen {
             return seen;
         }
         // No trace is recorded here. The first failing seed is run again with one.
-        let world = run(seed, howdah::ha::decide, |world| world.untold = true);
+        let world = run(seed, howdah::ha::decide, |world| world.no_trace = true);
         if let Some(violation) = &world.violation {
             let what = format!("{}: {}", violation.rule, violation.detail);
             seen.broken.insert(seed, what.chars().take(220).collect());
@@ -387,9 +387,11 @@ fn planted_release_of_held_commits_is_found() {
 }
 
 /// Asserts that the `slots` invariant detects a fault planted in slot maintenance. The core is the real one.
-fn is_found_in_slots(twist: Twist) {
+fn is_found_in_slots(slot_fault: SlotFault) {
     let found = (0..300).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| world.twist = Some(twist));
+        let violation = broken(*seed, howdah::ha::decide, |world| {
+            world.slot_fault = Some(slot_fault)
+        });
         violation.is_some_and(|violation| violation.rule == "slots")
     });
     assert!(found.is_some(), "not found");
@@ -413,7 +415,9 @@ fn planted_standbys_without_logical_slots_are_found() {
 #[test]
 fn planted_copies_ahead_of_the_consumer_are_found() {
     let found = (0..300).find(|seed| {
-        let violation = broken(*seed, howdah::ha::decide, |world| world.outruns = true);
+        let violation = broken(*seed, howdah::ha::decide, |world| {
+            world.copies_run_ahead = true
+        });
         violation.is_some_and(|violation| violation.rule == "decoding")
     });
     assert!(found.is_some(), "not found");

@@ -71,7 +71,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         position: pg.position(),
         follows: pg.follows.clone().filter(|_| pg.standby_signal),
         divergence: Divergence::Unchecked,
-        replay_paused: pg.cramped,
+        replay_paused: pg.replay_paused,
         standby_names: None,
         missing_slots: Vec::new(),
         missing_wal: None,

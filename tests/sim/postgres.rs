@@ -42,7 +42,7 @@ pub(crate) struct Pg {
     /// Clients may commit. A stop clears this before the process exits.
     pub(crate) open: bool,
     /// The server was created by initdb and has never led, so no client knows it.
-    pub(crate) newborn: bool,
+    pub(crate) never_led: bool,
     /// The server was a primary, and has not been cloned, rewound or streamed from a matching upstream since.
     pub(crate) was_primary: bool,
     /// The marker of a former primary that was started read-only: the timeline on which it was a primary.
@@ -66,7 +66,7 @@ pub(crate) struct Pg {
     /// The position up to which the WAL has been scanned for changes of `max_connections`.
     pub(crate) replayed: u64,
     /// Replay has paused at `replayed` because `max_connections` is too low.
-    pub(crate) cramped: bool,
+    pub(crate) replay_paused: bool,
     /// Identifies the upgrade that produced the data. Each edition has its own system identifier.
     pub(crate) edition: u64,
     /// The edition that the data were upgraded from.
@@ -96,7 +96,7 @@ impl Pg {
             streaming: false,
             promoting: false,
             open: false,
-            newborn: false,
+            never_led: false,
             was_primary: false,
             mark: None,
             names_on_disk: String::new(),
@@ -108,7 +108,7 @@ impl Pg {
             room: Pg::ROOM,
             asked: Pg::ROOM,
             replayed: 0,
-            cramped: false,
+            replay_paused: false,
             edition: 0,
             succeeds: None,
             before: None,
@@ -130,7 +130,7 @@ impl Pg {
             control: ControlState::InProduction,
             server: Server::Up,
             open: true,
-            newborn: true,
+            never_led: true,
             was_primary: true,
             generation,
             ..Pg::empty()
@@ -395,7 +395,7 @@ impl Pg {
             Server::Up if self.recovery => Some(Position::Standby {
                 timeline: Some(Timeline(self.timeline())),
                 received: Lsn(self.end),
-                replayed: Lsn(if self.cramped {
+                replayed: Lsn(if self.replay_paused {
                     self.replayed
                 } else {
                     self.end

@@ -33,7 +33,7 @@ impl World {
 #[test]
 fn a_store_that_is_away_for_everybody_leaves_reads() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: SOON + 3 * ttl(),
             extends: false,
         });
@@ -55,16 +55,16 @@ fn a_store_that_is_away_for_everybody_leaves_reads() {
 #[test]
 fn its_agent_may_be_another_one_meanwhile() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 2 * SOON + 3 * ttl(),
             extends: false,
         });
         world.after(ttl() / 2);
-        world.suffer(Fault::KillAgent {
+        world.inject(Fault::KillAgent {
             node: number(leader),
         });
         world.await_reads(leader);
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 1000,
         });
@@ -76,7 +76,7 @@ fn its_agent_may_be_another_one_meanwhile() {
 #[test]
 fn it_is_compared_with_whoever_leads_by_then() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: SOON + ttl(),
         });
@@ -123,7 +123,7 @@ fn only_breaks(core: Core) {
         let mut world = World::calm(1, 3, Dynamic::default());
         world.after(15_000);
         (world.core, world.core_alone) = (under_test, true);
-        world.suffer(Fault::Outage {
+        world.inject(Fault::Outage {
             millis: 2 * SOON,
             extends: false,
         });

@@ -11,12 +11,12 @@ use crate::{is_found_as, planted};
 #[test]
 fn an_ailing_leader_hands_over_to_one_that_can_serve() {
     history(3, Synchronous::Off, |world, leader| {
-        world.suffer(Fault::Ail {
+        world.inject(Fault::CannotServe {
             node: number(leader),
             millis: 20 * ttl(),
         });
         let new = world.next_writer(leader, 2 * ttl());
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(new),
             back: 5 * ttl(),
         });
@@ -29,14 +29,14 @@ fn an_ailing_leader_hands_over_to_one_that_can_serve() {
 fn somebody_leads_although_everybody_ails() {
     history(3, Synchronous::Off, |world, leader| {
         for node in 0..3 {
-            world.suffer(Fault::Ail {
+            world.inject(Fault::CannotServe {
                 node: number(node),
                 millis: 20 * ttl(),
             });
         }
         world.after(3 * ttl());
         assert_eq!(world.writer(), Some(leader), "it stepped down for nobody");
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 5 * ttl(),
         });
@@ -57,12 +57,12 @@ fn planted_hidden_ailment_is_found() {
         let ailing = other(leader, 3);
         world.nodes[ailing].tags.failover_priority = Some(2);
         world.core = core;
-        world.suffer(Fault::Ail {
+        world.inject(Fault::CannotServe {
             node: number(ailing),
             millis: 20 * ttl(),
         });
         world.after(2 * ttl());
-        world.suffer(Fault::KillContainer {
+        world.inject(Fault::KillContainer {
             node: number(leader),
             back: 5 * ttl(),
         });

@@ -65,7 +65,7 @@ pub(crate) enum Op {
     PutMember {
         member: Box<Member>,
         /// The slots that a leader also writes to `status`.
-        slots: Option<Box<SlotsTold>>,
+        slots: Option<Box<PublishedSlots>>,
     },
     Write {
         write: Write,
@@ -76,7 +76,7 @@ pub(crate) enum Op {
 
 /// The slot information in the `status` document.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct SlotsTold {
+pub(crate) struct PublishedSlots {
     pub(crate) positions: BTreeMap<String, Lsn>,
     pub(crate) retained: Vec<String>,
 }

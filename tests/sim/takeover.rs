@@ -38,7 +38,7 @@ fn a_leader_that_is_gone_is_replaced_at_once() {
     for mode in [QUORUM, PRIORITY] {
         history(3, mode, |world, leader| {
             swiftly(world);
-            world.suffer(Fault::KillContainer {
+            world.inject(Fault::KillContainer {
                 node: Pick::Leader,
                 back: 60_000,
             });
@@ -52,7 +52,7 @@ fn a_leader_that_is_gone_is_replaced_at_once() {
 fn a_leader_that_stands_still_is_replaced_and_its_successor_spared() {
     history(3, QUORUM, |world, leader| {
         swiftly(world);
-        world.suffer(Fault::Halt {
+        world.inject(Fault::Halt {
             node: Pick::Leader,
             millis: 20_000,
         });
@@ -60,7 +60,7 @@ fn a_leader_that_stands_still_is_replaced_and_its_successor_spared() {
         world.after(25_000);
         assert_eq!(world.writer(), Some(second));
         // The successor survives a short stall. Otherwise machines that stall now and then would cause one failover after another.
-        world.suffer(Fault::Halt {
+        world.inject(Fault::Halt {
             node: Pick::Leader,
             millis: 3000,
         });
@@ -73,13 +73,13 @@ fn a_leader_that_stands_still_is_replaced_and_its_successor_spared() {
 fn a_stall_of_half_a_second_and_a_bad_cable_change_nothing() {
     history(3, QUORUM, |world, leader| {
         swiftly(world);
-        world.suffer(Fault::Halt {
+        world.inject(Fault::Halt {
             node: Pick::Leader,
             millis: 500,
         });
         world.after(5000);
         let other = (leader + 1) % 3;
-        world.suffer(Fault::Isolate {
+        world.inject(Fault::Isolate {
             node: Pick::Number(other),
             millis: 20_000,
         });

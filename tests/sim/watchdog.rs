@@ -17,7 +17,7 @@ fn the_device_resets_a_host_that_neither_agent_nor_init_looks_after() {
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
         (world.core, world.core_alone) = (planted::endless_lease, true);
-        world.suffer(Fault::CutStore {
+        world.inject(Fault::CutStore {
             node: number(leader),
             millis: 5 * ttl(),
         });

@@ -44,8 +44,8 @@ use network::Network;
 pub(crate) use node::Node;
 use room::Room;
 use server::PgEvent;
-pub(crate) use slots::Twist;
-use variety::Elsewhere;
+pub(crate) use slots::SlotFault;
+use variety::Backups;
 pub(crate) use watchdog::Watchdog;
 
 /// A core under test: the real one, or one with a planted fault.
@@ -135,14 +135,14 @@ pub(crate) struct World {
     /// The primary of another cluster, which a standby cluster follows.
     pub(crate) remote: Pg,
     /// Backups and archived WAL.
-    pub(crate) elsewhere: Elsewhere,
+    pub(crate) elsewhere: Backups,
     /// When the cluster last became a standby cluster or stopped being one.
     pub(crate) converted: Option<Moment>,
     pub(crate) network: Network,
     pub(crate) allowed: Allowed,
     pub(crate) trace: Vec<String>,
     /// No trace is recorded.
-    pub(crate) untold: bool,
+    pub(crate) no_trace: bool,
     pub(crate) violation: Option<Violation>,
     /// For a switchover in progress: the old leader's server, whose WAL the new leader must have, and the member that was handed the key.
     pub(crate) planned: Option<(Pg, MemberName)>,
@@ -163,7 +163,7 @@ pub(crate) struct World {
     /// Planted fault: a standby treats a lost connection to the leader's container as that container's death.
     pub(crate) takes_loss_for_death: bool,
     /// Planted fault: changes the set of slots that a node should have.
-    pub(crate) twist: Option<Twist>,
+    pub(crate) slot_fault: Option<SlotFault>,
     /// The store keeps the leader key for a full `ttl` after each renewal.
     pub(crate) guarantees_full_ttl: bool,
     /// There is a permanent logical slot.
@@ -171,7 +171,7 @@ pub(crate) struct World {
     /// What the logical slot's consumer has received from each history, the latest last.
     pub(crate) consumed: Vec<Consumed>,
     /// Planted fault: a standby advances its copy of the logical slot to its own replay position.
-    pub(crate) outruns: bool,
+    pub(crate) copies_run_ahead: bool,
     room: Room,
     pub(crate) reasons: BTreeSet<String>,
     /// The variants of `Why` seen so far. Discriminants are cheaper to compare than the names in `reasons`.
@@ -269,12 +269,12 @@ impl World {
             nodes,
             store: Store::default(),
             remote,
-            elsewhere: Elsewhere::default(),
+            elsewhere: Backups::default(),
             converted: None,
             network: Network::default(),
             allowed,
             trace: Vec::new(),
-            untold: false,
+            no_trace: false,
             violation: None,
             planned: None,
             promise: None,
@@ -285,11 +285,11 @@ impl World {
             cancels_waiting: false,
             core_alone: false,
             takes_loss_for_death: false,
-            twist: None,
+            slot_fault: None,
             guarantees_full_ttl: true,
             decodes: false,
             consumed: Vec::new(),
-            outruns: false,
+            copies_run_ahead: false,
             room: Room::default(),
             reasons: BTreeSet::new(),
             whys: HashSet::new(),
@@ -317,7 +317,7 @@ impl World {
     }
 
     pub(crate) fn say(&mut self, text: impl FnOnce() -> String) {
-        if self.untold {
+        if self.no_trace {
             return;
         }
         let at = self.now.0.as_millis() - 1_000_000;
@@ -351,7 +351,7 @@ impl World {
         self.at(millis, Event::Fault(fault));
     }
 
-    /// Ends the faults, except for `Fault::Ail`. The cluster must recover from their effects by itself.
+    /// Ends the faults, except for `Fault::CannotServe`. The cluster must recover from their effects by itself.
     pub(crate) fn heal(&mut self) {
         use howdah::cluster::Initialize;
         self.healed = Some(self.now);

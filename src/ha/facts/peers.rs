@@ -12,7 +12,7 @@ use super::super::turn::Turn;
 /// How long a living member may take to answer (spec/ha.md §6.2).
 pub(in crate::ha) const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
-const PATIENCE_ABSENT: Duration = Duration::from_millis(100);
+const ABSENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Turn<'_> {
     /// The members that could lead instead of this one, according to their documents. If `named` is given, only that member is considered.
@@ -39,7 +39,11 @@ impl Turn<'_> {
         Some(Asked {
             name: member.name.clone(),
             api_url: member.api_url.clone()?,
-            time_limit: if alive { TIME_LIMIT } else { PATIENCE_ABSENT },
+            time_limit: if alive {
+                TIME_LIMIT
+            } else {
+                ABSENT_MEMBER_TIMEOUT
+            },
         })
     }
 

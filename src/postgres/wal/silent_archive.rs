@@ -15,7 +15,7 @@ use crate::postgres::promote::titled;
 /// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
 /// The timeout for each file after the first timeout.
-const LESS_PATIENCE: Duration = Duration::from_millis(500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two checks.
 const PERIOD: Duration = Duration::from_millis(100);
 
@@ -39,7 +39,7 @@ pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) ->
                     );
                     // The process may have just exited by itself.
                     let _ = found.signal(Signal::TERM);
-                    time_limit = LESS_PATIENCE;
+                    time_limit = SHORT_TIMEOUT;
                 }
                 Some((known, since))
             }

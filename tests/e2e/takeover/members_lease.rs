@@ -5,7 +5,7 @@ use std::time::Duration;
 use howdah::clock;
 
 use super::Trial;
-use crate::cluster::{Cluster, Node, PATIENCE, Store, await_members_lease};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_members_lease};
 use crate::docker::wait_until;
 
 const FROZEN: &str = "froze PostgreSQL";
@@ -32,7 +32,7 @@ fn isolate(cluster: &Cluster, leader: &Node) {
 }
 
 fn await_line(node: &Node, line: &str) {
-    wait_until(line, PATIENCE, || node.container.logs().contains(line));
+    wait_until(line, TIMEOUT, || node.container.logs().contains(line));
 }
 
 fn is_replaced(
@@ -53,7 +53,7 @@ fn is_replaced(
 }
 
 fn an_isolated_leader_is_replaced(story: &'static str, store: Store) {
-    let mend = |_: &Cluster, leader: &Node| leader.container.mend_cable();
+    let mend = |_: &Cluster, leader: &Node| leader.container.clear_firewall();
     is_replaced(&mut start(story, store), "leader isolated", isolate, mend);
 }
 
@@ -115,7 +115,7 @@ fn a_frozen_leader_that_was_not_replaced_goes_on_without_a_restart() {
                 (status("/primary"), status("/liveness")),
                 (Some(503), Some(200))
             );
-            leader.container.mend_cable();
+            leader.container.clear_firewall();
             await_line(leader, "thawed PostgreSQL");
         },
         |cluster, _| cluster.servers[0].unpause(),

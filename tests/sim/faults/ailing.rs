@@ -25,7 +25,7 @@ impl Plan {
                 rng.between(500, 4 * ttl)
             };
             let at = rng.between(BEGIN, HEAL);
-            self.faults.push((at, Fault::Ail { node, millis }));
+            self.faults.push((at, Fault::CannotServe { node, millis }));
         }
     }
 }

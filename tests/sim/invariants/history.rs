@@ -42,7 +42,7 @@ pub(super) fn opened(world: &mut World, node: usize) {
     let leased = world.nodes[node]
         .leads_until
         .is_some_and(|until| world.now < until);
-    if pg.accepts_writes() && !pg.newborn && !leased && !world.store.dynamic.pause {
+    if pg.accepts_writes() && !pg.never_led && !leased && !world.store.dynamic.pause {
         world.fail(
             "S1 lease",
             format!("n{node} was started as a primary without a lease"),

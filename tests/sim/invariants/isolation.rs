@@ -10,7 +10,7 @@ const SOON: Duration = Duration::from_secs(3);
 const TURN: Duration = Duration::from_millis(500);
 
 /// Records since when each primary has been cut off from the store and from all members.
-pub(crate) fn look_around(world: &mut World) {
+pub(crate) fn track_isolation(world: &mut World) {
     for node in 0..world.nodes.len() {
         let linked = |other| world.reaches(node, other) || world.reaches(other, node);
         let alone = world.nodes[node].pg.accepts_writes()

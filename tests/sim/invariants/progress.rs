@@ -79,7 +79,7 @@ fn standby_leader(world: &World) -> Option<usize> {
 
 fn everybody_follows(world: &mut World, leader: usize) {
     for node in 0..world.nodes.len() {
-        if world.nodes[node].pg.cramped {
+        if world.nodes[node].pg.replay_paused {
             let detail = format!("n{node} replays nothing at the end, for want of room");
             world.fail("S6 progress", detail);
             return;

@@ -68,7 +68,7 @@ impl World {
         let replayed = Lsn(self.nodes[node].pg.end);
         let copies = slots::copies(&present, logical, published, &BTreeSet::new(), replayed);
         for (_, _, to) in copies.behind {
-            let to = if self.outruns { replayed } else { to };
+            let to = if self.copies_run_ahead { replayed } else { to };
             self.nodes[node].pg.decoder = Some(to.0);
         }
         let Some(agent) = self.nodes[node].agent.as_mut() else {

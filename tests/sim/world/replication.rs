@@ -47,7 +47,7 @@ impl World {
         self.tend_leader_monitors();
         self.tend_lifelines();
         self.ask_for_members_leases();
-        invariants::look_around(self);
+        invariants::track_isolation(self);
         for node in 0..self.nodes.len() {
             if self.nodes[node].pg.server == Server::Up {
                 self.tend_senders(node);
@@ -63,7 +63,7 @@ impl World {
     pub(crate) fn writes(&self, node: usize) -> bool {
         let n = &self.nodes[node];
         let stands = self.now < n.halted_until || n.disk_hangs(self.now).is_some();
-        n.pg.accepts_writes() && !n.pg.newborn && !stands && !self.is_server_frozen(node)
+        n.pg.accepts_writes() && !n.pg.never_led && !stands && !self.is_server_frozen(node)
     }
 
     fn replicate(&mut self, node: usize) {

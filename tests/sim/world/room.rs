@@ -46,7 +46,7 @@ impl Room {
 
 impl World {
     /// Changes the setting and schedules the restarts, as an operator would.
-    pub(crate) fn make_room(&mut self, wanted: u32, restarts: &[(u64, Fault)]) {
+    pub(crate) fn change_max_connections(&mut self, wanted: u32, restarts: &[(u64, Fault)]) {
         self.room.wanted = wanted;
         for (after, restart) in restarts {
             self.at(*after, Event::Fault(restart.clone()));
@@ -54,10 +54,10 @@ impl World {
     }
 
     /// Sets `max_connections` for a starting server. A standby gets at least the value in its control file.
-    pub(super) fn take_room(&mut self, node: usize) {
+    pub(super) fn set_max_connections(&mut self, node: usize) {
         let wanted = self.room.wanted;
         let pg = &mut self.nodes[node].pg;
-        pg.cramped = false;
+        pg.replay_paused = false;
         pg.room = match pg.standby_signal {
             true => wanted.max(pg.asked),
             false => wanted,
@@ -65,7 +65,7 @@ impl World {
     }
 
     /// Writes a primary's `max_connections` to its WAL, if the value has changed.
-    pub(super) fn announce_room(&mut self, node: usize) {
+    pub(super) fn log_max_connections(&mut self, node: usize) {
         let pg = &mut self.nodes[node].pg;
         if pg.room != pg.asked
             && let Some(last) = pg.history.last()
@@ -81,7 +81,7 @@ impl World {
     pub(super) fn replay(&mut self, node: usize) {
         loop {
             let pg = &self.nodes[node].pg;
-            if pg.server != Server::Up || !pg.recovery || pg.cramped {
+            if pg.server != Server::Up || !pg.recovery || pg.replay_paused {
                 return;
             }
             let Some((at, room)) = self.room.next(pg) else {
@@ -93,7 +93,7 @@ impl World {
             let pg = &mut self.nodes[node].pg;
             (pg.replayed, pg.asked) = (at, room);
             if room > pg.room {
-                pg.cramped = true;
+                pg.replay_paused = true;
                 self.say(|| format!("n{node}: has too little room for {room} connections"));
                 if !pauses {
                     self.abort_recovery(node);
@@ -112,7 +112,7 @@ impl World {
 
     /// Kills a standby whose `max_connections` is too low ("recovery aborted because of insufficient parameter settings").
     pub(super) fn abort_recovery(&mut self, node: usize) {
-        if self.nodes[node].pg.cramped {
+        if self.nodes[node].pg.replay_paused {
             self.nodes[node].pg.kill(true);
             self.postgres_changed(node);
         }

@@ -52,7 +52,7 @@ impl World {
         n.senders.clear();
         invariants::uses_data(self, node);
         self.nodes[node].pg.begin_start(now);
-        self.take_room(node);
+        self.set_max_connections(node);
         let slow = self.rng.per_mille(40);
         let millis = if slow {
             self.rng.between(4000, 15000)
@@ -174,7 +174,7 @@ impl World {
                 self.nodes[node].pg.ready();
                 self.nodes[node].comes_back = false;
                 if !self.nodes[node].pg.recovery {
-                    self.announce_room(node);
+                    self.log_max_connections(node);
                 }
                 invariants::opened(self, node);
             }
@@ -196,7 +196,7 @@ impl World {
                     self.nodes[node].pg.end += 1;
                 }
                 self.nodes[node].pg.open_timeline(branch);
-                self.announce_room(node);
+                self.log_max_connections(node);
                 self.say(|| format!("n{node}: opened a timeline"));
                 invariants::promoted(self, node);
             }

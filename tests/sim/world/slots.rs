@@ -14,14 +14,14 @@ use super::World;
 use super::logical::SLOT;
 use crate::invariants;
 use crate::postgres::Server;
-use crate::store::SlotsTold;
+use crate::store::PublishedSlots;
 
 /// `member_slots_ttl`, which is longer than any run.
 const KEPT_FOR: Duration = Duration::from_secs(1800);
 const VERSION: PgVersion = PgVersion(170_000);
 
 /// A planted fault that changes the slots a node should have. The second argument is the end of the node's own WAL.
-pub(crate) type Twist = fn(&mut DesiredSlots, Lsn);
+pub(crate) type SlotFault = fn(&mut DesiredSlots, Lsn);
 
 fn members(cluster: &Cluster, mine: Option<Timeline>) -> Vec<SlotMember> {
     let member = |member: &Member| SlotMember {
@@ -73,8 +73,8 @@ impl World {
         };
         let mut desired = slots::desired(&inputs);
         let (logical, _) = slots::permanent_logical(&inputs, &self.logical_slots(agent.dynamic));
-        if let Some(twist) = self.twist {
-            twist(&mut desired, Lsn(n.pg.end));
+        if let Some(slot_fault) = self.slot_fault {
+            slot_fault(&mut desired, Lsn(n.pg.end));
         }
         let physical = n.pg.slots.iter().map(|(name, at)| PresentSlot {
             name: name.clone(),
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Returns the slot information that a leader publishes in `status`.
-    pub(super) fn slots_to_tell(&mut self, node: usize) -> Option<Box<SlotsTold>> {
+    pub(super) fn slots_to_tell(&mut self, node: usize) -> Option<Box<PublishedSlots>> {
         let now = self.local(node);
         let n = &mut self.nodes[node];
         let agent = n.agent.as_mut()?;
@@ -156,7 +156,7 @@ impl World {
             .update(&backed, known, &BTreeSet::new(), KEPT_FOR, now);
         positions.insert(n.name.to_string(), Lsn(n.pg.end));
         positions.extend(n.pg.decoder.map(|at| (SLOT.to_owned(), Lsn(at))));
-        Some(Box::new(SlotsTold {
+        Some(Box::new(PublishedSlots {
             positions,
             retained,
         }))

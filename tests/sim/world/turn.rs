@@ -177,7 +177,7 @@ impl World {
                         let leads = self.store.cluster.is_led_by(&self.nodes[node].name);
                         self.nodes[node].superseded &= !leads;
                         self.nodes[node].leads_until = Some(sent + relied_on);
-                        self.nodes[node].pg.newborn = false;
+                        self.nodes[node].pg.never_led = false;
                     } else if agent.held.is_none() {
                         agent.pledge.lost();
                     }

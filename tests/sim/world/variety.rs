@@ -11,7 +11,7 @@ const SEGMENT: u64 = 4_000;
 
 /// Copies of the data outside the members.
 #[derive(Debug, Default)]
-pub(crate) struct Elsewhere {
+pub(crate) struct Backups {
     /// The cluster is created from a backup of another cluster.
     pub(crate) creates: bool,
     /// The latest backup of this cluster, from which members can be restored.

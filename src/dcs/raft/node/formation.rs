@@ -221,20 +221,20 @@ impl Node {
     /// A node is gone if it has been silent for `retire_after` and no remaining node lists it. If it returns, it is admitted like a new node.
     pub(super) async fn retire(&self, raft: &Raft<TypeConfig>) {
         let time_limit = self.settings().retire_after;
-        let mut reign = None;
+        let mut led_since = None;
         loop {
             sleep(time_limit / 4).await;
             let metrics = raft.server_metrics().borrow().clone();
             let now = (self.clock)();
             let term = metrics.vote.leader_id().term;
             if metrics.state != ServerState::Leader || self.is_departing() {
-                reign = None;
+                led_since = None;
                 continue;
             }
             // Count silence from the start of this term, because a node may have answered just before it.
-            let since = match reign {
+            let since = match led_since {
                 Some((same, since)) if same == term => since,
-                _ => reign.insert((term, now)).1,
+                _ => led_since.insert((term, now)).1,
             };
             let membership = metrics.membership_config.membership();
             let [voters] = membership.get_joint_config().as_slice() else {

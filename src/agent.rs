@@ -84,13 +84,13 @@ pub struct Agent {
     namesakes: leadership::namesake::Namesakes,
     failsafe: Failsafe,
     monitors: Monitors,
-    reconnection: instance::reconnect::Reconnection,
+    reconnection: instance::reconnect::ReceiverMonitor,
     replication: ReplicationTimes,
     started: Moment,
-    serving: instance::serving::Serving,
+    serving: instance::serving::HealthChecker,
     disk: instance::disk::Disk,
 
-    lead: leadership::lead::Lead,
+    lead: leadership::lead::Leadership,
     memory: ha::Memory,
 
     task_settings: TaskSettings,
@@ -120,7 +120,7 @@ struct Monitors {
 /// The promises of failsafe mode, in both directions.
 struct Failsafe {
     /// This member's promise to a leader not to take the leader key.
-    pledge: leadership::failsafe::Pledge,
+    pledge: leadership::failsafe::PromiseLock,
     /// The promises that the other members have made to this leader.
     agreement: leadership::failsafe::Agreement,
 }
@@ -162,7 +162,7 @@ struct Outage {
 #[derive(Default)]
 struct Logged {
     problems: log_dedup::LoggedProblems,
-    unreadable: unreadable::Named,
+    unreadable: unreadable::LoggedDocuments,
     /// The last reason logged, and when.
     last_line: Option<(String, Moment)>,
     sample_error: Option<String>,
@@ -271,4 +271,4 @@ impl Signals {
 }
 
 /// How long a turn waits for the few small files that it reads and writes itself (`blocking_worker`).
-const FILES_LIMIT: Duration = Duration::from_secs(3);
+const FILE_IO_TIMEOUT: Duration = Duration::from_secs(3);

@@ -67,9 +67,9 @@ use crate::tls::pem::Fingerprint;
 use crate::types::Moment;
 use crate::{clock, config, json_text, page, peers, topology};
 use access::{AllowedMembers, Caller, Refused, Rules};
-use connections::{Busy, Mark};
+use connections::{Busy, ConnectionState};
 use health::Query;
-use listener::{Listener, Room};
+use listener::{ConnectionLimits, Listener};
 use permits::{Permits, Waiting};
 use tls::Tls;
 
@@ -77,19 +77,19 @@ use tls::Tls;
 const MAX_CONNECTIONS: usize = 1024;
 const BODY_LIMIT: usize = 1 << 20;
 /// Time for a request body to arrive.
-const BODY_DEADLINE: Duration = Duration::from_secs(5);
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for answering a request that is not a long call. It is shorter than the connection's own deadline.
-const TIME_LIMIT: Duration = Duration::from_secs(25);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit on concurrent long calls, such as restarts and switchovers.
-const LONG_CALLS: usize = 32;
+const MAX_LONG_CALLS: usize = 32;
 /// The limit on concurrent requests that poll all other members.
-const POLLS: usize = 8;
+const MAX_CONCURRENT_POLLS: usize = 8;
 /// The timeout for PostgreSQL's status when a peer asks for it. The peer itself waits two seconds.
-const LIVE_DEADLINE: Duration = Duration::from_millis(1500);
+const LIVE_STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout for a coordinator to read its worker groups from the store. Workers wait two seconds for most answers.
-const GROUPS_DEADLINE: Duration = Duration::from_secs(1);
+const WORKER_GROUPS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for a peer's status before a switchover.
-const PEER_DEADLINE: Duration = Duration::from_secs(2);
+const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `restapi.*` (spec §16).
 #[derive(Debug, Clone, PartialEq)]
@@ -139,7 +139,7 @@ impl Default for Settings {
             request_queue_size: 5,
             server_tokens: "original".to_owned(),
             max_connections: MAX_CONNECTIONS,
-            time_limit: TIME_LIMIT,
+            time_limit: REQUEST_TIMEOUT,
             client: peers::ClientSettings::default(),
         }
     }
@@ -253,13 +253,14 @@ pub struct Bound {
 /// # Errors
 /// Fails for the first certificate that cannot be loaded, and names its configuration section.
 pub fn check_certificates(settings: &Settings) -> anyhow::Result<()> {
-    Tls::load(settings.tls.as_ref()).context(OWN_CERTIFICATES)?;
-    peers::Client::new(&settings.client).context(CLIENT_CERTIFICATES)?;
+    Tls::load(settings.tls.as_ref()).context(LOAD_SERVER_CERTIFICATES)?;
+    peers::Client::new(&settings.client).context(LOAD_CLIENT_CERTIFICATES)?;
     Ok(())
 }
 
-const OWN_CERTIFICATES: &str = "load the certificates of the REST API (restapi)";
-const CLIENT_CERTIFICATES: &str = "load the certificates of the REST client (ctl, restapi.cafile)";
+const LOAD_SERVER_CERTIFICATES: &str = "load the certificates of the REST API (restapi)";
+const LOAD_CLIENT_CERTIFICATES: &str =
+    "load the certificates of the REST client (ctl, restapi.cafile)";
 
 /// Binds the port and loads the certificates, which finds every error in the settings. Must be called on a runtime.
 ///
@@ -273,25 +274,25 @@ pub async fn bind(
 ) -> anyhow::Result<Bound> {
     let current = settings.borrow().clone();
     let listener = Listener::open(&current)?;
-    let client = peers::Client::new(&current.client).context(CLIENT_CERTIFICATES)?;
-    let room = Room::of(&current).speaking;
+    let client = peers::Client::new(&current.client).context(LOAD_CLIENT_CERTIFICATES)?;
+    let room = ConnectionLimits::of(&current).speaking;
     let api = Arc::new(Api {
         view,
-        departures: heartbeat::Departures::new(&commands),
+        departures: heartbeat::DisconnectNotifier::new(&commands),
         commands,
         store,
         client,
         time_limit: current.time_limit,
-        live: RwLock::new(Arc::new(Live::new(&current).await)),
+        live: RwLock::new(Arc::new(ActiveSettings::new(&current).await)),
         rendered: Mutex::new(None),
-        long_calls: Semaphore::new(LONG_CALLS),
-        polls: Semaphore::new(POLLS),
+        long_calls: Semaphore::new(MAX_LONG_CALLS),
+        polls: Semaphore::new(MAX_CONCURRENT_POLLS),
         // Together with the long calls, these limits leave some connections for requests that are answered at once.
         requests: Permits::new(room / 4),
         peers: Permits::new(room / 8),
         heartbeats: Permits::new(room / 4),
-        pages: Permits::new(dashboard::FEEDS.min(room / 8)),
-        routers: Permits::new(routing::LISTENERS.min(room / 8)),
+        pages: Permits::new(dashboard::MAX_OPEN_PAGES.min(room / 8)),
+        routers: Permits::new(routing::MAX_ROUTER_STREAMS.min(room / 8)),
         router_counters: Mutex::new(None),
         router: OnceLock::new(),
     });
@@ -336,13 +337,13 @@ impl Bound {
 }
 
 /// The access rules and response headers derived from the current settings.
-struct Live {
+struct ActiveSettings {
     rules: Rules,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl Live {
-    async fn new(settings: &Settings) -> Live {
+impl ActiveSettings {
+    async fn new(settings: &Settings) -> ActiveSettings {
         let mut headers: Vec<(HeaderName, HeaderValue)> =
             vec![(SERVER, server_token(&settings.server_tokens))];
         let https: &[_] = if settings.tls.is_some() {
@@ -361,7 +362,7 @@ impl Live {
             headers.retain(|(other, _)| *other != name);
             headers.push((name, value));
         }
-        Live {
+        ActiveSettings {
             rules: Rules::new(settings).await,
             headers,
         }
@@ -385,7 +386,7 @@ fn server_token(tokens: &str) -> HeaderValue {
 }
 
 /// A status document rendered once per published view, and what it depends on besides the view.
-struct Rendered {
+struct CachedStatus {
     view: Arc<NodeView>,
     has_cluster: bool,
     failsafe: bool,
@@ -394,13 +395,13 @@ struct Rendered {
 
 pub(crate) struct Api {
     view: ViewReceiver,
-    departures: heartbeat::Departures,
+    departures: heartbeat::DisconnectNotifier,
     commands: CommandSender,
     store: StoreSlot,
     client: peers::Client,
     time_limit: Duration,
-    live: RwLock<Arc<Live>>,
-    rendered: Mutex<Option<Rendered>>,
+    live: RwLock<Arc<ActiveSettings>>,
+    rendered: Mutex<Option<CachedStatus>>,
     long_calls: Semaphore,
     polls: Semaphore,
     /// Permits for requests that may wait for the store or the agent.
@@ -420,7 +421,7 @@ pub(crate) struct Api {
 #[derive(Clone)]
 struct Context {
     caller: Caller,
-    mark: Arc<Mark>,
+    mark: Arc<ConnectionState>,
 }
 
 /// The route table. GET, HEAD and OPTIONS of anything else are health checks and never arrive here.
@@ -487,7 +488,7 @@ const GET_ROUTES: [&str; 11] = [
 const PEER_ROUTES: [&str; 5] = ["patroni", "failsafe", "lease", "citus", "mpp"];
 
 impl Api {
-    fn live(&self) -> Arc<Live> {
+    fn live(&self) -> Arc<ActiveSettings> {
         self.live
             .read()
             .unwrap_or_else(PoisonError::into_inner)
@@ -497,7 +498,7 @@ impl Api {
     /// Applies new settings in place.
     async fn apply(&self, settings: &Settings) {
         self.client.follow(&settings.client);
-        let live = Arc::new(Live::new(settings).await);
+        let live = Arc::new(ActiveSettings::new(settings).await);
         *self.live.write().unwrap_or_else(PoisonError::into_inner) = live;
     }
 
@@ -542,7 +543,7 @@ impl Api {
         let Some(store) = store.filter(|_| self.view().group == Some(COORDINATOR)) else {
             return BTreeMap::new();
         };
-        let groups = tokio::time::timeout(GROUPS_DEADLINE, store.load_groups()).await;
+        let groups = tokio::time::timeout(WORKER_GROUPS_TIMEOUT, store.load_groups()).await;
         groups.map_or_else(|_| BTreeMap::new(), Result::unwrap_or_default)
     }
 
@@ -550,7 +551,7 @@ impl Api {
         &self,
         request: hyper::Request<Incoming>,
         caller: Caller,
-        mark: Arc<Mark>,
+        mark: Arc<ConnectionState>,
     ) -> Response<Body> {
         let started = clock::now();
         let line = tracing::enabled!(tracing::Level::DEBUG).then(|| {
@@ -577,7 +578,7 @@ impl Api {
         &self,
         request: hyper::Request<Incoming>,
         caller: Caller,
-        mark: Arc<Mark>,
+        mark: Arc<ConnectionState>,
         now: Moment,
     ) -> Response<Body> {
         let path = request.uri().path();
@@ -718,7 +719,7 @@ impl Api {
             }
             _ => {
                 let body = Bytes::from(json_text::render(&status::document(view, now)));
-                *rendered = Some(Rendered {
+                *rendered = Some(CachedStatus {
                     view: view.clone(),
                     has_cluster,
                     failsafe,
@@ -760,7 +761,7 @@ impl Api {
 }
 
 /// Resolves when a request has been in progress for `time_limit`, unless it is a long call.
-async fn overdue(mark: &Mark, time_limit: Duration) {
+async fn overdue(mark: &ConnectionState, time_limit: Duration) {
     loop {
         let waited = mark
             .answering_since()
@@ -773,7 +774,7 @@ async fn overdue(mark: &Mark, time_limit: Duration) {
 }
 
 /// Resolves when another request has taken this one's permit, unless this one is a long call.
-async fn pushed_out(mark: &Mark, permit: &Waiting) {
+async fn pushed_out(mark: &ConnectionState, permit: &Waiting) {
     permit.lost().await;
     // Long calls have a limit of their own.
     if mark.answering_since().is_none() {
@@ -783,7 +784,7 @@ async fn pushed_out(mark: &Mark, permit: &Waiting) {
 
 /// Resolves when the client has gone and only the response remains to be produced. A request that changes something is first carried out until
 /// it becomes a long call. The work that a long call waits for continues without it.
-async fn abandoned(mark: &Mark, is_safe: bool) {
+async fn abandoned(mark: &ConnectionState, is_safe: bool) {
     mark.abandoned().await;
     while !is_safe && mark.answering_since().is_some() {
         tokio::time::sleep(clock::BEAT).await;
@@ -875,7 +876,7 @@ async fn patroni(State(api): State<Arc<Api>>) -> Response<Body> {
     if view.postgres.is_some()
         && let Some(live) = view.live.clone()
     {
-        let postgres = live.ask(LIVE_DEADLINE).await;
+        let postgres = live.ask(LIVE_STATUS_TIMEOUT).await;
         view = Arc::new(NodeView {
             postgres,
             ..(*view).clone()
@@ -933,20 +934,23 @@ async fn failsafe_topology(State(api): State<Arc<Api>>) -> Response<Body> {
 
 /// Whether a body must be there.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
+enum BodyRequirement {
     Body,
     Optional,
 }
 
 /// Reads a JSON object (spec §10, last paragraph).
-async fn read_object(request: Request, need: Need) -> Result<Map<String, Value>, Response<Body>> {
+async fn read_object(
+    request: Request,
+    need: BodyRequirement,
+) -> Result<Map<String, Value>, Response<Body>> {
     let (head, body) = request.into_parts();
     // Patroni reads only bodies with a `Content-Length`. Chunked ones are read here too, because ignoring a body could change the request's meaning.
     let tells_of_body = |header| head.headers.contains_key(header);
     if !tells_of_body(CONTENT_LENGTH) && !tells_of_body(TRANSFER_ENCODING) {
         return match need {
-            Need::Optional => Ok(Map::new()),
-            Need::Body => Err(error_page(
+            BodyRequirement::Optional => Ok(Map::new()),
+            BodyRequirement::Body => Err(error_page(
                 411,
                 "Length Required",
                 "Client must specify Content-Length",
@@ -955,7 +959,7 @@ async fn read_object(request: Request, need: Need) -> Result<Map<String, Value>,
     }
     let bad = |why: &str| error_page(400, "Bad Request", why);
     let collected =
-        tokio::time::timeout(BODY_DEADLINE, Limited::new(body, BODY_LIMIT).collect()).await;
+        tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_LIMIT).collect()).await;
     let bytes = match collected {
         Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(_)) => return Err(bad("The request body is incomplete or too long")),
@@ -967,11 +971,13 @@ async fn read_object(request: Request, need: Need) -> Result<Map<String, Value>,
             ));
         }
     };
-    if bytes.is_empty() && need == Need::Optional {
+    if bytes.is_empty() && need == BodyRequirement::Optional {
         return Ok(Map::new());
     }
     match serde_json::from_slice::<Value>(&bytes) {
-        Ok(Value::Object(object)) if need == Need::Optional || !object.is_empty() => Ok(object),
+        Ok(Value::Object(object)) if need == BodyRequirement::Optional || !object.is_empty() => {
+            Ok(object)
+        }
         Ok(_) => Err(bad(
             "The request body must be a JSON object that is not empty",
         )),

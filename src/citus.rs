@@ -18,10 +18,10 @@ use crate::types::{MemberName, PgState, Role};
 pub const COORDINATOR: u32 = 0;
 
 /// The suffix for the host name of a primary that is about to stop.
-const DEMOTED: &str = "-demoted";
+const DEMOTED_SUFFIX: &str = "-demoted";
 
 /// Reads the table: `nodeid`, `groupid`, `nodename`, `nodeport`, whether it is the primary's row.
-pub const READ: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg_catalog.text = 'primary' \
+pub const SELECT_NODES: &str = "SELECT nodeid, groupid, nodename, nodeport, noderole::pg_catalog.text = 'primary' \
      FROM pg_catalog.pg_dist_node WHERE nodecluster = 'default' ORDER BY nodeid";
 
 /// A server's address, which is unique in `pg_dist_node`.
@@ -50,14 +50,14 @@ impl Address {
 
     fn demoted(&self) -> Address {
         Address {
-            host: format!("{}{DEMOTED}", self.host),
+            host: format!("{}{DEMOTED_SUFFIX}", self.host),
             port: self.port,
         }
     }
 
     /// The real address of a primary that was about to stop.
     fn undemoted(&self) -> Address {
-        let host = self.host.strip_suffix(DEMOTED).unwrap_or(&self.host);
+        let host = self.host.strip_suffix(DEMOTED_SUFFIX).unwrap_or(&self.host);
         Address {
             host: host.to_owned(),
             port: self.port,

@@ -34,11 +34,11 @@ pub fn wall() -> WallTime {
 pub const BEAT: Duration = Duration::from_millis(1024);
 
 /// When the runtime's timers began to count.
-static BEGAN: OnceLock<Instant> = OnceLock::new();
+static TIMER_ORIGIN: OnceLock<Instant> = OnceLock::new();
 
-/// How precisely `BEGAN` must be known. The timers count in whole milliseconds. A beat that is computed one millisecond early falls into the
+/// How precisely `TIMER_ORIGIN` must be known. The timers count in whole milliseconds. A beat that is computed one millisecond early falls into the
 /// previous slot, and wakes the runtime twice.
-const EXACT: Duration = Duration::from_millis(1);
+const TIMER_PRECISION: Duration = Duration::from_millis(1);
 
 /// Builds the runtime to whose timers the beats are aligned.
 ///
@@ -46,7 +46,7 @@ const EXACT: Duration = Duration::from_millis(1);
 /// Fails if the builder fails.
 pub fn runtime(builder: &mut Builder) -> io::Result<Runtime> {
     let (runtime, began) = timed(builder)?;
-    let _ = BEGAN.set(began);
+    let _ = TIMER_ORIGIN.set(began);
     Ok(runtime)
 }
 
@@ -59,7 +59,7 @@ fn timed(builder: &mut Builder) -> io::Result<(Runtime, Instant)> {
         let before = Instant::now();
         let runtime = builder.build()?;
         let took = before.elapsed();
-        if took < EXACT || attempts.next().is_none() {
+        if took < TIMER_PRECISION || attempts.next().is_none() {
             return Ok((runtime, before + took / 2));
         }
     }
@@ -94,7 +94,12 @@ pub fn beats_every(every: Duration) -> tokio::time::Interval {
 
 fn next(every: Duration, pause: Duration) -> tokio::time::Instant {
     let now = tokio::time::Instant::now();
-    next_after(*BEGAN.get_or_init(|| now.into_std()), now, every, pause)
+    next_after(
+        *TIMER_ORIGIN.get_or_init(|| now.into_std()),
+        now,
+        every,
+        pause,
+    )
 }
 
 fn next_after(
@@ -106,7 +111,7 @@ fn next_after(
     let earliest = (now.into_std() + pause).saturating_duration_since(began);
     let count = earliest.as_micros().div_ceil(every.as_micros());
     let count = u32::try_from(count).unwrap_or(u32::MAX);
-    // The timers round up to whole milliseconds, counted from `BEGAN` give or take half a millisecond.
+    // The timers round up to whole milliseconds, counted from `TIMER_ORIGIN` give or take half a millisecond.
     let at = began + every * count - Duration::from_micros(500);
     tokio::time::Instant::from_std(at).max(now)
 }
@@ -137,7 +142,7 @@ mod tests {
     #[test]
     fn what_recurs_meets() {
         let since = |at: tokio::time::Instant| {
-            at.into_std() + Duration::from_micros(500) - *BEGAN.get().unwrap()
+            at.into_std() + Duration::from_micros(500) - *TIMER_ORIGIN.get().unwrap()
         };
         for pause in [100, 500, 1000, 2500, 10_000].map(Duration::from_millis) {
             let before = tokio::time::Instant::now();

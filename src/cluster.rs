@@ -404,7 +404,7 @@ pub struct HistoryEntry {
 }
 
 /// The prefix of the reason in the history entry of an upgrade.
-const UPGRADED: &str = "upgraded from the data of system identifier ";
+const UPGRADE_REASON_PREFIX: &str = "upgraded from the data of system identifier ";
 
 impl History {
     /// Restarts the history after a major upgrade, as PostgreSQL does. The entries of earlier upgrades stay, for members that missed them.
@@ -429,7 +429,7 @@ impl HistoryEntry {
         HistoryEntry {
             timeline: Timeline(0),
             lsn,
-            reason: format!("{UPGRADED}{before}"),
+            reason: format!("{UPGRADE_REASON_PREFIX}{before}"),
             timestamp: Some(timestamp),
             new_leader: Some(leader),
         }
@@ -438,7 +438,7 @@ impl HistoryEntry {
     /// Returns the system identifier from before the upgrade, or `None` if this entry is an ordinary end of a timeline.
     #[must_use]
     pub fn predecessor(&self) -> Option<SystemId> {
-        let before = self.reason.strip_prefix(UPGRADED)?;
+        let before = self.reason.strip_prefix(UPGRADE_REASON_PREFIX)?;
         (self.timeline == Timeline(0)).then(|| before.parse().ok())?
     }
 }

@@ -214,7 +214,7 @@ pub struct Loaded {
 #[derive(Clone)]
 pub(crate) struct Source {
     sources: layers::Sources,
-    official: official::Official,
+    official: official::OfficialImageSettings,
     host: Host,
     purpose: Purpose,
 }
@@ -433,7 +433,7 @@ impl Config {
         // A configuration file is taken to be complete. Ignore the `postgres` image's variables then, because other images' entry scripts export them
         // regardless.
         let mut official = match path {
-            Some(_) => official::Official::default(),
+            Some(_) => official::OfficialImageSettings::default(),
             None => official(&data_dir, environment, &mut faults),
         };
         official.has_data = path.is_none()
@@ -507,7 +507,7 @@ impl Config {
 }
 
 /// The data directory, as far as it is known before any configuration file is read.
-fn data_dir(reading: &env::Reading, host: &Host) -> PathBuf {
+fn data_dir(reading: &env::ParsedEnvironment, host: &Host) -> PathBuf {
     let layers = [Some(&reading.settings), reading.document.as_ref()];
     let mut named = layers
         .into_iter()
@@ -536,7 +536,7 @@ fn official(
     data_dir: &Path,
     environment: &dyn Environment,
     faults: &mut Vec<Fault>,
-) -> official::Official {
+) -> official::OfficialImageSettings {
     let mut found = Vec::new();
     let mut official = official::read(environment, &mut found);
     if environment.bytes(&data_dir.join("PG_VERSION")).is_ok() {

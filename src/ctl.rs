@@ -42,7 +42,7 @@ pub use screen::Screen;
 use table::Format;
 
 /// Opens the store of a configuration without a session. `main` supplies it, because it knows the backends.
-pub type Opener =
+pub type StoreOpener =
     dyn Fn(Config, Identity) -> BoxFuture<'static, anyhow::Result<Store>> + Send + Sync;
 
 /// Why a command ended early.
@@ -250,7 +250,7 @@ pub(super) enum RoleChoice {
 pub(super) struct Session<'a> {
     arguments: Globals,
     environment: &'a dyn Environment,
-    opener: &'a Opener,
+    opener: &'a StoreOpener,
     screen: &'a mut Screen,
 }
 
@@ -420,7 +420,7 @@ pub fn log_settings(environment: &dyn Environment) -> telemetry::Settings {
 pub async fn run(
     arguments: Vec<OsString>,
     environment: &dyn Environment,
-    opener: &Opener,
+    opener: &StoreOpener,
     screen: &mut Screen,
 ) -> u8 {
     let with_program = std::iter::once(OsString::from("patronictl")).chain(arguments);

@@ -25,12 +25,12 @@ pub enum Request {
     /// Run the daemon with this file or directory; without one everything comes from the environment.
     Run(Option<PathBuf>),
     /// Prints an answer and exits without starting a member.
-    Answer(Question),
+    Answer(OneShotCommand),
 }
 
 /// What can be answered without a daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Question {
+pub enum OneShotCommand {
     /// `--validate-config`.
     Validate(Option<PathBuf>, validate::Options),
     /// `--generate-sample-config`, into a file or to standard output.
@@ -121,7 +121,7 @@ pub fn parse(called: &str, arguments: &[OsString]) -> Request {
         Err(question) => return Request::Answer(question),
     };
     Request::Answer(if given.validate_config {
-        Question::Validate(
+        OneShotCommand::Validate(
             given.config,
             validate::Options {
                 ignore_listen_port: given.ignore_listen_port,
@@ -129,14 +129,14 @@ pub fn parse(called: &str, arguments: &[OsString]) -> Request {
             },
         )
     } else if given.generate_sample_config {
-        Question::Sample(given.config)
+        OneShotCommand::Sample(given.config)
     } else if given.generate_config {
-        Question::Generate {
+        OneShotCommand::Generate {
             dsn: given.dsn,
             file: given.config,
         }
     } else if given.print_variables {
-        Question::Variables
+        OneShotCommand::Variables
     } else {
         return Request::Run(given.config);
     })
@@ -160,7 +160,7 @@ pub fn parse_router(arguments: &[OsString]) -> Request {
     }
 }
 
-fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, Question> {
+fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, OneShotCommand> {
     // Scripts compare the number after Patroni's name with Patroni's versions.
     let version = if called.starts_with("patroni") {
         format!("{CONTRACT_VERSION} (howdah {})", env!("CARGO_PKG_VERSION"))
@@ -179,20 +179,22 @@ fn read<T: Parser>(called: &str, arguments: &[OsString]) -> Result<T, Question> 
         .try_get_matches_from(all)
         .and_then(|matches| T::from_arg_matches(&matches))
         .map_err(|error| match error.kind() {
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Question::Tell(error.to_string()),
-            _ => Question::Misused(error.to_string()),
+            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
+                OneShotCommand::Tell(error.to_string())
+            }
+            _ => OneShotCommand::Misused(error.to_string()),
         })
 }
 
 /// Carries out a request that needs no daemon, and returns the exit status.
 pub fn answer(
-    question: Question,
+    question: OneShotCommand,
     environment: &dyn Environment,
     probes: &dyn Probes,
     screen: &mut Screen,
 ) -> u8 {
     let outcome = match question {
-        Question::Validate(config, options) => {
+        OneShotCommand::Validate(config, options) => {
             let validation = validate::run(config.as_deref(), environment, probes, options);
             for warning in &validation.warnings {
                 screen.complain(&format!("warning: {warning}"));
@@ -203,14 +205,14 @@ pub fn answer(
                 Err(validation.errors.join("\n"))
             }
         }
-        Question::Sample(file) => sample::generate(environment)
+        OneShotCommand::Sample(file) => sample::generate(environment)
             .map_err(|error| error.to_string())
             .and_then(|text| give(screen, file.as_deref(), &text)),
-        Question::Generate { dsn, file } => describe(dsn.as_deref(), environment, screen)
+        OneShotCommand::Generate { dsn, file } => describe(dsn.as_deref(), environment, screen)
             .and_then(|text| give(screen, file.as_deref(), &text)),
-        Question::Variables => give(screen, None, &variables::reference()),
-        Question::Tell(text) => give(screen, None, &text),
-        Question::Misused(text) => {
+        OneShotCommand::Variables => give(screen, None, &variables::reference()),
+        OneShotCommand::Tell(text) => give(screen, None, &text),
+        OneShotCommand::Misused(text) => {
             screen.complain(text.trim_end());
             return EXIT_USAGE;
         }
@@ -292,7 +294,7 @@ mod tests {
         parse("howdah", &words)
     }
 
-    fn question(words: &[&str]) -> Question {
+    fn question(words: &[&str]) -> OneShotCommand {
         match asked(words) {
             Request::Answer(question) => question,
             Request::Run(config) => panic!("{words:?} would run with {config:?}"),
@@ -334,7 +336,7 @@ mod tests {
     }
 
     /// Status, standard output, standard error.
-    fn answered(question: Question, variables: &[(&str, &str)]) -> (u8, String, String) {
+    fn answered(question: OneShotCommand, variables: &[(&str, &str)]) -> (u8, String, String) {
         let (out, err) = (Paper::default(), Paper::default());
         let mut screen = Screen {
             out: Box::new(out.clone()),
@@ -379,7 +381,7 @@ mod tests {
     fn each_mode_has_its_options() {
         assert_eq!(
             question(&["--validate-config", "-i", "-p", "c.yml"]),
-            Question::Validate(
+            OneShotCommand::Validate(
                 Some("c.yml".into()),
                 validate::Options {
                     ignore_listen_port: true,
@@ -389,7 +391,7 @@ mod tests {
         );
         assert_eq!(
             question(&["--validate-config", "--ignore-listen-port"]),
-            Question::Validate(
+            OneShotCommand::Validate(
                 None,
                 validate::Options {
                     ignore_listen_port: true,
@@ -399,16 +401,16 @@ mod tests {
         );
         assert_eq!(
             question(&["--generate-sample-config", "s.yml"]),
-            Question::Sample(Some("s.yml".into()))
+            OneShotCommand::Sample(Some("s.yml".into()))
         );
         assert_eq!(
             question(&["--generate-config", "--dsn", "host=h", "g.yml"]),
-            Question::Generate {
+            OneShotCommand::Generate {
                 dsn: Some("host=h".to_owned()),
                 file: Some("g.yml".into())
             }
         );
-        assert_eq!(question(&["--print-variables"]), Question::Variables);
+        assert_eq!(question(&["--print-variables"]), OneShotCommand::Variables);
     }
 
     #[test]
@@ -435,7 +437,8 @@ mod tests {
                 env!("CARGO_PKG_VERSION")
             )
         );
-        let Request::Answer(Question::Tell(text)) = parse("patroni", &["--version".into()]) else {
+        let Request::Answer(OneShotCommand::Tell(text)) = parse("patroni", &["--version".into()])
+        else {
             panic!()
         };
         assert!(
@@ -474,7 +477,7 @@ mod tests {
         let validated = |text: &str| {
             std::fs::write(&path, text).unwrap();
             answered(
-                Question::Validate(Some(path.clone()), Default::default()),
+                OneShotCommand::Validate(Some(path.clone()), Default::default()),
                 &[],
             )
         };
@@ -489,7 +492,8 @@ mod tests {
             validated("scope: demo\netcd3: {host: 'localhost:2379'}\nttl: 20\n");
         assert_eq!((status, out.as_str()), (0, ""), "{err}");
         assert!(err.starts_with("warning: ttl ("), "{err}");
-        let missing = Question::Validate(Some("/nonexistent/p.yml".into()), Default::default());
+        let missing =
+            OneShotCommand::Validate(Some("/nonexistent/p.yml".into()), Default::default());
         let (status, _, err) = answered(missing, &ENOUGH);
         assert_eq!(status, 1);
         assert!(err.contains("/nonexistent/p.yml"), "{err}");
@@ -510,7 +514,7 @@ mod tests {
         assert_eq!((status, err.as_str()), (0, ""));
         assert!(printed.starts_with("scope: demo\n") && !printed.ends_with('\n'));
         let file = folder.path().join("new/folder/sample.yml");
-        let (status, out, err) = answered(Question::Sample(Some(file.clone())), &variables);
+        let (status, out, err) = answered(OneShotCommand::Sample(Some(file.clone())), &variables);
         assert_eq!((status, out.as_str(), err.as_str()), (0, "", ""));
         assert_eq!(std::fs::read_to_string(&file).unwrap(), printed);
         assert_eq!(
@@ -518,7 +522,7 @@ mod tests {
             0o600
         );
         let below_a_file = file.join("sample.yml");
-        let (status, _, err) = answered(Question::Sample(Some(below_a_file)), &variables);
+        let (status, _, err) = answered(OneShotCommand::Sample(Some(below_a_file)), &variables);
         assert_eq!(status, 1);
         assert!(err.starts_with("cannot write "), "{err}");
     }

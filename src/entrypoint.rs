@@ -25,7 +25,7 @@ pub enum Entry {
 }
 
 /// Options with which `postgres` does one task and exits, instead of starting a server.
-const QUESTIONS: [&str; 9] = [
+const ONE_SHOT_OPTIONS: [&str; 9] = [
     "-?",
     "--help",
     "-V",
@@ -38,12 +38,12 @@ const QUESTIONS: [&str; 9] = [
 ];
 
 /// Server settings that map to a variable of their own instead of a PostgreSQL parameter.
-const PLACES: [(&str, &str); 2] = [
+const SETTING_VARIABLES: [(&str, &str); 2] = [
     ("config_file", "PATRONI_POSTGRESQL_CUSTOM_CONF"),
     ("data_directory", "PATRONI_POSTGRESQL_DATA_DIR"),
 ];
-const LISTEN: &str = "PATRONI_POSTGRESQL_LISTEN";
-const LOCAL: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
+const LISTEN_VARIABLE: &str = "PATRONI_POSTGRESQL_LISTEN";
+const LOCAL_PARAMETERS_VARIABLE: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
 
 /// Interprets the arguments. `variables` is the environment, which the arguments override.
 ///
@@ -64,7 +64,10 @@ pub fn read(words: &[OsString], variables: &BTreeMap<String, String>) -> Result<
         _ => return Ok(Entry::Command(words.to_vec())),
     };
     let given: Vec<String> = options.iter().map(text).collect();
-    if given.iter().any(|word| QUESTIONS.contains(&word.as_str())) {
+    if given
+        .iter()
+        .any(|word| ONE_SHOT_OPTIONS.contains(&word.as_str()))
+    {
         let server = std::iter::once(OsString::from("postgres"));
         return Ok(Entry::Command(
             server.chain(options.iter().cloned()).collect(),
@@ -144,14 +147,18 @@ fn as_variables(
     let mut all = BTreeMap::new();
     let mut of_cluster = Vec::new();
     let mut local = Map::new();
-    let listen = variables.get(LISTEN).filter(|text| !text.is_empty());
+    let listen = variables
+        .get(LISTEN_VARIABLE)
+        .filter(|text| !text.is_empty());
     let listen = listen.map_or("*:5432", String::as_str);
     let (mut addresses, mut port) = match listen.rsplit_once(':') {
         Some((addresses, port)) => (addresses.to_owned(), port.to_owned()),
         None => (listen.to_owned(), "5432".to_owned()),
     };
     for (name, value) in settings {
-        let place = PLACES.iter().find(|(setting, _)| *setting == name);
+        let place = SETTING_VARIABLES
+            .iter()
+            .find(|(setting, _)| *setting == name);
         match (name.as_str(), place) {
             ("listen_addresses", _) => addresses = value,
             ("port", _) => port = value,
@@ -170,17 +177,22 @@ fn as_variables(
                 continue;
             }
         }
-        all.insert(LISTEN.to_owned(), format!("{addresses}:{port}"));
+        all.insert(LISTEN_VARIABLE.to_owned(), format!("{addresses}:{port}"));
     }
     if !of_cluster.is_empty() {
         all.insert(SERVER_OPTIONS.to_owned(), of_cluster.join(","));
     }
     if !local.is_empty() {
         // A malformed value is left as it is, so that the member reports it.
-        let given = variables.get(LOCAL).map_or("", String::as_str);
+        let given = variables
+            .get(LOCAL_PARAMETERS_VARIABLE)
+            .map_or("", String::as_str);
         if let Ok(Value::Object(mut merged)) = env::dict(given) {
             merged.extend(local);
-            all.insert(LOCAL.to_owned(), Value::Object(merged).to_string());
+            all.insert(
+                LOCAL_PARAMETERS_VARIABLE.to_owned(),
+                Value::Object(merged).to_string(),
+            );
         }
     }
     all.into_iter().collect()
@@ -247,7 +259,7 @@ mod tests {
 
     #[test]
     fn an_option_does_not_hide_malformed_local_parameters() {
-        let malformed = [(LOCAL, "{jit: [off")];
+        let malformed = [(LOCAL_PARAMETERS_VARIABLE, "{jit: [off")];
         assert!(member(&["-c", "work_mem=8MB"], &malformed).is_empty());
     }
 

@@ -44,7 +44,7 @@ mod upgrade;
 mod why;
 mod work;
 
-pub use consent::{FailsafeRequest, Listener, Objection, objection};
+pub use consent::{FailsafeRequest, Objection, Recipient, objection};
 pub use death::lacks_sessions;
 pub use decision::{Decision, Step, Why};
 pub use facts::lease::lease_term;
@@ -107,18 +107,18 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     takeover::remember(turn, cluster);
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
-        .or_else(|| members_lease::give_way(turn, cluster))
+        .or_else(|| members_lease::kill_if_frozen(turn, cluster))
         .or_else(|| members_lease::publish(turn, cluster))
         .or_else(|| members_lease::watch(turn, cluster))
         .or_else(|| disk::give_up(turn, cluster))
-        .or_else(|| jobs::at_work(turn, cluster))
+        .or_else(|| jobs::while_job_runs(turn, cluster))
         .or_else(|| jobs::settle(turn, cluster))
         .or_else(|| shutdown::shut_down(turn, cluster))
         .or_else(|| bootstrap::finish(turn, cluster))
         .or_else(|| requests::serve(turn, cluster))
         .or_else(|| takeover::end(turn, cluster))
         .or_else(|| pause::paused(turn, cluster))
-        .or_else(|| disk::await_it(turn))
+        .or_else(|| disk::wait_for_disk(turn))
         .or_else(|| recovery::identity(turn, cluster))
         .unwrap_or_else(|| by_state(turn, cluster))
 }
@@ -151,11 +151,11 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
         .or_else(|| standby::start(turn, cluster))
         .unwrap_or_else(|| match &cluster.leader {
             _ if turn.leads => recovery::lead(turn, cluster, crashed),
-            Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_alone(turn),
+            Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_without_upstream(turn),
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
                 turn.memory.abdicating = false;
-                rejoin::start_alone(turn)
+                rejoin::start_without_upstream(turn)
             }
         })
 }
@@ -165,7 +165,7 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::no_primary_here(turn, cluster).unwrap_or_else(|| match turn.leads {
+    standby::demote_if_primary(turn, cluster).unwrap_or_else(|| match turn.leads {
         true => leader::primary(turn, cluster, timeline),
         false => lost_key::retake_or_stop(turn, cluster, timeline),
     })
@@ -175,11 +175,11 @@ fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (S
     if let Some(choice) = lost_key::stop_if_promoted(turn) {
         return choice;
     }
-    replica::make_room(turn).unwrap_or_else(|| match &cluster.leader {
+    replica::restart_with_primary_limits(turn).unwrap_or_else(|| match &cluster.leader {
         _ if turn.leads => {
             standby::lead(turn, cluster).unwrap_or_else(|| leader::standby(turn, cluster))
         }
-        Some(leader) => takeover::pursue(turn, cluster, leader)
+        Some(leader) => takeover::try_take_over(turn, cluster, leader)
             .unwrap_or_else(|| replica::follow(turn, cluster, &leader.name)),
         None => race::as_standby(turn, cluster),
     })

@@ -12,7 +12,7 @@ use crate::clock;
 use crate::peers::{ClientSettings, tls};
 
 /// Time for connecting, and for each read and write.
-pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(3);
+pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends `GET /<endpoint>`, usually `liveness`, to the listener of these settings.
 ///
@@ -25,7 +25,7 @@ pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
     let addresses = (host.as_str(), port).to_socket_addrs().map_err(context)?;
     let mut failure = format!("{host} has no address");
     for address in addresses {
-        match TcpStream::connect_timeout(&address, TIME_LIMIT) {
+        match TcpStream::connect_timeout(&address, IO_TIMEOUT) {
             Ok(stream) => {
                 return ask(stream, settings, endpoint)
                     .map_err(context)
@@ -39,7 +39,7 @@ pub fn run(settings: &Settings, endpoint: &str) -> Result<(), String> {
 
 /// The timing of [`watch`].
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct WatchTiming {
     /// The longest time that one check runs.
     pub limit: Duration,
     /// The interval between polls of a member that has not been ready yet.
@@ -48,9 +48,9 @@ pub struct Pace {
     pub after: Duration,
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
-        Pace {
+impl Default for WatchTiming {
+    fn default() -> WatchTiming {
+        WatchTiming {
             limit: Duration::from_secs(55),
             before: Duration::from_millis(200),
             after: Duration::from_secs(10),
@@ -59,8 +59,8 @@ impl Default for Pace {
 }
 
 /// The states that a check leaves in its note file for the next one.
-const WELL: &str = "ready once";
-const LOOKING: &str = "looking";
+const NOTE_WAS_READY: &str = "ready once";
+const NOTE_CHECKING: &str = "looking";
 
 /// Runs one health check of a container. The container becomes healthy when the member is first ready, and that check ends at once. After that
 /// it is healthy as long as the agent is alive. Those later checks keep polling while all is well, because starting a program costs a hundred
@@ -74,7 +74,7 @@ const LOOKING: &str = "looking";
 pub fn watch(
     ask: impl Fn(&str) -> Result<(), String>,
     note: &Path,
-    pace: Pace,
+    pace: WatchTiming,
 ) -> Result<(), String> {
     let end = clock::now() + pace.limit;
     // If the file cannot be written, only the state for the next check is lost, not this result.
@@ -83,7 +83,7 @@ pub fn watch(
     if found.is_empty() {
         loop {
             match ask("readiness") {
-                Ok(()) => break leave(WELL),
+                Ok(()) => break leave(NOTE_WAS_READY),
                 Err(reason) if clock::now() + pace.before >= end => return Err(reason),
                 Err(_) => std::thread::sleep(pace.before),
             }
@@ -91,16 +91,16 @@ pub fn watch(
         return Ok(());
     }
     ask("liveness")?;
-    if found == LOOKING {
+    if found == NOTE_CHECKING {
         return Ok(());
     }
-    leave(LOOKING);
+    leave(NOTE_CHECKING);
     let mut outcome = Ok(());
     while outcome.is_ok() && clock::now() + pace.after < end {
         std::thread::sleep(pace.after);
         outcome = ask("liveness");
     }
-    leave(WELL);
+    leave(NOTE_WAS_READY);
     outcome
 }
 
@@ -116,8 +116,8 @@ pub(crate) fn local_address(listen: &str) -> Option<(String, u16)> {
 }
 
 fn ask(stream: TcpStream, settings: &Settings, endpoint: &str) -> std::io::Result<String> {
-    stream.set_read_timeout(Some(TIME_LIMIT))?;
-    stream.set_write_timeout(Some(TIME_LIMIT))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let request = format!("GET /{endpoint} HTTP/1.0\r\nConnection: close\r\n\r\n");
     if settings.tls.is_none() {
         return exchange(stream, &request);
@@ -232,7 +232,7 @@ mod tests {
     fn a_container_is_healthy_once_its_member_has_been_ready() {
         let dir = tempfile::tempdir().unwrap();
         let note = dir.path().join("note");
-        let pace = Pace {
+        let pace = WatchTiming {
             limit: Duration::from_millis(50),
             before: Duration::from_millis(1),
             after: Duration::from_millis(10),
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(check(&[true, false], "liveness"), (false, 2));
         assert_eq!(check(&[false], "liveness"), (false, 1));
         // After a check was cut off, the next one answers at once.
-        fs::write(&note, LOOKING).unwrap();
+        fs::write(&note, NOTE_CHECKING).unwrap();
         assert_eq!(check(&[true], "liveness"), (true, 1));
     }
 }

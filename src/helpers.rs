@@ -36,7 +36,7 @@ impl Helper {
 }
 
 /// Receives a helper's messages, one line per call.
-type Say<'a> = dyn FnMut(&str) + Send + 'a;
+type LogFn<'a> = dyn FnMut(&str) + Send + 'a;
 
 /// Runs a helper and returns the exit status. `arguments` excludes the program's name.
 pub fn main(helper: Helper, arguments: &[String], environment: &dyn Environment) -> u8 {
@@ -59,23 +59,32 @@ pub fn main(helper: Helper, arguments: &[String], environment: &dyn Environment)
         }
     };
     match helper {
-        Helper::Aws => runtime.block_on(aws::run(arguments, &variables, &mut say, aws::TIME_LIMIT)),
+        Helper::Aws => runtime.block_on(aws::run(
+            arguments,
+            &variables,
+            &mut say,
+            aws::RETRY_TIMEOUT,
+        )),
         Helper::Barman | Helper::WaleRestore => runtime.block_on(barman::run(arguments, &mut say)),
     }
 }
 
 /// A parsed command line: options with a value, flags, and positional arguments.
 #[derive(Debug, Default, PartialEq)]
-struct Parsed {
+struct ParsedArguments {
     options: BTreeMap<String, String>,
     words: Vec<String>,
 }
 
-impl Parsed {
+impl ParsedArguments {
     /// Parses `--name value` and `--name=value`, treating `_` and `-` in names alike. `flags` take no value. Options that are not `known` are
     /// ignored, because Patroni appends its own, which not every helper needs.
-    fn new(arguments: &[String], known: &[&str], flags: &[&str]) -> Result<Parsed, String> {
-        let mut parsed = Parsed::default();
+    fn new(
+        arguments: &[String],
+        known: &[&str],
+        flags: &[&str],
+    ) -> Result<ParsedArguments, String> {
+        let mut parsed = ParsedArguments::default();
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             let Some(option) = argument.strip_prefix("--") else {
@@ -130,12 +139,13 @@ mod tests {
     fn options_are_read_in_both_spellings_and_foreign_ones_left_out() {
         let line = "recover --data_directory=/d --backup-id b1 --connstring=x --reset word";
         let parsed =
-            Parsed::new(&words(line), &["data-directory", "backup-id"], &["reset"]).unwrap();
+            ParsedArguments::new(&words(line), &["data-directory", "backup-id"], &["reset"])
+                .unwrap();
         assert_eq!(parsed.get("data-directory"), Some("/d"));
         assert_eq!(parsed.get("backup-id"), Some("b1"));
         assert_eq!(parsed.get("reset"), Some(""));
         assert_eq!(parsed.words, ["recover", "word"]);
-        assert!(Parsed::new(&words("--backup-id"), &["backup-id"], &[]).is_err());
+        assert!(ParsedArguments::new(&words("--backup-id"), &["backup-id"], &[]).is_err());
     }
 
     #[test]

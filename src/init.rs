@@ -50,7 +50,7 @@ pub(crate) use process::postmaster_of;
 use crate::clock;
 use crate::lease::{KILL_LEAD, QUIT_LEAD, before};
 use crate::types::Moment;
-use companion::Companion;
+use companion::RouterSupervisor;
 use fence::Stop;
 use freeze::{Change, Freezer};
 use lifeline::Anchor;
@@ -63,12 +63,12 @@ pub const EXIT_FENCED: u8 = 75;
 const EXIT_INIT_FAILED: u8 = 70;
 
 /// The arguments that start this program as the router beside an agent. The agent's own arguments follow them.
-const ROUTER: [&str; 2] = ["router", BESIDE_AGENT];
+const ROUTER_ARGUMENTS: [&str; 2] = ["router", BESIDE_AGENT];
 /// The internal argument that tells a router that it runs beside an agent. It is not meant for users.
 pub const BESIDE_AGENT: &str = "--beside-agent";
 
 /// The signals that are forwarded to the agent (spec/packaging.md §1.2).
-const FORWARDED: [(i32, Signal, &str); 7] = [
+const FORWARDED_SIGNALS: [(i32, Signal, &str); 7] = [
     (number::SIGHUP, Signal::HUP, "SIGHUP"),
     (number::SIGQUIT, Signal::QUIT, "SIGQUIT"),
     (number::SIGUSR1, Signal::USR1, "SIGUSR1"),
@@ -158,7 +158,7 @@ enum Agent {
 
 /// Init's pending exit: its status, and the stop of PostgreSQL that it must wait for.
 #[derive(Debug)]
-struct End {
+struct PendingExit {
     status: u8,
     stop: Option<Stop>,
 }
@@ -170,7 +170,7 @@ struct Init {
     signals: SignalDelivery<UnixStream, SignalOnly>,
     timer: OwnedFd,
     agent: Agent,
-    router: Companion,
+    router: RouterSupervisor,
     /// Holds the standbys' lifelines to this container. `None` if init is not PID 1, or if the anchor could not be created.
     anchor: Option<Anchor>,
     /// The read end of the agent's messages. Each agent gets a new one, so that no partial line from a dead agent is left over.
@@ -192,14 +192,14 @@ struct Init {
     fenced: bool,
     /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
     told_to_stop: bool,
-    end: Option<End>,
+    end: Option<PendingExit>,
 }
 
 impl Init {
     fn new(options: Options) -> anyhow::Result<Init> {
         let is_pid1 = std::process::id() == 1;
         let (read, write) = UnixStream::pair()?;
-        let wanted = FORWARDED
+        let wanted = FORWARDED_SIGNALS
             .iter()
             .map(|(number, ..)| *number)
             .chain([number::SIGCHLD]);
@@ -223,7 +223,7 @@ impl Init {
                 TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC,
             )?,
             agent: Agent::Due(clock::now()),
-            router: Companion::new(),
+            router: RouterSupervisor::new(),
             anchor: is_pid1.then(anchor).flatten(),
             pipe: None,
             lines: Lines::default(),
@@ -291,7 +291,7 @@ impl Init {
             Agent::Running(_) | Agent::Gone => None,
         };
         let fence = match &self.fencing {
-            Some(stop) => Some(stop.next_look(now)),
+            Some(stop) => Some(stop.next_check_at(now)),
             None if self.overdue => None,
             None => self.deadline.map(|deadline| before(deadline, QUIT_LEAD)),
         };
@@ -299,9 +299,9 @@ impl Init {
             .end
             .as_ref()
             .and_then(|end| end.stop.as_ref())
-            .map(|stop| stop.next_look(now));
+            .map(|stop| stop.next_check_at(now));
         let router = self.router.due();
-        let freeze = self.freezer.next_look(now);
+        let freeze = self.freezer.next_check_at(now);
         [restart, router, fence, freeze, end]
             .into_iter()
             .flatten()
@@ -349,7 +349,7 @@ impl Init {
             Message::Watchdog(armed) => self.watchdog = armed,
             Message::Router(settings) => self.router.want(settings, clock::now()),
             Message::SortOutLifelines => {
-                let sorted = self.anchor.as_ref().map_or(Ok(()), Anchor::sort_out);
+                let sorted = self.anchor.as_ref().map_or(Ok(()), Anchor::drop_closed);
                 if let Err(error) = sorted {
                     say(
                         "WARNING",
@@ -361,7 +361,7 @@ impl Init {
     }
 
     fn forward(&mut self, pending: &[i32]) {
-        for (_, signal, name) in FORWARDED
+        for (_, signal, name) in FORWARDED_SIGNALS
             .iter()
             .filter(|(number, ..)| pending.contains(number))
         {
@@ -521,7 +521,7 @@ impl Init {
             );
             Stop::begin(postmaster, Signal::INT, now + self.options.limits.fast_stop)
         });
-        self.end = Some(End { status, stop });
+        self.end = Some(PendingExit { status, stop });
     }
 
     /// Does what is due; returns the final status when there is nothing left to wait for.
@@ -537,7 +537,7 @@ impl Init {
         if self.end.is_none() && self.router.due().is_some_and(|at| now >= at) {
             let mut command = self.command();
             command
-                .args(ROUTER)
+                .args(ROUTER_ARGUMENTS)
                 .args(&self.options.args)
                 .stdin(Stdio::null());
             self.router.start(command, now);
@@ -616,7 +616,7 @@ impl Init {
             };
             // A machine that resumes after its deadline may already have a successor, so freeze its sessions before doing anything else.
             if now >= deadline {
-                process::stop_family(postmaster);
+                process::stop_with_children(postmaster);
             }
             let left = now.until(deadline).as_millis();
             say(
@@ -706,7 +706,7 @@ impl Init {
         };
         let child = command
             .args(&self.options.args)
-            .env(guard::VARIABLE, std::process::id().to_string())
+            .env(guard::PID_VARIABLE, std::process::id().to_string())
             .stdin(Stdio::from(write))
             .spawn()?;
         self.pipe = Some(File::from(read));

@@ -10,16 +10,16 @@ use serde_json::ser::{Formatter, Serializer};
 /// Renders any value. Serialising plain values cannot fail; if it did, the text would be `null`.
 pub fn render<T: Serialize + ?Sized>(value: &T) -> String {
     let mut out = Vec::with_capacity(512);
-    let mut serializer = Serializer::with_formatter(&mut out, Spaced);
+    let mut serializer = Serializer::with_formatter(&mut out, SpacedFormatter);
     if value.serialize(&mut serializer).is_err() {
         return "null".to_owned();
     }
     String::from_utf8(out).unwrap_or_else(|_| "null".to_owned())
 }
 
-struct Spaced;
+struct SpacedFormatter;
 
-impl Formatter for Spaced {
+impl Formatter for SpacedFormatter {
     fn begin_array_value<W: ?Sized + io::Write>(
         &mut self,
         out: &mut W,

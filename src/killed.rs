@@ -11,7 +11,7 @@
 use std::fs;
 
 /// SIGKILL among the pending signals, as `/proc` shows them: bit n - 1 for signal n.
-const KILL: u64 = 1 << 8;
+const SIGKILL_MASK: u64 = 1 << 8;
 
 /// Whether this process has SIGKILL pending (proc_pid_status(5)). Also returns `false` if there is no such process.
 #[must_use]
@@ -27,7 +27,7 @@ fn shows_it(status: &str) -> bool {
         pending.then(|| u64::from_str_radix(signals.trim(), 16).ok())?
     };
     let mut pending = status.lines().filter_map(signals);
-    pending.any(|signals| signals & KILL != 0)
+    pending.any(|signals| signals & SIGKILL_MASK != 0)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub const KILL_LEAD: Duration = Duration::from_millis(200);
 /// The leader's init freezes PostgreSQL this long before the members may replace a silent leader. An overloaded container was seen to run 2.6 s late.
 pub const FREEZE_LEAD: Duration = Duration::from_secs(3);
 /// The smallest `silence_failover_timeout`.
-pub const SHORTEST_MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+pub const MIN_SILENCE_FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a member's answer lets the leader take writes under this `silence_failover_timeout`, from when the request was sent.
 #[must_use]

@@ -22,7 +22,7 @@ use howdah::config::{
     IN_CONTAINER, Loaded, ProcessEnvironment, Purpose,
 };
 use howdah::daemon::validate::SystemProbes;
-use howdah::daemon::{self, Question, Request};
+use howdah::daemon::{self, OneShotCommand, Request};
 use howdah::entrypoint::{self, Entry};
 use howdah::helpers::{self, Helper};
 use howdah::{agent, causes, ctl, healthcheck, init, printable, router, telemetry, test_cluster};
@@ -125,7 +125,7 @@ fn complain(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable::on_terminal(text));
 }
 
-fn answer(question: Question) -> ExitCode {
+fn answer(question: OneShotCommand) -> ExitCode {
     ExitCode::from(daemon::answer(
         question,
         &ProcessEnvironment,
@@ -242,7 +242,7 @@ fn container() -> Option<init::Container> {
             .filter(|path| path.is_absolute()),
         user: "postgres".to_owned(),
         socket_dir: PathBuf::from("/var/run/postgresql"),
-        secrets: |may_read| config::root_secrets::secrets_to_hand_on(&ProcessEnvironment, may_read),
+        secrets: |may_read| config::root_secrets::root_only_secrets(&ProcessEnvironment, may_read),
     })
 }
 
@@ -344,25 +344,27 @@ fn command_line(arguments: Vec<OsString>) -> ExitCode {
 
 /// A member or router that runs beside this process, and the configuration file that it was started with.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Beside {
+enum LocalProcess {
     Member(Option<PathBuf>),
     Router(Option<PathBuf>),
 }
 
-impl Beside {
+impl LocalProcess {
     /// Recognises a member or router by its command line. Returns `None` for any other program.
-    fn read(words: Vec<OsString>) -> Option<Beside> {
+    fn read(words: Vec<OsString>) -> Option<LocalProcess> {
         let called = Path::new(words.first()?).file_name()?;
         if called != "howdah" && called != "patroni" {
             return None;
         }
         let (request, kind): (_, fn(_) -> _) = match program(words.into_iter()) {
-            Program::Daemon(name, arguments) => (daemon::parse(name, &arguments), Beside::Member),
+            Program::Daemon(name, arguments) => {
+                (daemon::parse(name, &arguments), LocalProcess::Member)
+            }
             // A router that init has started belongs to a member.
             Program::Router(arguments)
                 if arguments.first().is_none_or(|it| it != init::BESIDE_AGENT) =>
             {
-                (daemon::parse_router(&arguments), Beside::Router)
+                (daemon::parse_router(&arguments), LocalProcess::Router)
             }
             _ => return None,
         };
@@ -374,7 +376,7 @@ impl Beside {
 
     /// Finds the member or router that runs in this container or on this machine. The image's health check has only the environment, but the
     /// address to ask may be in that program's configuration file.
-    fn find() -> Option<Beside> {
+    fn find() -> Option<LocalProcess> {
         use std::os::unix::ffi::OsStringExt as _;
         let processes = std::fs::read_dir("/proc").ok()?;
         let found = processes.filter_map(Result::ok).filter_map(|process| {
@@ -385,14 +387,14 @@ impl Beside {
             // The working directory of another user's process cannot be read, but an absolute path does not need it.
             let place = std::fs::read_link(process.join("cwd")).unwrap_or_default();
             let whole = |file: PathBuf| place.join(file);
-            Some(match Beside::read(words.collect())? {
-                Beside::Member(file) => Beside::Member(file.map(whole)),
-                Beside::Router(file) => Beside::Router(file.map(whole)),
+            Some(match LocalProcess::read(words.collect())? {
+                LocalProcess::Member(file) => LocalProcess::Member(file.map(whole)),
+                LocalProcess::Router(file) => LocalProcess::Router(file.map(whole)),
             })
         });
         found.max_by_key(|beside| match beside {
-            Beside::Member(file) => (true, file.is_some()),
-            Beside::Router(file) => (false, file.is_some()),
+            LocalProcess::Member(file) => (true, file.is_some()),
+            LocalProcess::Router(file) => (false, file.is_some()),
         })
     }
 }
@@ -400,10 +402,10 @@ impl Beside {
 /// `howdah healthcheck [ENDPOINT | --watch]`: queries the local REST API, by default for liveness. A witness is checked at the embedded store's
 /// port, and a router without a member at the port of its page.
 fn health_check(arguments: &[OsString]) -> ExitCode {
-    let beside = Beside::find();
+    let beside = LocalProcess::find();
     let (is_router, file) = match &beside {
-        Some(Beside::Router(file)) => (true, file.as_deref()),
-        Some(Beside::Member(file)) => (false, file.as_deref()),
+        Some(LocalProcess::Router(file)) => (true, file.as_deref()),
+        Some(LocalProcess::Member(file)) => (false, file.as_deref()),
         None => (false, None),
     };
     let load = |file: Option<&Path>| Config::load_for(Purpose::Client, file, &ProcessEnvironment);
@@ -434,7 +436,7 @@ fn health_check(arguments: &[OsString]) -> ExitCode {
         None => ask("liveness"),
         Some("--watch") => {
             let note = Path::new("/dev/shm/howdah-health");
-            healthcheck::watch(ask, note, healthcheck::Pace::default())
+            healthcheck::watch(ask, note, healthcheck::WatchTiming::default())
         }
         Some(endpoint) => healthcheck::run(&settings, endpoint),
     };
@@ -539,21 +541,21 @@ mod tests {
         for (line, beside) in [
             (
                 "/usr/bin/patroni /etc/patroni.yml",
-                Some(Beside::Member(file())),
+                Some(LocalProcess::Member(file())),
             ),
-            ("howdah", Some(Beside::Member(None))),
-            ("howdah router", Some(Beside::Router(None))),
+            ("howdah", Some(LocalProcess::Member(None))),
+            ("howdah router", Some(LocalProcess::Router(None))),
             (
                 "howdah router /etc/patroni.yml",
-                Some(Beside::Router(file())),
+                Some(LocalProcess::Router(file())),
             ),
             ("howdah healthcheck --watch", None),
             ("postgres -D /data", None),
         ] {
             let words = line.split(' ').map(OsString::from).collect();
-            assert_eq!(Beside::read(words), beside, "{line}");
+            assert_eq!(LocalProcess::read(words), beside, "{line}");
         }
         let words = ["howdah", "router", init::BESIDE_AGENT].map(OsString::from);
-        assert_eq!(Beside::read(words.into()), None, "it is a member's");
+        assert_eq!(LocalProcess::read(words.into()), None, "it is a member's");
     }
 }

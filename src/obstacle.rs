@@ -12,7 +12,7 @@ use rustix::fs::Access;
 use crate::causes;
 
 /// The pause between two attempts.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Retries until an attempt succeeds or fails permanently. Each new cause is logged once.
 ///
@@ -32,7 +32,7 @@ where
             tracing::error!("cannot start yet, trying again each second: {error}");
             said = Some(error);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

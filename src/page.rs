@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 const PAGE: &str = include_str!("page.html");
 
 /// The content security policy. The page may only run its own script and connect to the node it came from.
-static POLICY: LazyLock<String> = LazyLock::new(|| {
+static CONTENT_POLICY: LazyLock<String> = LazyLock::new(|| {
     let script = PAGE
         .split_once("<script>")
         .and_then(|(_, rest)| rest.split_once("</script>"))
@@ -51,7 +51,7 @@ pub(crate) fn answer(status: StatusCode) -> Response<Body> {
     headers.insert(CONTENT_TYPE, kind);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(VARY, HeaderValue::from_static("Accept"));
-    if let Ok(policy) = HeaderValue::try_from(POLICY.as_str()) {
+    if let Ok(policy) = HeaderValue::try_from(CONTENT_POLICY.as_str()) {
         headers.insert(CONTENT_SECURITY_POLICY, policy);
     }
     response

@@ -33,15 +33,15 @@ use crate::tls::pem::Fingerprint;
 use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
 
 pub use crate::tls::TlsError;
-pub(crate) use sought::Introduction;
+pub(crate) use sought::ReportedIdentity;
 pub use sought::{ExpectedIdentity, Members};
 
 /// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
-const ANSWER_LIMIT: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The timeout for connecting, even if the caller's timeout is longer.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for checking a member's identity, even if the caller's timeout is longer.
-const INTRODUCTION: Duration = Duration::from_secs(10);
+const IDENTITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a caller may configure (`ctl.*`, with `restapi.*` as fallback).
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -268,7 +268,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<Answer, CallError> {
         let began = clock::now();
-        let limit = timeout.min(INTRODUCTION);
+        let limit = timeout.min(IDENTITY_CHECK_TIMEOUT);
         if let Some(stranger) = self.stranger(api_url, limit).await? {
             return Err(CallError::NotSent(format!("{api_url}: {stranger}")));
         }
@@ -366,9 +366,9 @@ impl Client {
 
     async fn dial(&self, target: &Target) -> Result<TcpStream, String> {
         let connecting = TcpStream::connect((target.host.as_str(), target.port));
-        let stream = tokio::time::timeout(CONNECT_DEADLINE, connecting)
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
             .await
-            .map_err(|_| format!("no connection within {} s", CONNECT_DEADLINE.as_secs()))?
+            .map_err(|_| format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()))?
             .map_err(|error| error.to_string())?;
         let _ = stream.set_nodelay(true);
         if let Err(error) = notice_silence(&stream) {
@@ -397,13 +397,13 @@ impl Client {
         api_url: &str,
         body: &str,
         timeout: Duration,
-    ) -> Result<Option<Lsn>, Disagreement> {
+    ) -> Result<Option<Lsn>, FailsafeError> {
         let answer = self
             .call(Method::POST, api_url, "failsafe", Some(body), timeout)
             .await
-            .map_err(|error| Disagreement::Unreachable(error.to_string()))?;
+            .map_err(|error| FailsafeError::Unreachable(error.to_string()))?;
         if answer.status != 200 || answer.body != "Accepted" {
-            return Err(Disagreement::Refused {
+            return Err(FailsafeError::Refused {
                 status: answer.status,
                 text: answer.body.chars().take(200).collect(),
             });
@@ -534,7 +534,7 @@ fn notice_silence(stream: &TcpStream) -> std::io::Result<()> {
 
 /// Why a member does not agree to failsafe mode.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum Disagreement {
+pub enum FailsafeError {
     /// There was no answer.
     #[error("{0}")]
     Unreachable(String),
@@ -607,7 +607,7 @@ async fn send(
             .await
             .map_err(|error| error.to_string())?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, ANSWER_LIMIT)
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
             .await
             .map_err(|error| error.to_string())?;
@@ -665,7 +665,7 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
             .is_some_and(|flag| flag.as_bool() != Some(false)),
         cannot_serve: document.contains_key("cannot_serve"),
         streaming: document.get("replication_state").and_then(Value::as_str) == Some("streaming"),
-        tie: wire::parse_tie(document.get("cut")),
+        tie: wire::parse_wal_link(document.get("cut")),
         suspects: document
             .get("suspects")
             .and_then(Value::as_str)

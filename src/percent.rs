@@ -16,8 +16,8 @@ pub(crate) fn encoded(text: &str) -> String {
 
 /// Encodes a path of several segments, leaving the slashes as they are.
 pub(crate) fn path_encoded(text: &str) -> String {
-    const IN_PATHS: &AsciiSet = &RESERVED.remove(b'/');
-    utf8_percent_encode(text, IN_PATHS).to_string()
+    const RESERVED_IN_PATHS: &AsciiSet = &RESERVED.remove(b'/');
+    utf8_percent_encode(text, RESERVED_IN_PATHS).to_string()
 }
 
 /// Decodes text. A `%` that starts no valid escape stays as it is, and invalid UTF-8 is replaced.

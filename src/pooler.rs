@@ -34,17 +34,18 @@ pub use program::{BECOME_POOLER, prepare_exec};
 use settings::Settings;
 
 /// The first and the longest delay before PgBouncer is restarted.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// After PgBouncer has run for this long, the restart delay is reset.
-const STEADY: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
 /// How often a starting PgBouncer is checked for readiness.
-const STARTING: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for each remaining log line after PgBouncer has exited.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first and the longest delay before the pooler's own session is reopened. In a new cluster, its role appears shortly after the primary.
-const PRESENCE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const RECONNECT_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(250), Duration::from_secs(30));
 /// How long to sleep when nothing is scheduled.
-const NEVER: Duration = Duration::from_secs(86_400);
+const IDLE_SLEEP: Duration = Duration::from_secs(86_400);
 
 /// Supervises one PgBouncer.
 pub(crate) struct Pooler {
@@ -61,15 +62,15 @@ pub(crate) struct Pooler {
 impl Pooler {
     /// Keeps PgBouncer running. Never returns.
     pub(crate) async fn run(mut self) {
-        let (mut wait, mut is_first) = (AGAIN.0, true);
+        let (mut wait, mut is_first) = (RESTART_BACKOFF.0, true);
         loop {
             let started = clock::now();
             match self.serve().await {
                 // PgBouncer was stopped because its new settings need a restart.
                 Ok(()) => continue,
                 Err(error) => {
-                    if clock::now().since(started) >= STEADY {
-                        wait = AGAIN.0;
+                    if clock::now().since(started) >= BACKOFF_RESET_UPTIME {
+                        wait = RESTART_BACKOFF.0;
                     }
                     let (error, seconds) = (causes::line(&error), wait.as_secs_f32());
                     // The first failure may be temporary: a predecessor may still hold the port, or the member may still be generating passwords.
@@ -81,10 +82,10 @@ impl Pooler {
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(wait) => wait = (wait * 2).min(AGAIN.1),
+                () = tokio::time::sleep(wait) => wait = (wait * 2).min(RESTART_BACKOFF.1),
                 _ = self.hangups.recv() => {
                     self.read_again();
-                    wait = AGAIN.0;
+                    wait = RESTART_BACKOFF.0;
                 }
             }
         }
@@ -117,7 +118,7 @@ impl Pooler {
     async fn serve(&mut self) -> anyhow::Result<()> {
         let mut settings = self.settings()?;
         let (program, title) = program::find().await?;
-        let home = Home::prepare(&settings)?;
+        let home = RuntimeDir::prepare(&settings)?;
         home.write(&settings, self.server)?;
         let mut child = program::command(&program, &home.configuration())
             .stdout(Stdio::null())
@@ -148,8 +149,10 @@ impl Pooler {
                 give(order, primary, &process);
             }
             let due = match is_ready {
-                true => pause.ends().map_or(NEVER, |end: Moment| now.until(end)),
-                false => STARTING,
+                true => pause
+                    .ends()
+                    .map_or(IDLE_SLEEP, |end: Moment| now.until(end)),
+                false => READY_POLL_INTERVAL,
             };
             let line = async {
                 match &mut said {
@@ -159,14 +162,14 @@ impl Pooler {
             };
             tokio::select! {
                 line = line => match line {
-                    Ok(Some(line)) => program::pass_on(&line),
+                    Ok(Some(line)) => program::forward_log_line(&line),
                     Ok(None) | Err(_) => said = None,
                 },
                 ended = child.wait() => {
                     while let Some(lines) = &mut said
-                        && let Ok(Ok(Some(line))) = tokio::time::timeout(LAST_WORDS, lines.next_line()).await
+                        && let Ok(Ok(Some(line))) = tokio::time::timeout(LOG_DRAIN_TIMEOUT, lines.next_line()).await
                     {
-                        program::pass_on(&line);
+                        program::forward_log_line(&line);
                     }
                     bail!("PgBouncer ended: {}", ended?);
                 }
@@ -195,18 +198,18 @@ impl Pooler {
 /// Keeps a session of the pooler's own open for ever. By this session, an agent that is about to stop the server sees that there is a pooler and
 /// whether it has paused.
 async fn show_presence(session: tokio_postgres::Config) -> Infallible {
-    let mut wait = PRESENCE.0;
+    let mut wait = RECONNECT_BACKOFF.0;
     loop {
         if let Ok((_client, connection)) = session.connect(NoTls).await {
-            wait = PRESENCE.0;
+            wait = RECONNECT_BACKOFF.0;
             let _ = connection.await;
         }
         tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(PRESENCE.1);
+        wait = (wait * 2).min(RECONNECT_BACKOFF.1);
     }
 }
 
-fn announce(title: &str, settings: &Settings, home: &Home) {
+fn announce(title: &str, settings: &Settings, home: &RuntimeDir) {
     let (listen, place) = (settings.listen(), home.0.display());
     let port = listen.port.unwrap_or_default();
     tracing::info!(
@@ -238,11 +241,11 @@ fn give(order: AdminCommand, primary: Primary, process: &Process) {
 }
 
 /// The private directory for PgBouncer's files and socket. It is deleted on drop.
-struct Home(PathBuf);
+struct RuntimeDir(PathBuf);
 
-impl Home {
+impl RuntimeDir {
     /// Creates the directory in the first usable location. That is usually in memory, and its path must be short enough for a socket.
-    fn prepare(settings: &Settings) -> anyhow::Result<Home> {
+    fn prepare(settings: &Settings) -> anyhow::Result<RuntimeDir> {
         let listen = settings.listen();
         let port = listen.port.unwrap_or_default();
         let name = match listen.host.as_str() {
@@ -258,7 +261,7 @@ impl Home {
         for place in places {
             let path = place.join(&name);
             match own_directory(&path) {
-                Ok(()) => return Ok(Home(path)),
+                Ok(()) => return Ok(RuntimeDir(path)),
                 Err(error) => refused.push(format!("{}: {error}", path.display())),
             }
         }
@@ -279,14 +282,14 @@ impl Home {
     }
 
     fn write(&self, settings: &Settings, server: SocketAddr) -> anyhow::Result<()> {
-        let users = self.0.join(settings::USERS);
+        let users = self.0.join(settings::AUTH_FILE);
         place(&users, &settings.users())?;
         let text = settings.configuration(&self.0, server);
         place(&self.configuration(), &text)
     }
 }
 
-impl Drop for Home {
+impl Drop for RuntimeDir {
     fn drop(&mut self) {
         // The directory contains a password.
         let _ = fs::remove_dir_all(&self.0);

@@ -166,8 +166,11 @@ impl Settings {
 /// The TCP host for a server that listens on these addresses: `localhost` if one of them covers it, otherwise the first address
 /// (spec/configuration.md §3.3, "Connection addresses").
 fn local_tcp_host(addresses: &[String]) -> &str {
-    const LOCAL: [&str; 4] = ["*", "localhost", "0.0.0.0", "127.0.0.1"];
-    if addresses.iter().any(|a| LOCAL.contains(&a.as_str())) {
+    const LOCAL_ADDRESSES: [&str; 4] = ["*", "localhost", "0.0.0.0", "127.0.0.1"];
+    if addresses
+        .iter()
+        .any(|a| LOCAL_ADDRESSES.contains(&a.as_str()))
+    {
         return "localhost";
     }
     addresses.first().map_or("localhost", String::as_str)

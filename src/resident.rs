@@ -10,12 +10,12 @@ use std::fs;
 /// there), so nothing is lost. Without `/proc` this does nothing.
 ///
 /// Init must not call this, because the code that fences PostgreSQL has to run even when memory is short and the disk hangs.
-pub fn forget_code() {
+pub fn release_code_pages() {
     let Ok(maps) = fs::read_to_string("/proc/self/maps") else {
         return;
     };
     for (start, end) in maps.lines().filter_map(unwritten) {
-        advise::not_needed(start, end - start);
+        advise::release_pages(start, end - start);
     }
 }
 
@@ -44,7 +44,7 @@ mod advise {
     use rustix::mm::{Advice, madvise};
 
     /// Releases the pages. The kernel may refuse, as for locked memory, and then they harmlessly stay resident.
-    pub(super) fn not_needed(start: usize, length: usize) {
+    pub(super) fn release_pages(start: usize, length: usize) {
         // SAFETY: `start` and `length` come from a line of /proc/self/maps of a private file mapping that [`super::unwritten`]
         // has accepted. Pages of one that were never written to have the file's content before and after; no library is ever unloaded here.
         let _ = unsafe {
@@ -90,7 +90,7 @@ mod tests {
             line.split_whitespace().nth(1).unwrap().parse().unwrap()
         };
         let before = resident();
-        forget_code();
+        release_code_pages();
         let after = resident();
         assert!(after < before, "{before} kB before, {after} kB after");
         assert_eq!(serde_json::to_string(&[1, 2]).unwrap(), "[1,2]");

@@ -71,7 +71,7 @@ pub struct ScheduledRestart {
 }
 
 /// The key in a published document that identifies the postmaster to restart, by its start time.
-const STARTED: &str = "postmaster_start_time";
+const START_TIME_KEY: &str = "postmaster_start_time";
 
 impl ScheduledRestart {
     /// Returns the restart as it appears in the member document.
@@ -80,7 +80,7 @@ impl ScheduledRestart {
         let mut document = self.document.clone();
         if let Some(started) = self.postmaster_start_time {
             let text = timestamps::of_postgres(started);
-            document.insert(STARTED.to_owned(), text.into());
+            document.insert(START_TIME_KEY.to_owned(), text.into());
         }
         document
     }
@@ -92,7 +92,7 @@ impl ScheduledRestart {
             Parsed::Zoned(time) => Some(time),
             Parsed::Local(_) => None,
         };
-        let postmaster_start_time = match document.remove(STARTED) {
+        let postmaster_start_time = match document.remove(START_TIME_KEY) {
             Some(started) => Some(PgTimestamp(time(&started)?.timestamp_micros())),
             None => None,
         };

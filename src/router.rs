@@ -42,16 +42,16 @@ use figures::LiveCounters;
 use follow::Follower;
 use forward::{Forwarder, Limits};
 use routing::{Port, Rules};
-use status::{Known, Status};
+use status::{RoutingSummary, Status};
 
 /// The file descriptors that are reserved for everything except sessions.
-const OTHER_DESCRIPTORS: usize = 128;
+const RESERVED_DESCRIPTORS: usize = 128;
 /// How often the counters are checked for changes to send to the agent.
-const SHOW: Duration = clock::BEAT.saturating_mul(4);
+const COUNTERS_CHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(4);
 /// Unchanged counters are sent again after this many checks.
-const SHOW_AGAIN: u32 = 8;
+const COUNTERS_RESEND_CHECKS: u32 = 8;
 /// The router's `oom_score_adj`. When memory is short, the kernel kills the router before PostgreSQL and the agent.
-const EXPENDABLE: &str = "500";
+const OOM_SCORE_ADJ: &str = "500";
 
 /// Returns a hash of the settings of the router beside an agent, or `None` if no router is configured. If it changes, the router must be restarted.
 /// With a pooler, a space and a hash of the pooler's settings follow. A change in that part needs only a SIGHUP.
@@ -97,7 +97,7 @@ pub fn fingerprint(config: &Config) -> Option<String> {
 /// Fails with [`config::Faults`] if the configuration is invalid, and with another error if a port cannot be bound.
 pub fn beside_agent(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", EXPENDABLE) {
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!("/proc/self/oom_score_adj: {error}");
     }
     let loaded = Config::load_for(Purpose::Client, path, environment)?;
@@ -195,7 +195,7 @@ fn run(
     let limits = Limits {
         wait: settings.wait,
         connections: connections(settings.max_connections),
-        silence: forward::SILENCE,
+        silence: forward::DEAD_HOST_TIMEOUT,
     };
     let (sender, requests) = mpsc::unbounded_channel();
     let figures = Arc::new(LiveCounters::default());
@@ -218,7 +218,7 @@ fn run(
         None
     };
     let client = Client::new(&ClientSettings::for_daemon(config))?;
-    let (known, knows) = watch::channel(Known::default());
+    let (known, knows) = watch::channel(RoutingSummary::default());
     let (primary, of_primary) = watch::channel(Primary::default());
     let status = Status {
         scope: config.scope.clone(),
@@ -312,14 +312,20 @@ async fn show(figures: &LiveCounters, client: &Client, agent: Option<&str>) {
     };
     let (mut shown, mut complaint) = (None, None);
     for look in 0_u32.. {
-        tokio::time::sleep_until(clock::beat(SHOW)).await;
+        tokio::time::sleep_until(clock::beat(COUNTERS_CHECK_INTERVAL)).await;
         let counters = figures.counters();
         // Unchanged counters are repeated now and then, because a restarted agent has none.
-        if shown.as_ref() == Some(&counters) && look % SHOW_AGAIN != 0 {
+        if shown.as_ref() == Some(&counters) && look % COUNTERS_RESEND_CHECKS != 0 {
             continue;
         }
         let body = serde_json::to_string(&counters).unwrap_or_default();
-        let call = client.call(Method::POST, agent, "router", Some(&body), SHOW);
+        let call = client.call(
+            Method::POST,
+            agent,
+            "router",
+            Some(&body),
+            COUNTERS_CHECK_INTERVAL,
+        );
         let trouble = match call.await {
             Ok(answer) if answer.status == 200 => None,
             Ok(answer) => Some(answer.body),
@@ -359,7 +365,7 @@ fn open(address: &config::HostPort) -> anyhow::Result<TcpListener> {
 
 /// Returns the limit on clients. It is lower than `wanted` if the process cannot get two file descriptors for each.
 fn connections(wanted: usize) -> usize {
-    let needed = (wanted * 2 + OTHER_DESCRIPTORS) as u64;
+    let needed = (wanted * 2 + RESERVED_DESCRIPTORS) as u64;
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|now| now < needed) {
         limit.current = Some(limit.maximum.map_or(needed, |most| needed.min(most)));
@@ -369,7 +375,7 @@ fn connections(wanted: usize) -> usize {
     }
     let have = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let have = usize::try_from(have).unwrap_or(usize::MAX);
-    let possible = (have.saturating_sub(OTHER_DESCRIPTORS) / 2).max(1);
+    let possible = (have.saturating_sub(RESERVED_DESCRIPTORS) / 2).max(1);
     if possible < wanted {
         tracing::warn!(
             "{possible} clients at once instead of {wanted}: the limit of open files is {have}"

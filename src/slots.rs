@@ -220,7 +220,7 @@ pub fn other_slot(
     });
     // Keep the slot that this member's previous agent used.
     let before = members.get(me).and_then(|member| member.slot.clone());
-    before.or_else(|| is_taken.then(|| me.slot_of_its_own()))
+    before.or_else(|| is_taken.then(|| me.unique_slot_name()))
 }
 
 /// The permanent logical slots that this node should have (§11.3), and the names that were left out because a member's slot uses them.
@@ -363,15 +363,15 @@ impl SlotAction {
 }
 
 /// The setting with the slots that logical replication waits for, since PostgreSQL 17.
-pub const AWAITED_SLOTS: &str = "synchronized_standby_slots";
+pub const SYNCHRONIZED_STANDBY_SLOTS: &str = "synchronized_standby_slots";
 
-/// The names in [`AWAITED_SLOTS`].
+/// The names in [`SYNCHRONIZED_STANDBY_SLOTS`].
 pub fn awaited(setting: &str) -> impl Iterator<Item = &str> {
     let names = setting.split(',').map(|name| name.trim().trim_matches('"'));
     names.filter(|name| !name.is_empty())
 }
 
-/// The value of [`AWAITED_SLOTS`] without this member's slot `own`. The cluster's configuration names the slots of all members, but a primary has no
+/// The value of [`SYNCHRONIZED_STANDBY_SLOTS`] without this member's slot `own`. The cluster's configuration names the slots of all members, but a primary has no
 /// slot for itself and would wait for it for ever.
 #[must_use]
 pub fn awaited_by(own: &str, setting: &str) -> String {
@@ -497,11 +497,11 @@ pub fn applicable(
     mine: Option<Timeline>,
     leaders: Option<Timeline>,
 ) -> &BTreeMap<String, Lsn> {
-    static NOTHING: BTreeMap<String, Lsn> = BTreeMap::new();
+    static NO_SLOTS: BTreeMap<String, Lsn> = BTreeMap::new();
     if is_leader || is_comparable(mine, leaders) {
         published
     } else {
-        &NOTHING
+        &NO_SLOTS
     }
 }
 
@@ -787,7 +787,7 @@ mod tests {
         let with_first = cluster(&[(&first, None)]);
         let other = other_slot(&second, true, &with_first).unwrap();
         assert!(other.len() <= 63 && other != first.slot_name(), "{other}");
-        assert_ne!(other, first.slot_of_its_own());
+        assert_ne!(other, first.unique_slot_name());
         let settled = cluster(&[(&first, None), (&second, Some(other.clone()))]);
         assert_eq!(other_slot(&first, false, &settled), None);
         assert_eq!(other_slot(&first, true, &settled), None);

@@ -26,14 +26,14 @@ use tracing_subscriber::{Registry, reload};
 use crate::config::{Log, LogFormat, LogLevel};
 use crate::mutex::lock;
 use crate::types::Moment;
-use form::{Form, Record};
+use form::{LineFormat, Record};
 pub use queue::Backlog;
 use queue::{Queue, Sink};
 use repeats::{Repeats, Verdict};
-use rotated::Rotated;
+use rotated::RotatingFile;
 
 /// How long an exiting process waits for its last lines to be written.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
@@ -124,15 +124,15 @@ impl Settings {
         Ok(filter.parse()?)
     }
 
-    fn look(&self) -> anyhow::Result<(Look, Vec<String>)> {
-        let (form, warnings) = Form::new(
+    fn look(&self) -> anyhow::Result<(OutputSettings, Vec<String>)> {
+        let (form, warnings) = LineFormat::new(
             &self.format,
             self.dateformat.as_deref(),
             &self.static_fields,
         );
         let only_critical = self.only_critical()?;
         Ok((
-            Look {
+            OutputSettings {
                 form,
                 only_critical,
             },
@@ -154,21 +154,23 @@ impl Settings {
     fn sink(&self) -> anyhow::Result<Sink> {
         match &self.file {
             None => Ok(Sink::Stderr),
-            Some(file) => Rotated::open(&file.dir, file.keep, file.size, file.mode).map(Sink::File),
+            Some(file) => {
+                RotatingFile::open(&file.dir, file.keep, file.size, file.mode).map(Sink::File)
+            }
         }
     }
 }
 
 /// The format of lines, and the targets whose errors are dropped because their level is CRITICAL.
-struct Look {
-    form: Form,
+struct OutputSettings {
+    form: LineFormat,
     only_critical: Targets,
 }
 
 /// The process's logger, once installed.
 struct Logger {
     settings: RwLock<Settings>,
-    look: Arc<RwLock<Look>>,
+    look: Arc<RwLock<OutputSettings>>,
     filter: reload::Handle<Targets, Registry>,
     queue: Arc<Queue>,
     repeats: Arc<Mutex<Repeats>>,
@@ -195,7 +197,7 @@ impl Installed {
 impl Drop for Installed {
     fn drop(&mut self) {
         if let Some(logger) = LOGGER.get() {
-            logger.queue.flush(LAST_LINES);
+            logger.queue.flush(FLUSH_TIMEOUT);
         }
     }
 }
@@ -210,7 +212,7 @@ pub fn install(settings: &Settings) -> anyhow::Result<Installed> {
     let look = Arc::new(RwLock::new(look));
     let (filter, handle) = reload::Layer::new(settings.targets()?);
     let repeats: Arc<Mutex<Repeats>> = Arc::default();
-    let lines = Lines {
+    let lines = LineLayer {
         look: Arc::clone(&look),
         queue: Arc::clone(&queue),
         repeats: Arc::clone(&repeats),
@@ -325,8 +327,8 @@ fn severity_of(level: Level) -> LogLevel {
 }
 
 /// Formats events as log lines.
-struct Lines {
-    look: Arc<RwLock<Look>>,
+struct LineLayer {
+    look: Arc<RwLock<OutputSettings>>,
     queue: Arc<Queue>,
     repeats: Arc<Mutex<Repeats>>,
     started_ms: i64,
@@ -358,7 +360,7 @@ impl Visit for Message {
     }
 }
 
-impl Lines {
+impl LineLayer {
     fn record(&self, level: LogLevel, message: String) -> Record {
         let now_ms = crate::clock::wall().0;
         Record {
@@ -375,11 +377,11 @@ impl Lines {
     }
 
     /// Decides whether an event is written, and reports how many like it were suppressed since the last one.
-    fn weigh(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Verdict {
+    fn decide(&self, event: &tracing::Metadata<'_>, level: LogLevel, text: &str) -> Verdict {
         let place = format!("{}:{}", event.target(), event.line().unwrap_or_default());
         let now = crate::clock::now();
         let mut repeats = lock(&self.repeats);
-        repeats.weigh(&place, level, text, now)
+        repeats.decide(&place, level, text, now)
     }
 
     fn push(&self, record: &Record) -> Option<u64> {
@@ -388,7 +390,7 @@ impl Lines {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Lines {
+impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut message = Message::default();
         event.record(&mut message);
@@ -409,7 +411,7 @@ impl<S: Subscriber> Layer<S> for Lines {
         let is_always_written =
             message.is_heartbeat || matches!(level, LogLevel::Debug | LogLevel::Critical);
         if !is_always_written {
-            match self.weigh(metadata, level, &text) {
+            match self.decide(metadata, level, &text) {
                 Verdict::Write(0) => {}
                 Verdict::Write(held) => {
                     let _ = write!(text, " ({held} more like this since the last one)");

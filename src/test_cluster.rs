@@ -56,7 +56,9 @@ pub fn main(
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all();
     match arguments.command {
-        Some(Command::Supervised { parent, words }) => Err(process::run_below(parent, &words)),
+        Some(Command::Supervised { parent, words }) => {
+            Err(process::exec_tied_to_parent(parent, &words))
+        }
         Some(Command::Request(request)) => {
             let address = variables::control_address(&given, false)?;
             say(&runtime.build()?.block_on(client::ask(&address, &request))?);

@@ -149,15 +149,15 @@ impl MemberName {
     /// anything but printable ASCII. A name that it would alter is therefore mapped to one that it leaves alone, made unique by a hash.
     #[must_use]
     pub fn application_name(&self) -> Cow<'_, str> {
-        const LONGEST: usize = 63;
+        const MAX_NAME_LENGTH: usize = 63;
         let is_kept = |c: char| matches!(c, ' '..='~');
-        if self.0.len() <= LONGEST && self.0.chars().all(is_kept) {
+        if self.0.len() <= MAX_NAME_LENGTH && self.0.chars().all(is_kept) {
             return Cow::Borrowed(&self.0);
         }
         let beginning = self.0.chars().map(|c| if is_kept(c) { c } else { '_' });
         // Hash the lower-case name, because names are compared case-insensitively.
         let hash = hash(&self.0.to_lowercase());
-        let beginning: String = beginning.take(LONGEST - 17).collect();
+        let beginning: String = beginning.take(MAX_NAME_LENGTH - 17).collect();
         Cow::Owned(format!("{beginning}_{hash:016x}"))
     }
 
@@ -179,7 +179,7 @@ impl MemberName {
 
     /// Returns a unique slot name, for a member whose [`MemberName::slot_name`] collides with another member's.
     #[must_use]
-    pub fn slot_of_its_own(&self) -> String {
+    pub fn unique_slot_name(&self) -> String {
         let mut slot = self.slot_name();
         slot.truncate(63 - 17);
         format!("{slot}_{:016x}", hash(&self.0))

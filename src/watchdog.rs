@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use device::Host;
+pub use device::HostDriver;
 
 /// The driver that the settings name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -102,7 +102,7 @@ pub fn check(config: &Config) -> Result<(), String> {
         .map_err(|error| error.to_string())?;
     let greeting = raft::check_witness((&host, port), section.password.as_ref());
     let answer = runtime
-        .block_on(async { tokio::time::timeout(healthcheck::TIME_LIMIT, greeting).await })
+        .block_on(async { tokio::time::timeout(healthcheck::IO_TIMEOUT, greeting).await })
         .map_err(|_| "no answer in time".to_owned())
         .and_then(|answer| answer.map_err(|error| error.to_string()));
     answer.map_err(|error| format!("witness on {host}:{port}: {error}"))

@@ -11,10 +11,10 @@ use crate::ha::{Step, Why};
 use crate::peers::Members;
 use crate::types::{Lsn, MemberName};
 
-use super::instance::callbacks::Known;
-use super::leadership::lease::Held;
+use super::instance::callbacks::CallbackState;
+use super::leadership::lease::HeldLease;
 use super::peers::Peers;
-use super::{Agent, End, FILES_LIMIT};
+use super::{Agent, End, FILE_IO_TIMEOUT};
 
 /// What comes after a step.
 pub(super) enum Next {
@@ -180,7 +180,7 @@ impl Agent {
             return;
         };
         let sent = clock::now();
-        let stop_by = held.expires_less(self.settings.stop_margin);
+        let stop_by = held.before_expiry(self.settings.stop_margin);
         let reply = self.bounded(self.store.renew(&held.lease)).await;
         self.note_renewal(&reply);
         obs.tried.renew = Some(renewal(&reply));
@@ -190,8 +190,8 @@ impl Agent {
             self.counters.dcs_times.observe(now.since(sent));
             self.counters.lease_margins.observe(stop_by.since(now));
             let term = self.lease_term();
-            self.lead.prolong(sent, sent + term);
-            self.heard_store(sent);
+            self.lead.extend_lease(sent, sent + term);
+            self.note_store_response(sent);
             self.end_agreement(obs);
             obs.watchdog = self.lead.watchdog_view();
             self.confirm_lease();
@@ -257,7 +257,7 @@ impl Agent {
             self.lead.begin(lease, sent, term);
             self.retention.forget();
             obs.tried.renew = Some(Outcome::Done);
-            self.heard_store(sent);
+            self.note_store_response(sent);
             self.end_agreement(obs);
             self.confirm_lease();
         }
@@ -283,7 +283,7 @@ impl Agent {
         self.lead.revoke();
         self.publish_not_leader();
         if *why == Why::FailedToStartLeading {
-            self.instance.run_callback(Known::failed_to_lead);
+            self.instance.run_callback(CallbackState::failed_to_lead);
         }
         if let Some(lsn) = publish {
             self.publish_status(obs, Some(lsn)).await;
@@ -309,7 +309,7 @@ impl Agent {
     /// Records that the leader key is gone while the server is still shutting down, so that its callbacks get the role `demoted`.
     fn key_is_given_away(&self) {
         if matches!(self.job.running(), Some(Job::Stop { .. })) {
-            self.instance.caller.known().gave_key_away();
+            self.instance.caller.known().released_leader_key();
         }
     }
 
@@ -328,7 +328,7 @@ impl Agent {
         let reply = match tokio::time::timeout(budget, call).await {
             Ok((reply, lease)) => {
                 if let Some(lease) = lease {
-                    self.lead.keep(Held {
+                    self.lead.keep(HeldLease {
                         lease,
                         sent,
                         expires,
@@ -472,7 +472,7 @@ impl Agent {
 
     /// Writes `synchronous_standby_names` and waits briefly for a running server to apply it.
     async fn set_synchronous_names(&mut self, names: StandbyNames) -> Outcome {
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let text = self.instance.set_standby_names(names, limit).await;
         let wanted = match text {
             Ok(wanted) => wanted,

@@ -18,16 +18,16 @@ pub(super) struct BlockingWorker {
 }
 
 /// Marks the worker as busy until it is dropped, which also happens on a panic.
-struct AtWork(Arc<Mutex<Option<Moment>>>);
+struct BusyGuard(Arc<Mutex<Option<Moment>>>);
 
-impl AtWork {
-    fn begin(began: &Arc<Mutex<Option<Moment>>>) -> AtWork {
+impl BusyGuard {
+    fn begin(began: &Arc<Mutex<Option<Moment>>>) -> BusyGuard {
         *lock(began) = Some(clock::now());
-        AtWork(Arc::clone(began))
+        BusyGuard(Arc::clone(began))
     }
 }
 
-impl Drop for AtWork {
+impl Drop for BusyGuard {
     fn drop(&mut self) {
         *lock(&self.0) = None;
     }
@@ -55,7 +55,7 @@ impl BlockingWorker {
         }
         let done = async {
             let turn = Arc::clone(&self.turn).lock_owned().await;
-            let at_work = AtWork::begin(&self.began);
+            let at_work = BusyGuard::begin(&self.began);
             let task = tokio::task::spawn_blocking(move || {
                 let (_turn, _at_work) = (turn, at_work);
                 work()
@@ -72,7 +72,7 @@ impl BlockingWorker {
         let Ok(turn) = Arc::clone(&self.turn).try_lock_owned() else {
             return;
         };
-        let at_work = AtWork::begin(&self.began);
+        let at_work = BusyGuard::begin(&self.began);
         tokio::task::spawn_blocking(move || {
             let (_turn, _at_work) = (turn, at_work);
             work();

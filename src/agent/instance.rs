@@ -38,32 +38,32 @@ use crate::postgres::control::ControlData;
 use crate::postgres::directory;
 use crate::postgres::directory::former_primary;
 use crate::postgres::directory::lock::DirectoryLock;
-use crate::postgres::files::changes::{self, Need, SettingRow};
+use crate::postgres::files::changes::{self, RequiredAction, SettingRow};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::files::inquire;
 use crate::postgres::files::params::{Parameters, PendingRestart};
-use crate::postgres::files::write::{self, Wanted, Written};
-use crate::postgres::observe::{Observer, Sample, Wants};
+use crate::postgres::files::write::{self, DesiredFiles, Written};
+use crate::postgres::observe::{Observer, Sample, SampleOptions};
 use crate::postgres::process::hooks::Event;
 use crate::postgres::process::{self, Postmaster};
 use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::missing_wal::Missing;
+use crate::postgres::wal::missing_wal::MissingWal;
 use crate::types::{Lsn, MemberName, Moment, PgVersion, Role, SystemId, Timeline};
 
-use self::callbacks::{Caller, Due, Known};
+use self::callbacks::{CallbackRunner, CallbackState, DueCallback};
 use self::files::Files;
 use self::lineage::DataPosition;
 use self::plan::{Plan, StartAs, address_of};
 use self::refusals::Refusals;
 use self::server::Server;
-use super::FILES_LIMIT;
+use super::FILE_IO_TIMEOUT;
 use super::blocking_worker::BlockingWorker;
 
 /// The delay before asking for pending restarts. PostgreSQL marks them only once its processes have read the files.
-const PENDING_AFTER: Duration = Duration::from_secs(1);
+const PENDING_RESTART_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the `postgres` program may take to check the settings when the agent starts.
-const VET_LIMIT: Duration = Duration::from_secs(10);
+const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The local PostgreSQL between two turns.
 pub(super) struct Instance {
@@ -107,11 +107,11 @@ pub(super) struct Instance {
     pub(super) start_failed: bool,
     pub(super) divergence: Divergence,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
-    pub(super) missing_wal: Option<Missing>,
+    pub(super) missing_wal: Option<MissingWal>,
     pub(super) follows: Option<Upstream>,
     pending: Option<BTreeMap<String, PendingChange>>,
     checkpointing: Option<Timeline>,
-    pub(super) caller: Caller,
+    pub(super) caller: CallbackRunner,
 }
 
 impl Instance {
@@ -162,20 +162,20 @@ impl Instance {
             missing_wal: None,
             pending: None,
             checkpointing: None,
-            caller: Caller::new(),
+            caller: CallbackRunner::new(),
         };
         // Check the settings at start-up, when the check delays nothing else.
-        instance.vet_settings(VET_LIMIT).await;
+        instance.vet_settings(SETTINGS_CHECK_TIMEOUT).await;
         Ok(instance)
     }
 
     /// The major version of the binaries.
-    pub(super) fn programs_major(&self) -> PgVersion {
+    pub(super) fn binaries_major(&self) -> PgVersion {
         self.binaries.first_of_major()
     }
 
     /// Records the version of the new binaries and the settings that they know, after the plan has switched to them.
-    pub(super) fn take_programs(&mut self, version: PgVersion, known: Option<BTreeSet<String>>) {
+    pub(super) fn set_binaries(&mut self, version: PgVersion, known: Option<BTreeSet<String>>) {
         self.binaries = version;
         Arc::make_mut(&mut self.plan).known_names = known.map(Arc::new);
     }
@@ -213,7 +213,7 @@ impl Instance {
     }
 
     /// Notes that neither a postmaster nor a job is running. Logs a warning if this is the agent's first observation of existing data.
-    pub(super) fn found_down(&mut self) {
+    pub(super) fn note_not_running(&mut self) {
         if !std::mem::replace(&mut self.looked, true) && self.control.is_some() {
             tracing::warn!("Postgresql is not running.");
         }
@@ -276,7 +276,7 @@ impl Instance {
     }
 
     /// Writes this content to the managed configuration files.
-    async fn write(&self, wanted: &Wanted, limit: Duration) -> anyhow::Result<Written> {
+    async fn write(&self, wanted: &DesiredFiles, limit: Duration) -> anyhow::Result<Written> {
         let (settings, wanted) = (self.plan.effective.settings.clone(), wanted.clone());
         let writing = move || write::write(&settings, &wanted);
         Ok(self.blocking_worker.run(limit, writing).await??)
@@ -289,7 +289,7 @@ impl Instance {
         checkpointer: bool,
     ) -> Result<(), SqlError> {
         let settings = self.plan.effective.settings.clone();
-        let wants = Wants {
+        let wants = SampleOptions {
             slots: self.plan.effective.use_slots,
             checkpointer,
         };
@@ -303,7 +303,7 @@ impl Instance {
             }
             Ok(Err(error)) => {
                 self.sample = None;
-                if !error.is_silence() {
+                if !error.is_unresponsive() {
                     let remedy = error.remedy().map(|remedy| format!("; {remedy}"));
                     self.refusal = Some(format!("{error}{}", remedy.unwrap_or_default()));
                 }
@@ -605,7 +605,7 @@ impl Instance {
     }
 
     /// Records an event with `happened`, and runs the callback that is due, if one is configured.
-    pub(super) fn run_callback(&self, happened: impl FnOnce(&mut Known) -> Due) {
+    pub(super) fn run_callback(&self, happened: impl FnOnce(&mut CallbackState) -> DueCallback) {
         self.caller.run_callback(&self.plan, happened);
     }
 
@@ -676,7 +676,7 @@ impl Instance {
     }
 
     /// Makes the next [`Instance::settle_plan`] reload a running server, even if its files have not changed.
-    pub(super) fn reload_anyway(&mut self) {
+    pub(super) fn force_reload(&mut self) {
         self.reload_wanted = self.postmaster.is_some();
     }
 
@@ -765,15 +765,15 @@ impl Instance {
                 change.new_value
             );
         }
-        let written = self.write(&layout.wanted, FILES_LIMIT).await?;
-        if self.reload_wanted || comparison.rewrite || written.need() != Need::Nothing {
+        let written = self.write(&layout.wanted, FILE_IO_TIMEOUT).await?;
+        if self.reload_wanted || comparison.rewrite || written.need() != RequiredAction::Nothing {
             self.reload()?;
             self.tell_reloaded(standby);
         } else {
             tracing::info!("No PostgreSQL configuration items changed, nothing to reload.");
         }
         // Ask the server as well, because the comparison misses restarts that are pending from an earlier change.
-        self.ask_pending_at = Some(now + PENDING_AFTER);
+        self.ask_pending_at = Some(now + PENDING_RESTART_CHECK_DELAY);
         let mut pending = comparison.pending;
         pending.extend(layout.raised);
         self.set_pending(pending);
@@ -793,7 +793,10 @@ impl Instance {
         }
         let (Some(session), Some(sample)) = (self.session(), &self.sample) else {
             // A start computes the set again. A server that runs but does not answer is asked later.
-            self.ask_pending_at = self.postmaster.is_some().then_some(now + PENDING_AFTER);
+            self.ask_pending_at = self
+                .postmaster
+                .is_some()
+                .then_some(now + PENDING_RESTART_CHECK_DELAY);
             return;
         };
         let way = if sample.in_recovery {
@@ -852,7 +855,7 @@ impl Instance {
         };
         let (entries, modified) = self
             .blocking_worker
-            .run(FILES_LIMIT, reading)
+            .run(FILE_IO_TIMEOUT, reading)
             .await
             .ok()??;
         let written = modified.map(|time| {
@@ -899,7 +902,7 @@ impl Instance {
 pub(super) async fn setting_rows(
     session: &crate::postgres::sql::Session,
 ) -> anyhow::Result<Vec<SettingRow>> {
-    let rows = session.simple(inquire::COLUMNS).await?;
+    let rows = session.simple(inquire::SETTINGS_SQL).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| {
@@ -921,7 +924,7 @@ pub(super) async fn setting_rows(
 async fn await_access(data_dir: &Path) {
     let mut said = None;
     loop {
-        if let Err(error) = directory::close_to_others(data_dir) {
+        if let Err(error) = directory::restrict_permissions(data_dir) {
             // Most likely another user owns the directory, which the check below reports more clearly.
             tracing::debug!("{error}");
         }

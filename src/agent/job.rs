@@ -2,7 +2,7 @@
 //!
 //! A job has its own thread, because it works on files and a hanging disk must not block the loop. Cancelling drops the job at an await, and every
 //! job must be safe for that. Child processes are killed on drop, with all their descendants (`postgres::process::binaries`). An action that must not
-//! happen after a cancellation checks the [`Gate`] just before.
+//! happen after a cancellation checks the [`CancelGate`] just before.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,7 +20,7 @@ use crate::ha::decision::Job;
 use crate::ha::observation::{Divergence, JobEnd, JobView, Upstream};
 use crate::node::RunningJob;
 use crate::postgres::files::params::PendingRestart;
-use crate::postgres::wal::missing_wal::Missing;
+use crate::postgres::wal::missing_wal::MissingWal;
 use crate::types::{Lsn, Moment};
 
 /// What a running job reports.
@@ -41,7 +41,7 @@ pub(super) struct Ended {
     /// Result of a comparison of histories.
     pub(super) divergence: Option<Divergence>,
     /// The WAL that a running standby needs and its upstream has removed, as found by the comparison of histories.
-    pub(super) missing_wal: Option<Missing>,
+    pub(super) missing_wal: Option<MissingWal>,
     /// The upstream that the job has written into the configuration on disk.
     pub(super) follows: Option<Upstream>,
     /// The settings that a start raised to pg_control's values. Only these are then pending a restart. `None` if no server was started.
@@ -65,30 +65,32 @@ pub(super) type Reporter = watch::Sender<Progress>;
 
 /// Decides the race between a job's point of no return and its cancellation. Only the first of the two takes effect.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Gate(Arc<AtomicU8>);
+pub(super) struct CancelGate(Arc<AtomicU8>);
 
-impl Gate {
+impl CancelGate {
     const OPEN: u8 = 0;
     const PASSED: u8 = 1;
     const SHUT: u8 = 2;
 
     fn set(&self, to: u8) -> bool {
         let (set, seen) = (Ordering::SeqCst, Ordering::SeqCst);
-        self.0.compare_exchange(Gate::OPEN, to, set, seen).is_ok()
+        self.0
+            .compare_exchange(CancelGate::OPEN, to, set, seen)
+            .is_ok()
     }
 
     /// Marks the job's point of no return. Returns `false` if the job was cancelled before.
     pub(super) fn pass(&self) -> bool {
-        self.set(Gate::PASSED)
+        self.set(CancelGate::PASSED)
     }
 
     /// Whether the job was cancelled.
     pub(super) fn is_shut(&self) -> bool {
-        self.0.load(Ordering::SeqCst) == Gate::SHUT
+        self.0.load(Ordering::SeqCst) == CancelGate::SHUT
     }
 
     fn is_passed(&self) -> bool {
-        self.0.load(Ordering::SeqCst) == Gate::PASSED
+        self.0.load(Ordering::SeqCst) == CancelGate::PASSED
     }
 }
 
@@ -104,7 +106,7 @@ pub(super) struct JobSlot {
 struct Running {
     job: Job,
     since: Moment,
-    gate: Gate,
+    gate: CancelGate,
     /// Dropping this sender cancels the job.
     leave: Option<oneshot::Sender<()>>,
     result: oneshot::Receiver<Ended>,
@@ -115,22 +117,22 @@ struct Running {
 }
 
 /// How long to wait for a cancelled job to kill its programs and end. A job that is blocked on the disk is abandoned.
-const LEAVING: Duration = Duration::from_millis(500);
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Drop for Running {
     /// Cancels the job when the agent exits, so that the job's programs do not outlive the agent.
     fn drop(&mut self) {
         if self.leave.take().is_some() {
             // Nothing is ever sent: the result is an error both when the thread has ended and on a timeout.
-            let _ = self.thread.recv_timeout(LEAVING);
+            let _ = self.thread.recv_timeout(CANCEL_TIMEOUT);
         }
     }
 }
 
 /// Wakes the loop when it is dropped.
-struct AtEnd(Arc<Notify>);
+struct WakeOnDrop(Arc<Notify>);
 
-impl Drop for AtEnd {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -149,7 +151,7 @@ impl JobSlot {
     pub(super) fn start<F>(
         &mut self,
         job: Job,
-        gate: Gate,
+        gate: CancelGate,
         work: impl FnOnce(Reporter) -> F + Send + 'static,
     ) where
         F: Future<Output = Ended> + 'static,
@@ -157,7 +159,7 @@ impl JobSlot {
         let mut before = None;
         if let Some(mut old) = self.running.take() {
             tracing::warn!("{} makes way for {}", old.job.name(), job.name());
-            old.gate.set(Gate::SHUT);
+            old.gate.set(CancelGate::SHUT);
             old.leave = None;
             before = Some(old);
         }
@@ -165,13 +167,13 @@ impl JobSlot {
         let (leave, left) = oneshot::channel();
         let (tell, result) = oneshot::channel();
         let (gone, thread) = mpsc::channel();
-        let (runtime, wake) = (Handle::current(), AtEnd(Arc::clone(&self.wake)));
+        let (runtime, wake) = (Handle::current(), WakeOnDrop(Arc::clone(&self.wake)));
         let body = move || {
             // Locals are dropped in reverse order, so the result channel is settled before the loop wakes.
             let (_wake, _gone) = (wake, gone);
             let tell = tell;
             if let Some(old) = before {
-                let _ = old.thread.recv_timeout(LEAVING);
+                let _ = old.thread.recv_timeout(CANCEL_TIMEOUT);
             }
             let ended = runtime.block_on(LocalSet::new().run_until(async move {
                 tokio::select! {
@@ -257,7 +259,7 @@ impl JobSlot {
     pub(super) fn cancel(&mut self) {
         if let Some(running) = &mut self.running {
             running.cancelled = true;
-            if running.gate.set(Gate::SHUT) {
+            if running.gate.set(CancelGate::SHUT) {
                 running.leave = None;
             }
             // Make sure that a turn follows. A cancelled job's end wakes the loop, but a promotion that continues must be observed too.
@@ -300,7 +302,7 @@ impl JobSlot {
     }
 
     /// The running job as `/metrics` shows it.
-    pub(super) fn in_numbers(&self) -> Option<RunningJob> {
+    pub(super) fn running_metrics(&self) -> Option<RunningJob> {
         let running = self.running.as_ref()?;
         Some(RunningJob {
             name: running.job.label(),
@@ -330,17 +332,19 @@ pub(super) struct RetryBackoff {
 }
 
 impl RetryBackoff {
-    const FIRST: Duration = Duration::from_secs(1);
+    const INITIAL_DELAY: Duration = Duration::from_secs(1);
     /// The first delay after a crash. It is short because the crash may not recur, and clients are not served meanwhile.
-    const FIRST_AFTER_CRASH: Duration = Duration::from_millis(100);
-    const LONGEST: Duration = Duration::from_secs(10);
+    const INITIAL_DELAY_AFTER_CRASH: Duration = Duration::from_millis(100);
+    const MAX_DELAY: Duration = Duration::from_secs(10);
 
     /// Takes the end of a job into account.
     pub(super) fn note(&mut self, job: &Job, failed: bool, now: Moment) {
         let kind = discriminant(job);
         if failed {
             let before = self.failed.get(&kind);
-            let wait = before.map_or(Self::FIRST, |(_, wait)| (*wait * 2).min(Self::LONGEST));
+            let wait = before.map_or(Self::INITIAL_DELAY, |(_, wait)| {
+                (*wait * 2).min(Self::MAX_DELAY)
+            });
             self.failed.insert(kind, (now + wait, wait));
             return;
         }
@@ -358,9 +362,9 @@ impl RetryBackoff {
             return;
         };
         let before = self.ended.map_or(Duration::ZERO, |(_, wait)| wait);
-        let next = (before * 2).clamp(Self::FIRST_AFTER_CRASH, Self::LONGEST);
+        let next = (before * 2).clamp(Self::INITIAL_DELAY_AFTER_CRASH, Self::MAX_DELAY);
         // Restart at once if the server ran for long compared with the delay. The delay would save little load, and clients would wait for it.
-        let has_served = now.since(started) >= (next * 10).min(Self::LONGEST);
+        let has_served = now.since(started) >= (next * 10).min(Self::MAX_DELAY);
         let wait = if has_served { Duration::ZERO } else { next };
         self.ended = Some((now + wait, wait));
     }
@@ -510,7 +514,7 @@ mod tests {
     async fn a_promotion_that_postgresql_was_told_of_is_not_aborted() {
         let mut slot = JobSlot::new();
         let (open, opened) = oneshot::channel::<()>();
-        let gate = Gate::default();
+        let gate = CancelGate::default();
         let passing = gate.clone();
         slot.start(Job::Promote, gate, |_reporter| async move {
             assert!(passing.pass());
@@ -531,7 +535,7 @@ mod tests {
         let mut slot = JobSlot::new();
         let (answer, disk) = mpsc::channel::<()>();
         let (began, begun) = oneshot::channel();
-        let gate = Gate::default();
+        let gate = CancelGate::default();
         let late = gate.clone();
         let (tell, told) = oneshot::channel();
         slot.start(Job::CrashRecovery, gate, |_reporter| async move {
@@ -553,19 +557,25 @@ mod tests {
     #[tokio::test]
     async fn a_job_that_panics_has_failed() {
         let mut slot = JobSlot::new();
-        slot.start(Job::CrashRecovery, Gate::default(), |_reporter| async {
-            panic!("a fault that this test has planted")
-        });
+        slot.start(
+            Job::CrashRecovery,
+            CancelGate::default(),
+            |_reporter| async { panic!("a fault that this test has planted") },
+        );
         assert!(matches!(end_of_the_job(&mut slot).await, JobEnd::Failed(_)));
     }
 
     #[tokio::test]
     async fn the_end_of_an_aborted_job_is_an_event() {
         let mut slot = JobSlot::new();
-        slot.start(Job::CrashRecovery, Gate::default(), |reporter| async move {
-            let _held = reporter;
-            std::future::pending::<Ended>().await
-        });
+        slot.start(
+            Job::CrashRecovery,
+            CancelGate::default(),
+            |reporter| async move {
+                let _held = reporter;
+                std::future::pending::<Ended>().await
+            },
+        );
         tokio::task::yield_now().await;
         slot.cancel();
         assert_eq!(end_of_the_job(&mut slot).await, JobEnd::Cancelled);

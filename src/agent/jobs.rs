@@ -35,21 +35,21 @@ use crate::types::{MemberName, PgVersion, SystemId, Timeline};
 
 use super::Authority;
 use super::blocking_worker::BlockingWorker;
-use super::instance::callbacks::Caller;
+use super::instance::callbacks::CallbackRunner;
 use super::instance::plan::{Plan, StartAs};
 use super::instance::server::Server;
-use super::job::{Ended, Gate, Reporter};
+use super::job::{CancelGate, Ended, Reporter};
 use super::tasks::citus::CoordinatorNotifier;
 
 /// How long a standby's start is waited for, unless `pg_ctl_timeout` is longer (spec/postgres-management.md §3.3).
-const STANDBY_START_LIMIT: Duration = Duration::from_secs(300);
+const STANDBY_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long the archive command may take for the WAL that a primary left behind.
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(600);
+const ARCHIVE_COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How client sessions are ended when the server stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sessions {
+pub(super) enum SessionShutdown {
     /// Sessions may finish their transactions first, for at most `drain_timeout`.
     Drained,
     /// Like `Drained`, and consumers of logical slots may catch up.
@@ -60,10 +60,10 @@ pub(super) enum Sessions {
 
 /// Everything a job may use.
 #[derive(Clone)]
-pub(super) struct Work {
+pub(super) struct JobContext {
     pub(super) plan: Arc<Plan>,
     /// Runs the callbacks for events that happen within a job.
-    pub(super) caller: Caller,
+    pub(super) caller: CallbackRunner,
     pub(super) server: Server,
     pub(super) lock: DirectoryLock,
     pub(super) version: PgVersion,
@@ -94,12 +94,12 @@ pub(super) struct Work {
     /// Notifies the Citus coordinator of this job's phases, if this member leads a worker group.
     pub(super) citus: Option<CoordinatorNotifier>,
     /// Shows whether the job was cancelled, and marks its point of no return.
-    pub(super) gate: Gate,
+    pub(super) gate: CancelGate,
     /// The workers on which the loop kills a dead server's leftover processes.
     pub(super) blocking_workers: [BlockingWorker; 2],
 }
 
-impl Work {
+impl JobContext {
     /// Runs a job to its end.
     pub(super) async fn run(self, job: Job, reporter: Reporter) -> Ended {
         // A stop and a promotion act on a running server, which holds the directory's lock already.

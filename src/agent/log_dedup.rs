@@ -1,7 +1,7 @@
 //! Keeps the log from repeating itself. Lines that differ only in a duration count as one.
 
 /// How many different lines about one subject are remembered.
-const REMEMBERED: usize = 16;
+const MAX_LINES: usize = 16;
 
 /// The lines logged about one subject since it last worked. Two problems that alternate are each logged once.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ impl LogDedup {
         if self.0.contains(&line) {
             return false;
         }
-        if self.0.len() >= REMEMBERED {
+        if self.0.len() >= MAX_LINES {
             self.0.remove(0);
         }
         self.0.push(line);

@@ -14,34 +14,34 @@ use crate::postgres::process::hooks::Event;
 use crate::postgres::ready::Readiness;
 use crate::types::{Moment, PgState, Role, Timeline};
 
-use super::instance::callbacks::Known;
-use super::job::Gate;
-use super::jobs::Work;
+use super::instance::callbacks::CallbackState;
+use super::job::CancelGate;
+use super::jobs::JobContext;
 use super::publish::state_during;
-use super::{Agent, FILES_LIMIT};
+use super::{Agent, FILE_IO_TIMEOUT};
 
 /// How long one status query may delay a turn. The limit is a quarter of `ttl` if that is shorter.
-const SAMPLE_LIMIT: Duration = Duration::from_secs(3);
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a standby checks its own WAL position while its leader is stopping.
-const WHILE_LEADER_STOPS: Duration = Duration::from_millis(100);
+const LEADER_STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a standby checks more often while its leader stops. A longer stop is not a switchover, so the regular timer is enough.
-const LEADER_STOPS_FOR: Duration = Duration::from_secs(10);
+const LEADER_STOP_POLL_DURATION: Duration = Duration::from_secs(10);
 /// How long each operation at the end of a turn may delay it.
-const UPKEEP_LIMIT: Duration = Duration::from_secs(2);
+const UPKEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Observes the current state of the local PostgreSQL.
     pub(super) async fn observe_postgres(&mut self) -> Local {
         self.take_addresses().await;
         self.instance.bootstrapping = matches!(self.job.running(), Some(Job::Bootstrap));
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         if self.instance.look(limit).await
             && let Some(postmaster) = &self.instance.postmaster
             && let Err(error) = self.lead.guard().watch(postmaster.pid())
         {
             tracing::warn!("{error}");
         }
-        self.fit_programs().await;
+        self.select_binaries().await;
         let directory = self.instance.files.directory.clone();
         let process = self.observe_process().await;
         let position = self.instance.sample.as_ref().map(position_of);
@@ -93,7 +93,7 @@ impl Agent {
     async fn observe_process(&mut self) -> Process {
         let Some(postmaster) = self.instance.postmaster.clone() else {
             if self.job.running().is_none() {
-                self.instance.found_down();
+                self.instance.note_not_running();
                 return self.down().await;
             }
             return Process::Down {
@@ -137,7 +137,7 @@ impl Agent {
                 self.instance.starting_since = None;
                 // The start job may have given up on this server before it became ready.
                 self.instance.start_failed = false;
-                let limit = self.budget(SAMPLE_LIMIT.min(self.settings.ttl / 4));
+                let limit = self.budget(SAMPLE_TIMEOUT.min(self.settings.ttl / 4));
                 let before = self.instance.sample.clone();
                 let checkpointer = self.memory.waits_for_checkpointer();
                 match self.instance.take_sample(limit, checkpointer).await {
@@ -146,7 +146,9 @@ impl Agent {
                         self.hear_leader(before.as_ref());
                         Process::Up
                     }
-                    Err(error) if error.is_not_yet() => starting(&mut self.instance),
+                    Err(error) if error.is_not_accepting_connections() => {
+                        starting(&mut self.instance)
+                    }
                     Err(error) => {
                         self.counters.postgres_failures += 1;
                         let line = format!("the status query failed: {error}");
@@ -170,7 +172,7 @@ impl Agent {
             // The disk has not answered yet, so a server left by an earlier agent may be running.
             return Process::Up;
         }
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         if self.instance.kill_leftovers(limit).await || self.kill_remaining().await {
             Process::Down {
                 crashed: self.instance.crashed,
@@ -189,7 +191,7 @@ impl Agent {
             before
                 .walsenders
                 .iter()
-                .any(|old| old.pid == sender.pid && old.has_spoken_since(sender))
+                .any(|old| old.pid == sender.pid && old.has_replied_since(sender))
         });
         if spoke {
             self.replication.standbys_heard = self.replication.standbys_heard.max(Some(before.at));
@@ -280,7 +282,7 @@ impl Agent {
             | Job::Restart { .. }
             | Job::Rewind { .. }
             | Job::Replace { .. } => {
-                let limit = self.budget(UPKEEP_LIMIT.min(self.settings.ttl / 4));
+                let limit = self.budget(UPKEEP_TIMEOUT.min(self.settings.ttl / 4));
                 self.instance.vet_settings(limit).await;
             }
             Job::Promote | Job::Stop { .. } | Job::CheckDivergence { .. } | Job::CrashRecovery => {}
@@ -298,7 +300,7 @@ impl Agent {
         self.give_up_restart();
         let is_caught_up = self.instance.is_caught_up();
         if job == Job::Promote {
-            self.disk.put_off_trial();
+            self.disk.postpone_disk_probe();
         }
         if matches!(
             job,
@@ -356,7 +358,7 @@ impl Agent {
             Job::Stop { .. } | Job::CheckDivergence { .. } | Job::CrashRecovery => {}
         }
         self.expect_callback(&job);
-        let work = Work {
+        let work = JobContext {
             plan: self.instance.plan(),
             caller: self.instance.caller.clone(),
             server: self.instance.server.clone(),
@@ -381,7 +383,7 @@ impl Agent {
             system_id: (self.last_cluster.as_ref())
                 .and_then(|cluster| cluster.system_id().cloned()),
             citus: self.notifier_for(&job),
-            gate: Gate::default(),
+            gate: CancelGate::default(),
             blocking_workers: [
                 self.instance.blocking_worker.clone(),
                 self.disk.killing.clone(),
@@ -481,7 +483,7 @@ impl Agent {
             | Job::Replace { .. } => {}
         }
         match job {
-            Job::StartPrimary { .. } => self.instance.run_callback(Known::started_primary),
+            Job::StartPrimary { .. } => self.instance.run_callback(CallbackState::started_primary),
             Job::CopySlots { .. } => {
                 self.instance
                     .run_callback(|known| known.followed(standby_role, Event::OnStart, true));
@@ -490,7 +492,7 @@ impl Agent {
                 data: Data::Upgraded,
                 ..
             } => {}
-            Job::Restart { .. } => self.instance.run_callback(Known::restarted),
+            Job::Restart { .. } => self.instance.run_callback(CallbackState::restarted),
             Job::Promote => self.instance.follows = None,
             // A standby that was stopped to be repaired is still known to have diverged.
             Job::Stop { purpose, .. } if *purpose != StopPurpose::Maintenance => {
@@ -512,7 +514,7 @@ impl Agent {
     pub(super) async fn follow(&mut self, upstream: &Upstream) {
         self.begin_sparse_wal(upstream);
         let role = self.standby_role();
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         match self.instance.follow(upstream, role, limit).await {
             Ok(()) => tracing::info!("receiving from {}", upstream_name(upstream)),
             Err(error) => tracing::error!("cannot follow {}: {error:#}", upstream_name(upstream)),
@@ -533,7 +535,7 @@ impl Agent {
             return false;
         }
         let since = *self.outage.leader_stops_since.get_or_insert(now);
-        now.since(since) < LEADER_STOPS_FOR
+        now.since(since) < LEADER_STOP_POLL_DURATION
     }
 
     /// Does the work of a turn that needs no decision, such as slots, the checkpoint after a promotion, and the cached configuration.
@@ -554,23 +556,23 @@ impl Agent {
             self.limit_histories().await;
             self.note_opener(obs).await;
             self.end_sparse_wal().await;
-            let limit = self.budget(UPKEEP_LIMIT);
+            let limit = self.budget(UPKEEP_TIMEOUT);
             self.instance.settle_plan(clock::now(), limit).await;
-            let limit = self.budget(UPKEEP_LIMIT);
+            let limit = self.budget(UPKEEP_TIMEOUT);
             self.instance.ask_pending(clock::now(), limit).await;
             if let Some(at) = self.instance.ask_pending_at() {
                 self.wake_by(at);
             }
-            let limit = self.budget(UPKEEP_LIMIT);
+            let limit = self.budget(UPKEEP_TIMEOUT);
             self.keep_following(limit).await;
         }
         if self.leader_stops(clock::now()) {
             // The leader picks a successor that it sees has all WAL. No event signals the arrival of the last WAL, so poll for it.
-            self.wake_by(clock::now() + WHILE_LEADER_STOPS);
+            self.wake_by(clock::now() + LEADER_STOP_POLL_INTERVAL);
         }
         if matches!(obs.postgres.position, Some(Position::Primary { .. }))
             && self.lead.is_held()
-            && !self.memory.names_settle(clock::now())
+            && !self.memory.sync_names_pending(clock::now())
         {
             self.instance.checkpoint_after_promote();
         }

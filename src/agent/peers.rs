@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use crate::clock;
 use crate::ha::decision::Asked;
 use crate::ha::observation::Peer;
-use crate::peers::{Client, Disagreement, Identity, Members, Namesake};
+use crate::peers::{Client, FailsafeError, Identity, Members, Namesake};
 use crate::types::{Lsn, MemberName, SystemId};
 
 /// The client for the other members.
@@ -46,7 +46,7 @@ impl Peers {
             let body = body.to_owned();
             calls.spawn(async move {
                 let mut answer = client.agrees(&api_url, &body, attempt).await;
-                if let Err(Disagreement::Unreachable(_)) = answer {
+                if let Err(FailsafeError::Unreachable(_)) = answer {
                     answer = client.agrees(&api_url, &body, attempt).await;
                 }
                 (

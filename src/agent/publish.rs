@@ -18,7 +18,7 @@ use super::Agent;
 use super::log_dedup::without_times;
 
 /// How soon a failed write of the member key is retried. The next regular turn may be too late if the last renewal was two turns ago.
-const WRITE_AGAIN: Duration = Duration::from_secs(2);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Publishes the member document (unless the store is silent) and the view, schedules the next turn, logs what changed.
@@ -168,7 +168,7 @@ impl Agent {
     /// This member's tags. A standby that wants to stop being synchronous adds `nosync` (spec/ha.md §12.8).
     fn member_tags(&self) -> Tags {
         let mut tags = self.tags.clone();
-        if self.memory.leaves_synchronous_duty() {
+        if self.memory.requests_nosync() {
             tags.nosync = Some(true);
             tags.sync_priority = Some(0);
         }
@@ -209,7 +209,7 @@ impl Agent {
         if self.logged.problems.member.is_news(line) {
             tracing::warn!("{line}");
         }
-        self.wake_by(clock::now() + WRITE_AGAIN);
+        self.wake_by(clock::now() + WRITE_RETRY_DELAY);
     }
 
     /// Publishes the leader's position and slots if they have changed. A failure is no reason to demote (spec/dcs.md §4.2).
@@ -334,7 +334,7 @@ impl Agent {
             .lead
             .held()
             .filter(|_| !abdicating)
-            .map(|held| held.expires_less(self.settings.stop_margin));
+            .map(|held| held.before_expiry(self.settings.stop_margin));
         let configured_tags = wire::tags_object(&self.tags);
         let effective_tags = wire::tags_object(&self.member_tags());
         let mut next = (**self.view.borrow()).clone();
@@ -376,7 +376,7 @@ impl Agent {
             .text()
             .map_or_else(|| why.to_string(), |text| format!("{why} ({text})"));
         next.counters = self.counters;
-        next.job = self.job.in_numbers();
+        next.job = self.job.running_metrics();
         next.draining &= self.job.running().is_some();
         next.log = crate::telemetry::backlog();
         self.view.send_replace(Arc::new(next));

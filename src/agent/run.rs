@@ -21,7 +21,7 @@ use super::{Agent, End};
 const STEPS_MAX: u32 = 24;
 
 /// How much longer the loop waits for a call once all other members are silent.
-const WHEN_ALONE: Duration = Duration::from_millis(500);
+const ISOLATED_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What woke the loop. The list is complete: nothing else can start a turn.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Agent {
         match wake {
             Wake::Timer if self.job.running().is_none() => {
                 if !std::mem::replace(&mut self.timer.rests, true) {
-                    resident::forget_code();
+                    resident::release_code_pages();
                 }
             }
             Wake::Store | Wake::Timer => {}
@@ -88,7 +88,7 @@ impl Agent {
         let now = clock::now();
         let mut until = self.timer.next_turn;
         if let Some(held) = self.lead.held() {
-            let act_by = held.expires_less(self.settings.stop_margin);
+            let act_by = held.before_expiry(self.settings.stop_margin);
             if act_by > now {
                 until = until.min(act_by);
             }
@@ -172,7 +172,7 @@ impl Agent {
             return wanted;
         };
         let now = clock::now();
-        let act_by = held.expires_less(self.settings.stop_margin);
+        let act_by = held.before_expiry(self.settings.stop_margin);
         if act_by > now {
             wanted.min(act_by.since(now))
         } else {
@@ -185,7 +185,7 @@ impl Agent {
         let wanted = self.settings.retry_timeout;
         match self.lead.held() {
             Some(held) if self.may_need_failsafe() => {
-                let act_by = held.expires_less(self.settings.stop_margin);
+                let act_by = held.before_expiry(self.settings.stop_margin);
                 let third = act_by.since(clock::now()) / 3;
                 self.budget(wanted.min(third.max(Duration::from_millis(200))))
             }
@@ -203,7 +203,7 @@ impl Agent {
         let began = clock::now();
         let alone = async {
             self.monitors.peers.silence().await;
-            tokio::time::sleep(WHEN_ALONE).await;
+            tokio::time::sleep(ISOLATED_CALL_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -220,11 +220,11 @@ impl Agent {
         let (error, refuses) = match loading {
             Ok(Ok(cluster)) => {
                 if freshness == Freshness::Latest {
-                    self.heard_store(asked);
+                    self.note_store_response(asked);
                     // Only these reads are timed, because `Freshness::Recent` may be served from a cache.
                     self.counters.dcs_times.observe(clock::now().since(asked));
                 }
-                self.answers_again();
+                self.note_store_recovered();
                 return self.remember(cluster);
             }
             Ok(Err(error)) => (error.to_string(), error.refuses),
@@ -251,11 +251,11 @@ impl Agent {
     }
 
     /// Records that the store itself, not a cache, answered a request sent at `asked`.
-    pub(super) fn heard_store(&mut self, asked: Moment) {
+    pub(super) fn note_store_response(&mut self, asked: Moment) {
         self.store_health.answered = self.store_health.answered.max(Some(asked));
     }
 
-    pub(super) fn answers_again(&mut self) {
+    pub(super) fn note_store_recovered(&mut self) {
         self.store_health.refuses = false;
         if self.store_health.error.take().is_some() {
             tracing::info!(store = self.store.store(), "the store answers again");
@@ -308,7 +308,7 @@ impl Agent {
         let before = self.last_cluster.clone();
         let store = self.load(freshness).await;
         if let StoreView::Fresh(cluster) = &store {
-            self.logged.unreadable.look_at(cluster);
+            self.logged.unreadable.log_unreadable(cluster);
             self.take_dynamic_configuration(cluster);
         }
         let mut obs = self.observation(store).await;

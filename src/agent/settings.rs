@@ -17,11 +17,11 @@ use crate::types::Role;
 
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
-use super::instance::serving::Checks;
-use super::{Addresses, Agent, FILES_LIMIT};
+use super::instance::serving::CheckSettings;
+use super::{Addresses, Agent, FILE_IO_TIMEOUT};
 
 /// The file in the data directory that caches the dynamic configuration (spec/configuration.md §2.3).
-pub(super) const DYNAMIC_CACHE: &str = "patroni.dynamic.json";
+pub(super) const DYNAMIC_CACHE_FILE: &str = "patroni.dynamic.json";
 
 pub(super) fn core_settings(
     config: &Config,
@@ -159,7 +159,7 @@ impl Agent {
         let settings = crate::api::Settings::from_config(&self.loaded.config);
         self.task_settings.api.send_replace(Arc::new(settings));
         self.apply_configuration();
-        self.instance.reload_anyway();
+        self.instance.force_reload();
     }
 
     fn take_local_configuration(&mut self, mut loaded: Loaded) {
@@ -205,7 +205,7 @@ impl Agent {
             let completed = secrets::complete(&mut config, superusers.as_ref());
             completed.map(|_| config.postgresql.authentication)
         };
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let known = &mut self.loaded.config.postgresql.authentication;
         match self.instance.blocking_worker.run(limit, reading).await {
             Ok(Ok(found)) if found != *known => {
@@ -229,7 +229,7 @@ impl Agent {
         if new.conn_url != self.addresses.conn_url {
             let settings = self.instance.plan().effective.settings.clone();
             let asking = move || ready::is_where_configured(&settings);
-            let limit = self.budget(FILES_LIMIT);
+            let limit = self.budget(FILE_IO_TIMEOUT);
             if !matches!(
                 self.instance.blocking_worker.run(limit, asking).await,
                 Ok(true)
@@ -257,14 +257,14 @@ impl Agent {
         let (mut effective, warnings) =
             Effective::build(&self.loaded.config, &self.dynamic, self.applied.role);
         let bootstrap = &self.loaded.config.bootstrap;
-        self.server_files.lay_over(&mut effective, bootstrap);
+        self.server_files.apply_overrides(&mut effective, bootstrap);
         for warning in warnings {
             tracing::warn!("{warning}");
         }
         let may_rewind = self.instance.rewindable();
         self.settings = core_settings(&self.loaded.config, &self.dynamic, &effective, may_rewind);
         self.configure_watchdog();
-        self.serving.check(Checks::of(
+        self.serving.check(CheckSettings::of(
             &self.dynamic,
             &self.loaded.config.postgresql.data_dir,
         ));
@@ -338,7 +338,7 @@ impl Agent {
             return;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let path = data_dir.join(DYNAMIC_CACHE);
+        let path = data_dir.join(DYNAMIC_CACHE_FILE);
         let shown = path.display().to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
         let writing = move || {
@@ -352,7 +352,7 @@ impl Agent {
             )?;
             Ok(true)
         };
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
             Ok(true) => self.applied.cached_document = Some(self.dynamic.document.clone()),

@@ -32,10 +32,10 @@ use super::instance::Instance;
 use super::instance::effective::Effective;
 use super::instance::plan::Plan;
 use super::instance::server_files::ServerFiles;
-use super::instance::serving::{Checks, Serving};
+use super::instance::serving::{CheckSettings, HealthChecker};
 use super::job::JobSlot;
-use super::leadership::failsafe::Pledge;
-use super::leadership::lead::Lead;
+use super::leadership::failsafe::PromiseLock;
+use super::leadership::lead::Leadership;
 use super::leadership::leftover::Leftover;
 use super::leadership::namesake::{self, Namesakes, Predecessor};
 use super::peers::Peers;
@@ -133,7 +133,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     }
     let (mut effective, warnings) = Effective::build(&config, &dynamic, None);
     let server_files = ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
-    server_files.lay_over(&mut effective, &config.bootstrap);
+    server_files.apply_overrides(&mut effective, &config.bootstrap);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -143,7 +143,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         scope: &config.scope,
         instance: &instance_id,
     };
-    let pledge = Pledge::default();
+    let pledge = PromiseLock::default();
     let mut commands = commands;
     let gives_its_word =
         dynamic.failsafe_mode && leftover.as_ref().is_some_and(|it| !it.runs_a_primary());
@@ -158,7 +158,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         let (view, store) = (view.subscribe(), Arc::clone(&store));
         commands = leadership::failsafe::spawn_responder(commands, pledge.clone(), view, store);
     }
-    let free = namesake::refuse_a_taken_name(&store, &client, identity, leftover, &pledge);
+    let free = namesake::ensure_unique_name(&store, &client, identity, leftover, &pledge);
     let predecessor = tokio::select! {
         free = free => free?,
         () = signals.stop() => {
@@ -181,7 +181,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         programs @ Some(_) => {
             loaded.config.postgresql.programs = programs;
             let (mut effective, _) = Effective::build(&loaded.config, &dynamic, None);
-            server_files.lay_over(&mut effective, &loaded.config.bootstrap);
+            server_files.apply_overrides(&mut effective, &loaded.config.bootstrap);
             (loaded.config.clone(), effective)
         }
     };
@@ -211,7 +211,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     };
     let settings =
         super::settings::core_settings(&config, &dynamic, &effective, instance.rewindable());
-    let checks = Checks::of(&dynamic, &config.postgresql.data_dir);
+    let checks = CheckSettings::of(&dynamic, &config.postgresql.data_dir);
     let (live_settings, live_watch) = watch::channel(effective.settings.clone());
     let live = tasks::live::start(live_watch);
     let (backup, backup_config) = watch::channel(config.backup.clone().map(Arc::new));
@@ -233,7 +233,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         *view = Arc::new(next);
     });
     let watchdog = crate::watchdog::Watchdog::new(
-        Box::new(crate::watchdog::Host),
+        Box::new(crate::watchdog::HostDriver),
         leadership::watchdog::rules(&config.watchdog, dynamic.ttl, dynamic.loop_wait),
         crate::init::watchdog_left_armed(),
     );
@@ -284,7 +284,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         job: JobSlot::new(),
         backoff: super::job::RetryBackoff::default(),
         job_plan: None,
-        reconnection: instance::reconnect::Reconnection::new(
+        reconnection: instance::reconnect::ReceiverMonitor::new(
             client.clone(),
             leader_monitor.forgotten(),
         ),
@@ -306,9 +306,9 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         },
         replication: super::ReplicationTimes::default(),
         started: now,
-        serving: Serving::start(own_api, checks),
+        serving: HealthChecker::start(own_api, checks),
         disk: instance::disk::Disk::default(),
-        lead: Lead::new(guard, watchdog),
+        lead: Leadership::new(guard, watchdog),
         task_settings: super::TaskSettings {
             postgres: live_settings,
             api: api_settings,
@@ -369,7 +369,7 @@ fn passwords(config: &mut Config) -> anyhow::Result<config::secrets::Origin> {
 }
 
 fn cached_dynamic(data_dir: &Path) -> Option<serde_json::Map<String, serde_json::Value>> {
-    let path = data_dir.join(super::settings::DYNAMIC_CACHE);
+    let path = data_dir.join(super::settings::DYNAMIC_CACHE_FILE);
     let text = std::fs::read_to_string(&path).ok()?;
     match serde_json::from_str(&text) {
         Ok(serde_json::Value::Object(map)) => Some(map),

@@ -6,17 +6,17 @@ use crate::cluster::{Cluster, Unreadable};
 use crate::types::Revision;
 
 /// How many characters of a document are logged.
-const SHOWN: usize = 100;
+const MAX_LOGGED_CHARS: usize = 100;
 
 /// The revision of each unreadable document that has been logged, by key.
 #[derive(Debug, Default)]
-pub(super) struct Named(BTreeMap<String, Revision>);
+pub(super) struct LoggedDocuments(BTreeMap<String, Revision>);
 
-impl Named {
+impl LoggedDocuments {
     /// Logs the documents of this snapshot that cannot be parsed, each once per revision.
-    pub(super) fn look_at(&mut self, cluster: &Cluster) {
+    pub(super) fn log_unreadable(&mut self, cluster: &Cluster) {
         for document in self.news(cluster) {
-            let beginning: String = document.text.chars().take(SHOWN).collect();
+            let beginning: String = document.text.chars().take(MAX_LOGGED_CHARS).collect();
             let more = if beginning.len() < document.text.len() {
                 " and so on"
             } else {
@@ -56,7 +56,7 @@ mod tests {
             }],
             ..Cluster::default()
         };
-        let mut named = Named::default();
+        let mut named = LoggedDocuments::default();
         let mut news = |cluster: &Cluster| named.news(cluster).len();
         assert_eq!((news(&broken(1)), news(&broken(1))), (1, 0));
         assert_eq!(news(&broken(2)), 1);

@@ -25,13 +25,13 @@ use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, MemberName};
 use crate::{clock, topology};
 
-use super::{Api, Context, Need, PEER_DEADLINE, error_page, read_object};
+use super::{Api, BodyRequirement, Context, PEER_STATUS_TIMEOUT, error_page, read_object};
 
 /// A handler's result. The error is the response to a refusal or failure that ends the handler early.
 pub(super) type Answer = Result<Response<Body>, Response<Body>>;
 
 /// The timeout for commands that the agent answers without long work.
-const AGENT_DEADLINE: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -124,7 +124,7 @@ async fn change_leader(api: &Api, request: Request, asked: Action) -> Answer {
         .extensions()
         .get::<Context>()
         .map(|context| context.mark.clone());
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let leader = name_in(&body, &["leader"])?;
     let candidate = name_in(&body, &["candidate", "member"])?;
     let scheduled_at = body
@@ -274,7 +274,7 @@ async fn precheck(
     let urls = considered
         .iter()
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)));
-    let mut answers = api.peers(cluster).poll(urls, PEER_DEADLINE);
+    let mut answers = api.peers(cluster).poll(urls, PEER_STATUS_TIMEOUT);
     while let Some(peer) = answers.recv().await {
         if peer
             .answer
@@ -433,7 +433,7 @@ pub(super) async fn restart(
     Extension(context): Extension<Context>,
     request: Request,
 ) -> Answer {
-    let body = read_object(request, Need::Optional).await?;
+    let body = read_object(request, BodyRequirement::Optional).await?;
     if body.contains_key("schedule") && api.view().settings.pause {
         return Err(api.text(500, "Can't schedule restart in the paused state"));
     }
@@ -459,7 +459,7 @@ pub(super) async fn restart(
             postmaster_start_time: None,
             document,
         };
-        let accepted = ask(&api, Some(AGENT_DEADLINE), |reply| {
+        let accepted = ask(&api, Some(AGENT_TIMEOUT), |reply| {
             Command::ScheduleRestart { restart, reply }
         })
         .await?;
@@ -485,7 +485,7 @@ pub(super) async fn restart(
 }
 
 pub(super) async fn delete_restart(State(api): State<Arc<Api>>) -> Answer {
-    let deleted = ask(&api, Some(AGENT_DEADLINE), |reply| Command::CancelRestart {
+    let deleted = ask(&api, Some(AGENT_TIMEOUT), |reply| Command::CancelRestart {
         reply,
     })
     .await?;
@@ -497,14 +497,14 @@ pub(super) async fn delete_restart(State(api): State<Arc<Api>>) -> Answer {
 }
 
 pub(super) async fn reload(State(api): State<Arc<Api>>) -> Answer {
-    match tokio::time::timeout(AGENT_DEADLINE, api.commands.send(Command::Reload)).await {
+    match tokio::time::timeout(AGENT_TIMEOUT, api.commands.send(Command::Reload)).await {
         Ok(Ok(())) => Ok(api.text(202, "reload scheduled")),
         _ => Err(api.text(503, "The node is busy or shutting down and did not answer")),
     }
 }
 
 pub(super) async fn reinitialize(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Optional).await?;
+    let body = read_object(request, BodyRequirement::Optional).await?;
     let given = |keys: &[&str]| {
         let mut values = keys.iter().filter_map(|key| body.get(*key));
         values.find(|value| !value.is_null()).cloned()
@@ -516,7 +516,7 @@ pub(super) async fn reinitialize(State(api): State<Arc<Api>>, request: Request) 
     };
     let force = flag(&["force"])?;
     let from_leader = flag(&["from_leader", "from-leader"])?;
-    let outcome = ask(&api, Some(AGENT_DEADLINE * 3), |reply| {
+    let outcome = ask(&api, Some(AGENT_TIMEOUT * 3), |reply| {
         Command::Reinitialize {
             force,
             from_leader,
@@ -539,7 +539,7 @@ pub(super) async fn sigterm(State(api): State<Arc<Api>>) -> Response<Body> {
 }
 
 pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let text = |key: &str| {
         body.get(key)
             .and_then(Value::as_str)
@@ -571,7 +571,7 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
         refused: body.get("refused") == Some(&Value::Bool(true)),
         leadership: text("leadership").map(str::to_owned),
     };
-    match ask(&api, Some(AGENT_DEADLINE), |reply| Command::FailsafePing {
+    match ask(&api, Some(AGENT_TIMEOUT), |reply| Command::FailsafePing {
         ping,
         reply,
     })
@@ -612,7 +612,7 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
 
 /// `DELETE /failsafe`: a former primary that has stopped writing releases this member from its promise not to take the leader key.
 pub(super) async fn delete_failsafe(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let leadership = body.get("leadership").and_then(Value::as_str);
     let (Some(name), Some(leadership)) = (name_in(&body, &["name"])?, leadership) else {
         let text = "name and leadership are required";
@@ -623,7 +623,7 @@ pub(super) async fn delete_failsafe(State(api): State<Arc<Api>>, request: Reques
         leadership: leadership.to_owned(),
     };
     let command = |reply| Command::FailsafeRelease { release, reply };
-    if ask(&api, Some(AGENT_DEADLINE), command).await? {
+    if ask(&api, Some(AGENT_TIMEOUT), command).await? {
         Ok(api.text(200, "Released"))
     } else {
         Err(api.text(404, "No such word was given"))
@@ -635,7 +635,7 @@ pub(super) async fn citus(State(api): State<Arc<Api>>, request: Request) -> Answ
         .extensions()
         .get::<Context>()
         .map(|context| context.mark.clone());
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let seconds =
         |key: &str| value::parse_seconds(body.get(key).unwrap_or(&Value::Null)).unwrap_or_default();
     let leader = name_in(&body, &["leader"])?;
@@ -652,7 +652,7 @@ pub(super) async fn citus(State(api): State<Arc<Api>>, request: Request) -> Answ
         let _busy = mark.map(|mark| mark.busy());
         if let Ok(_permit) = api.long_calls.try_acquire() {
             // Always 200 `OK`: the worker goes on whatever happened here.
-            let time_limit = event.timeout.max(AGENT_DEADLINE);
+            let time_limit = event.timeout.max(AGENT_TIMEOUT);
             let _ = ask(&api, Some(time_limit), |reply| Command::Citus {
                 event,
                 reply,

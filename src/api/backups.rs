@@ -21,12 +21,12 @@ use crate::timestamps::iso_utc;
 use crate::types::WallTime;
 
 use super::actions::Answer;
-use super::{Api, Context, Need, read_object};
+use super::{Api, BodyRequirement, Context, read_object};
 
 /// The timeout for the backup worker's answer, which may have to read the repository.
-const TIME_LIMIT: Duration = Duration::from_secs(20);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for the leader's check that a restore target can be reached. The leader archives its WAL before that check.
-const EXAMINATION: Duration = Duration::from_secs(60);
+const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Converts the report to JSON.
 pub(super) fn document(report: &Report) -> Value {
@@ -127,7 +127,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
             answer.await.ok()
         };
         // On a timeout, answer with the previous report. The document shows how old it is.
-        let _old = tokio::time::timeout(TIME_LIMIT, looking).await.is_err();
+        let _old = tokio::time::timeout(WORKER_TIMEOUT, looking).await.is_err();
     }
     let report = backups.report.borrow().clone();
     Ok(api.json(&document(&report)))
@@ -135,7 +135,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
 
 /// `POST /backup`. The body is `{"type": "full" | "diff" | "incr"}`, or empty for the kind that is due.
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Optional).await?;
+    let body = read_object(request, BodyRequirement::Optional).await?;
     let backups = api.backups()?;
     let kind = match body.get("type") {
         None | Some(Value::Null) => None,
@@ -146,7 +146,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
             Some(kind.ok_or_else(wrong)?)
         }
     };
-    let taken = submit(&backups, TIME_LIMIT, |reply| {
+    let taken = submit(&backups, WORKER_TIMEOUT, |reply| {
         BackupRequest::Make(kind, reply)
     })
     .await;
@@ -155,7 +155,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 
 /// `POST /replica_backup`: the leader delegates a backup to this member, or asks for its progress.
 pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let task: Task = serde_json::from_value(Value::Object(body))
         .map_err(|error| api.text(400, &error.to_string()))?;
     let backups = api.backups()?;
@@ -164,7 +164,7 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
         backups.tasks.send((task, reply)).await.ok()?;
         answer.await.ok()
     };
-    match tokio::time::timeout(TIME_LIMIT, asking)
+    match tokio::time::timeout(WORKER_TIMEOUT, asking)
         .await
         .ok()
         .flatten()
@@ -181,11 +181,11 @@ pub(super) async fn restore(
     Extension(context): Extension<Context>,
     request: Request,
 ) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let restore_spec = parse_restore(&body).map_err(|wrong| api.text(400, &wrong))?;
     let backups = api.backups()?;
     let _long = api.long_call(&context)?;
-    let taken = submit(&backups, EXAMINATION, |reply| {
+    let taken = submit(&backups, RESTORE_CHECK_TIMEOUT, |reply| {
         BackupRequest::Restore(restore_spec, reply)
     })
     .await;

@@ -21,15 +21,15 @@ use crate::mutex::lock;
 use crate::types::Moment;
 
 /// Time for a TLS handshake and the head of the first request together.
-pub(super) const HEAD_DEADLINE: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for producing and sending a response, except in long calls.
-const EXCHANGE_DEADLINE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the next request on an idle connection. It is longer than the usual scrape interval of a minute.
-pub(super) const IDLE_DEADLINE: Duration = Duration::from_secs(75);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a request continues after its client has hung up. Some clients close only their sending side after the request.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+const HANGUP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// How many requests on reused connections are answered before other tasks get to run.
-const TOGETHER: usize = 8;
+const REQUESTS_PER_YIELD: usize = 8;
 
 /// The phase of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,14 +52,14 @@ impl Default for Connections {
     fn default() -> Self {
         Connections {
             table: Mutex::default(),
-            further: Semaphore::new(TOGETHER),
+            further: Semaphore::new(REQUESTS_PER_YIELD),
         }
     }
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    open: BTreeMap<u64, Arc<Mark>>,
+    open: BTreeMap<u64, Arc<ConnectionState>>,
     /// The number of the most recent connection.
     came: u64,
     /// Counts the changes of phase. The connection with the lowest ticket in a queue has waited longest.
@@ -68,7 +68,7 @@ struct Table {
     idle: Queue,
 }
 
-type Queue = BTreeMap<u64, Arc<Mark>>;
+type Queue = BTreeMap<u64, Arc<ConnectionState>>;
 
 impl Table {
     /// The queue of connections that wait in this phase. `None` means that the phase does not wait for the client.
@@ -81,7 +81,7 @@ impl Table {
     }
 
     /// Moves a connection to another phase. `Gone` is final, even if guards of that connection are dropped later.
-    fn enter(&mut self, phase: Phase, mark: &Arc<Mark>) {
+    fn enter(&mut self, phase: Phase, mark: &Arc<ConnectionState>) {
         let mut place = mark.place();
         if place.phase == Phase::Gone {
             return;
@@ -140,11 +140,11 @@ impl Connections {
     /// Runs a connection as a task of its own that is in the table while it lasts.
     pub(super) fn run<Connection: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
-        connection: impl FnOnce(Arc<Mark>) -> Connection,
-    ) -> Arc<Mark> {
+        connection: impl FnOnce(Arc<ConnectionState>) -> Connection,
+    ) -> Arc<ConnectionState> {
         let mut table = self.lock();
         table.came += 1;
-        let mark = Arc::new(Mark {
+        let mark = Arc::new(ConnectionState {
             number: table.came,
             connections: self.clone(),
             hung_up: watch::Sender::new(false),
@@ -158,7 +158,7 @@ impl Connections {
         table.open.insert(mark.number, mark.clone());
         table.enter(Phase::Beginning, &mark);
         drop(table);
-        let registered = Registered(mark.clone());
+        let registered = RegistrationGuard(mark.clone());
         let connection = connection(mark.clone());
         let task = tokio::spawn(async move {
             let _registered = registered;
@@ -171,7 +171,7 @@ impl Connections {
 
 /// The state of one connection, shared between its task, its requests and the table.
 #[derive(Debug)]
-pub(crate) struct Mark {
+pub(crate) struct ConnectionState {
     number: u64,
     connections: Arc<Connections>,
     hung_up: watch::Sender<bool>,
@@ -187,7 +187,7 @@ struct QueuePosition {
     ticket: u64,
 }
 
-impl Mark {
+impl ConnectionState {
     fn place(&self) -> MutexGuard<'_, QueuePosition> {
         lock(&self.place)
     }
@@ -214,7 +214,7 @@ impl Mark {
         let mut hung_up = self.hung_up.subscribe();
         // The sender lives as long as this does.
         let _ = hung_up.wait_for(|hung_up| *hung_up).await;
-        tokio::time::sleep(LAST_WORDS).await;
+        tokio::time::sleep(HANGUP_GRACE_PERIOD).await;
     }
 
     /// Marks the connection as answering until the guard is dropped. Any request after a connection's first one waits for its turn.
@@ -246,17 +246,17 @@ impl Mark {
     pub(super) fn deadline(&self) -> Moment {
         let QueuePosition { phase, since, .. } = *self.place();
         match phase {
-            Phase::Beginning => since + HEAD_DEADLINE,
-            Phase::Idle => since + IDLE_DEADLINE,
-            Phase::Answering => since + EXCHANGE_DEADLINE,
-            Phase::LongCall => clock::now() + EXCHANGE_DEADLINE,
+            Phase::Beginning => since + REQUEST_HEAD_TIMEOUT,
+            Phase::Idle => since + IDLE_TIMEOUT,
+            Phase::Answering => since + RESPONSE_TIMEOUT,
+            Phase::LongCall => clock::now() + RESPONSE_TIMEOUT,
             Phase::Gone => since,
         }
     }
 }
 
-/// See [`Mark::answering`].
-pub(super) struct Answering(Arc<Mark>);
+/// See [`ConnectionState::answering`].
+pub(super) struct Answering(Arc<ConnectionState>);
 
 impl Drop for Answering {
     fn drop(&mut self) {
@@ -264,8 +264,8 @@ impl Drop for Answering {
     }
 }
 
-/// See [`Mark::busy`].
-pub(crate) struct Busy(Arc<Mark>, Phase);
+/// See [`ConnectionState::busy`].
+pub(crate) struct Busy(Arc<ConnectionState>, Phase);
 
 impl Drop for Busy {
     fn drop(&mut self) {
@@ -274,9 +274,9 @@ impl Drop for Busy {
 }
 
 /// Removes a connection from the table however its task ends.
-struct Registered(Arc<Mark>);
+struct RegistrationGuard(Arc<ConnectionState>);
 
-impl Drop for Registered {
+impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         self.0.enter(Phase::Gone);
     }
@@ -286,12 +286,12 @@ impl Drop for Registered {
 mod tests {
     use super::*;
 
-    fn open(table: &Arc<Connections>) -> Arc<Mark> {
+    fn open(table: &Arc<Connections>) -> Arc<ConnectionState> {
         table.run(|_| std::future::pending())
     }
 
-    fn are_open(marks: &[&Arc<Mark>]) -> Vec<bool> {
-        let gone = |mark: &&Arc<Mark>| mark.place().phase == Phase::Gone;
+    fn are_open(marks: &[&Arc<ConnectionState>]) -> Vec<bool> {
+        let gone = |mark: &&Arc<ConnectionState>| mark.place().phase == Phase::Gone;
         marks.iter().map(|mark| !gone(mark)).collect()
     }
 
@@ -337,14 +337,14 @@ mod tests {
     async fn who_asks_for_the_first_time_does_not_wait_for_those_who_ask_again() {
         let table = Arc::new(Connections::default());
         let (answered, mut order) = tokio::sync::mpsc::unbounded_channel();
-        let ask = |mark: Arc<Mark>, name| {
+        let ask = |mark: Arc<ConnectionState>, name| {
             let answered = answered.clone();
             tokio::spawn(async move {
                 let _answering = mark.answering().await;
                 answered.send(name).unwrap();
             });
         };
-        for _ in 0..TOGETHER * 8 {
+        for _ in 0..REQUESTS_PER_YIELD * 8 {
             let mark = open(&table);
             drop(mark.answering().await);
             ask(mark, "again");
@@ -355,9 +355,12 @@ mod tests {
         while let Some(name) = order.recv().await {
             all.push(name);
         }
-        assert_eq!(all.len(), TOGETHER * 8 + 1, "nobody is forgotten");
+        assert_eq!(all.len(), REQUESTS_PER_YIELD * 8 + 1, "nobody is forgotten");
         let before = all.iter().position(|name| *name == "first");
-        assert!(before.is_some_and(|before| before <= TOGETHER), "{all:?}");
+        assert!(
+            before.is_some_and(|before| before <= REQUESTS_PER_YIELD),
+            "{all:?}"
+        );
     }
 
     #[tokio::test]
@@ -377,10 +380,10 @@ mod tests {
     async fn deadlines_follow_the_phase() {
         let mark = open(&Arc::default());
         let left = || mark.deadline().since(clock::now());
-        assert!(left() <= HEAD_DEADLINE);
+        assert!(left() <= REQUEST_HEAD_TIMEOUT);
         let answering = mark.answering().await;
-        assert!(left() > HEAD_DEADLINE && left() <= EXCHANGE_DEADLINE);
+        assert!(left() > REQUEST_HEAD_TIMEOUT && left() <= RESPONSE_TIMEOUT);
         drop(answering);
-        assert!(left() > EXCHANGE_DEADLINE && left() <= IDLE_DEADLINE);
+        assert!(left() > RESPONSE_TIMEOUT && left() <= IDLE_TIMEOUT);
     }
 }

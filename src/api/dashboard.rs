@@ -18,14 +18,14 @@ use crate::topology;
 use crate::types::Moment;
 
 use super::actions::{Answer, name_in};
-use super::{Api, Context, Need, backups, feed, health, read_object};
+use super::{Api, BodyRequirement, Context, backups, feed, health, read_object};
 
 /// Pages that may be open at once.
-pub(super) const FEEDS: usize = 16;
+pub(super) const MAX_OPEN_PAGES: usize = 16;
 /// The minimum time between two events of a stream.
-const PAUSE: Duration = Duration::from_millis(500);
+const MIN_EVENT_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of leader changes that the page shows.
-const HISTORY: usize = 20;
+const MAX_HISTORY_ENTRIES: usize = 20;
 /// The timeout for a forwarded restart, which is answered only when it has finished.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -43,7 +43,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
         return page(&api, StatusCode::OK);
     }
     let contents = |api: &Api, view: &NodeView, now| Some(contents(api, view, now));
-    feed::answer(&api, &request, &api.pages, PAUSE, contents)
+    feed::answer(&api, &request, &api.pages, MIN_EVENT_INTERVAL, contents)
 }
 
 /// Returns the page's data, built from the last snapshot. It queries neither the store nor the members, so open pages cost the cluster nothing.
@@ -58,7 +58,7 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     if let Some(cluster) = cluster {
         explanations.extend(topology::explanations(cluster, &view.name, &[]));
         history = topology::history_rows(cluster);
-        history.drain(..history.len().saturating_sub(HISTORY));
+        history.drain(..history.len().saturating_sub(MAX_HISTORY_ENTRIES));
     }
     let rules = &api.live().rules;
     let sign_in = if rules.asks_password() {
@@ -96,7 +96,7 @@ pub(super) async fn post(
             "This node knows nobody: set restapi.authentication to act from here",
         ));
     }
-    let body = read_object(request, Need::Optional).await?;
+    let body = read_object(request, BodyRequirement::Optional).await?;
     let Some(name) = name_in(&body, &["restart"])? else {
         return Ok(api.text(200, "OK"));
     };

@@ -19,10 +19,10 @@ use crate::config::value;
 use crate::dcs::{Document, Expect, Refusal, Write};
 use crate::node::Command;
 
-use super::{Api, Need, error_page, read_object};
+use super::{Api, BodyRequirement, error_page, read_object};
 
 /// The timeout for checking a configuration against PostgreSQL.
-const TIME_LIMIT: Duration = Duration::from_secs(5);
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn get(State(api): State<Arc<Api>>) -> Result<Response<Body>, Response<Body>> {
     let cached = api
@@ -47,7 +47,7 @@ pub(super) async fn patch(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response<Body>, Response<Body>> {
-    let patch = read_object(request, Need::Body).await?;
+    let patch = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let Some(config) = cluster.config else {
@@ -98,7 +98,7 @@ pub(super) async fn put(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response<Body>, Response<Body>> {
-    let data = read_object(request, Need::Body).await?;
+    let data = read_object(request, BodyRequirement::Body).await?;
     let cluster = api.fresh_cluster().await?;
     let is_stored = cluster.config_revision.is_some();
     let before = cluster.config.map(|config| config.data);
@@ -131,7 +131,7 @@ pub(super) async fn check(
     State(api): State<Arc<Api>>,
     request: Request,
 ) -> Result<Response<Body>, Response<Body>> {
-    let data = read_object(request, Need::Body).await?;
+    let data = read_object(request, BodyRequirement::Body).await?;
     match objections(&api, &data).await {
         Some(refused) => Ok(api.json(&json!({ "refused": refused }))),
         None => Err(error_page(
@@ -148,7 +148,10 @@ async fn objections(api: &Api, data: &Map<String, Value>) -> Option<Vec<String>>
     let document = data.clone();
     let command = Command::CheckSettings { document, reply };
     api.commands.try_send(command).ok()?;
-    tokio::time::timeout(TIME_LIMIT, answer).await.ok()?.ok()
+    tokio::time::timeout(CONFIG_CHECK_TIMEOUT, answer)
+        .await
+        .ok()?
+        .ok()
 }
 
 /// Responds with the configuration as written, and a warning for each value that PostgreSQL rejects.

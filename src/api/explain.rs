@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::{clock, topology};
 
-use super::{Api, PEER_DEADLINE, backups, health};
+use super::{Api, PEER_STATUS_TIMEOUT, backups, health};
 
 pub(super) async fn explain(
     State(api): State<Arc<Api>>,
@@ -30,7 +30,7 @@ pub(super) async fn explain(
         let mut answers = Vec::new();
         // Skip the poll if too many are running already.
         if let Ok(_permit) = api.polls.try_acquire() {
-            let mut coming = api.peers(&cluster).poll(others, PEER_DEADLINE);
+            let mut coming = api.peers(&cluster).poll(others, PEER_STATUS_TIMEOUT);
             while let Some(peer) = coming.recv().await {
                 answers.push(peer);
             }

@@ -16,22 +16,22 @@ use crate::clock;
 use crate::node::{NodeView, ViewReceiver};
 use crate::types::Moment;
 
-use super::connections::{Busy, Mark};
+use super::connections::{Busy, ConnectionState};
 use super::permits::{Permit, Permits};
 use super::{Api, Context};
 
 /// The time between two keepalives. They let the node notice that a reader has gone, and the reader that the node has gone.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Builds an event's data from the published view. Returns `None` if there is nothing to send yet.
-type Contents = fn(&Api, &NodeView, Moment) -> Option<String>;
+type EventBuilder = fn(&Api, &NodeView, Moment) -> Option<String>;
 
 /// One open stream.
 struct Feed {
     api: Arc<Api>,
     views: ViewReceiver,
-    mark: Arc<Mark>,
-    contents: Contents,
+    mark: Arc<ConnectionState>,
+    contents: EventBuilder,
     /// The minimum time between two events.
     pause: Duration,
     has_begun: bool,
@@ -46,7 +46,7 @@ pub(super) fn answer(
     request: &Request,
     permits: &Permits,
     pause: Duration,
-    contents: Contents,
+    contents: EventBuilder,
 ) -> Response<Body> {
     let Some(context) = request.extensions().get::<Context>() else {
         return api.text(503, "The stream can not be started");
@@ -96,7 +96,7 @@ impl Feed {
     async fn event(&mut self) -> Option<String> {
         if std::mem::replace(&mut self.has_begun, true) {
             tokio::time::sleep(self.pause).await;
-            let until = clock::beat(SIGN_OF_LIFE);
+            let until = clock::beat(KEEPALIVE_INTERVAL);
             if let Ok(Err(_)) = tokio::time::timeout_at(until, self.views.changed()).await {
                 return None;
             }

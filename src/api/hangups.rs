@@ -10,7 +10,7 @@ use tokio::io::unix::AsyncFd;
 use super::pending::watched;
 
 /// The maximum number of hang-ups that are reported in one batch.
-const TOGETHER: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 
 /// The watched connections. One that is closed on this side is removed automatically.
 pub(super) struct Hangups(AsyncFd<OwnedFd>);
@@ -33,7 +33,7 @@ impl Hangups {
     pub(super) async fn next(&self) -> io::Result<Vec<u64>> {
         loop {
             let mut ready = self.0.readable().await?;
-            let mut events = Vec::with_capacity(TOGETHER);
+            let mut events = Vec::with_capacity(MAX_BATCH_SIZE);
             epoll::wait(
                 self.0.get_ref(),
                 spare_capacity(&mut events),

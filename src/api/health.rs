@@ -67,7 +67,7 @@ pub fn json_role(view: &NodeView) -> Role {
 
 /// Which of `sync_standby` and `quorum_standby` holds for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SyncDuty {
+pub enum SyncRole {
     /// The node is neither a synchronous nor a quorum standby.
     None,
     /// `sync_standby`.
@@ -78,17 +78,17 @@ pub enum SyncDuty {
 
 /// Returns whether a replica is a synchronous or quorum standby, according to the `/sync` document (spec §7).
 #[must_use]
-pub fn sync_duty(view: &NodeView, cluster: Option<&Cluster>) -> SyncDuty {
+pub fn sync_role(view: &NodeView, cluster: Option<&Cluster>) -> SyncRole {
     let listed = |cluster: &Cluster| {
         cluster.sync.leader.is_some() && is_listed(&cluster.sync.standbys, &view.name)
     };
     if json_role(view) != Role::Replica || !cluster.is_some_and(listed) {
-        return SyncDuty::None;
+        return SyncRole::None;
     }
     match view.settings.synchronous_mode {
-        SynchronousMode::Off => SyncDuty::None,
-        SynchronousMode::On => SyncDuty::Sync,
-        SynchronousMode::Quorum => SyncDuty::Quorum,
+        SynchronousMode::Off => SyncRole::None,
+        SynchronousMode::On => SyncRole::Sync,
+        SynchronousMode::Quorum => SyncRole::Quorum,
     }
 }
 
@@ -179,16 +179,16 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
     } else if has("health") {
         state == Some(PgState::Running)
     } else if cluster.is_some() {
-        let duty = || sync_duty(view, cluster);
+        let duty = || sync_role(view, cluster);
         match path {
-            "/sync" | "/synchronous" => duty() == SyncDuty::Sync && replica(),
-            "/quorum" => duty() == SyncDuty::Quorum && replica(),
-            "/async" | "/asynchronous" => duty() == SyncDuty::None && replica(),
+            "/sync" | "/synchronous" => duty() == SyncRole::Sync && replica(),
+            "/quorum" => duty() == SyncRole::Quorum && replica(),
+            "/async" | "/asynchronous" => duty() == SyncRole::None && replica(),
             "/read-only-sync" | "/read-only-synchronous" => {
-                primary || standby_leader || (duty() == SyncDuty::Sync && replica())
+                primary || standby_leader || (duty() == SyncRole::Sync && replica())
             }
             "/read-only-quorum" => {
-                primary || standby_leader || (duty() == SyncDuty::Quorum && replica())
+                primary || standby_leader || (duty() == SyncRole::Quorum && replica())
             }
             _ => false,
         }

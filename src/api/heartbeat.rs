@@ -16,7 +16,7 @@ use hyper::Request;
 use hyper::body::{Bytes, Incoming};
 use tokio::runtime::Handle;
 
-use super::connections::{Busy, IDLE_DEADLINE, Mark};
+use super::connections::{Busy, ConnectionState, IDLE_TIMEOUT};
 use super::health::Query;
 use super::permits::Permit;
 use crate::clock;
@@ -24,12 +24,12 @@ use crate::node::{Command, CommandSender};
 use crate::page;
 
 /// The duration of one response, in milliseconds. A caller that is still listening asks again, and the others are dropped.
-const LENGTH: u128 = IDLE_DEADLINE.as_millis() * 4 / 5;
+const STREAM_DURATION_MS: u128 = IDLE_TIMEOUT.as_millis() * 4 / 5;
 /// The shortest interval that a caller may ask for. A shorter one would wake an idle node too often.
-const FASTEST: Duration = clock::BEAT.checked_div(4).expect("not zero");
+const MIN_HEARTBEAT_INTERVAL: Duration = clock::BEAT.checked_div(4).expect("not zero");
 
 /// The delay before the agent is woken. By then PostgreSQL, too, has noticed that the other member's connection has ended.
-const NOTICED: Duration = Duration::from_millis(300);
+const WAKE_DELAY: Duration = Duration::from_millis(300);
 
 pub(super) fn is_wanted(request: &Request<Incoming>) -> bool {
     request.method() == Method::GET && page::wants_events(request.headers())
@@ -39,26 +39,26 @@ pub(super) fn is_wanted(request: &Request<Incoming>) -> bool {
 pub(super) fn pace(query: &Query) -> Duration {
     let wanted = query.get("beat").and_then(|text| text.parse().ok());
     wanted.map_or(clock::BEAT, |wanted| {
-        Duration::from_millis(wanted).clamp(FASTEST, clock::BEAT)
+        Duration::from_millis(wanted).clamp(MIN_HEARTBEAT_INTERVAL, clock::BEAT)
     })
 }
 
 /// Wakes the agent when a listener has gone, because it may be a standby that commits wait for.
-pub(super) struct Departures {
+pub(super) struct DisconnectNotifier {
     commands: CommandSender,
     /// A wake-up is already scheduled.
     due: Arc<AtomicBool>,
 }
 
-impl Departures {
+impl DisconnectNotifier {
     pub(super) fn new(commands: &CommandSender) -> Self {
-        Departures {
+        DisconnectNotifier {
             commands: commands.clone(),
             due: Arc::default(),
         }
     }
 
-    pub(super) fn listener(&self, mark: Arc<Mark>, permit: Permit) -> Listener {
+    pub(super) fn listener(&self, mark: Arc<ConnectionState>, permit: Permit) -> Listener {
         Listener {
             mark,
             busy: None,
@@ -72,7 +72,7 @@ impl Departures {
 
 /// One listener, for the duration of a response.
 pub(super) struct Listener {
-    mark: Arc<Mark>,
+    mark: Arc<ConnectionState>,
     /// Marks the connection as a long call from the first line on.
     busy: Option<Busy>,
     _permit: Permit,
@@ -90,7 +90,7 @@ impl Drop for Listener {
         if self.left > 0 && !self.due.swap(true, Ordering::Relaxed) {
             let (commands, due) = (self.commands.clone(), self.due.clone());
             runtime.spawn(async move {
-                tokio::time::sleep(NOTICED).await;
+                tokio::time::sleep(WAKE_DELAY).await;
                 due.store(false, Ordering::Relaxed);
                 // If the queue is full, the agent will wake up anyway.
                 let _ = commands.try_send(Command::Wake);
@@ -105,7 +105,7 @@ pub(super) fn answer(
     every: Duration,
     mut listener: Listener,
 ) -> Response<Body> {
-    listener.left = (LENGTH / every.as_millis()).max(1);
+    listener.left = (STREAM_DURATION_MS / every.as_millis()).max(1);
     let beats = clock::beats_every(every);
     let beats = stream::unfold((beats, listener), |(mut beats, mut listener)| async {
         listener.left = listener.left.checked_sub(1)?;

@@ -24,9 +24,9 @@ use super::actions::{Answer, ask};
 use super::health::Query;
 use crate::init::Lifelines;
 use crate::node::Command;
-use crate::peers::lifeline::{HELD, PROTOCOL};
+use crate::peers::lifeline::{HELD_MESSAGE, PROTOCOL};
 
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> Answer {
     let query = Query::parse(request.uri().query());
@@ -38,7 +38,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
         return Err(api.text(400, what));
     };
     let session = session.to_owned();
-    let lifelines = ask(&api, Some(TIME_LIMIT), |reply| Command::Lifelines {
+    let lifelines = ask(&api, Some(AGENT_TIMEOUT), |reply| Command::Lifelines {
         session,
         reply,
     })
@@ -105,7 +105,7 @@ async fn keep<S: AsyncWrite + Unpin>(
         )));
     }
     lifelines.hold(line)?;
-    stream.write_all(HELD).await?;
+    stream.write_all(HELD_MESSAGE).await?;
     stream.flush().await
 }
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use super::access::Caller;
-use super::connections::{Connections, HEAD_DEADLINE, IDLE_DEADLINE, Mark};
+use super::connections::{ConnectionState, Connections, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT};
 use super::hangups::Hangups;
 use super::listen_socket::ListenSocket;
 use super::pending::PendingConnections;
@@ -32,9 +32,9 @@ use super::{Api, MAX_CONNECTIONS, Settings};
 use crate::clock;
 
 /// The limit on connections that have sent nothing yet. They cost this process little, and the kernel a few kilobytes each.
-const MAX_SILENT: usize = 12_000;
+const MAX_PENDING_CONNECTIONS: usize = 12_000;
 /// The interval for checking whether certificates have changed, and for retrying settings that could not be applied.
-const SECOND_LOOK: Duration = clock::BEAT.saturating_mul(10);
+const RECHECK_INTERVAL: Duration = clock::BEAT.saturating_mul(10);
 
 /// An open port with its certificate.
 pub(super) struct Listener {
@@ -49,7 +49,7 @@ impl Listener {
     /// Loads the certificate and opens the port, which finds every error in their settings.
     pub(super) fn open(settings: &Settings) -> anyhow::Result<Listener> {
         Ok(Listener {
-            tls: Tls::load(settings.tls.as_ref()).context(super::OWN_CERTIFICATES)?,
+            tls: Tls::load(settings.tls.as_ref()).context(super::LOAD_SERVER_CERTIFICATES)?,
             listen_socket: ListenSocket::open(settings)?,
             pending: PendingConnections::open()?,
             connections: Arc::default(),
@@ -69,8 +69,9 @@ impl Listener {
     /// Accepts connections until dropped, following changes of the address and certificate in the settings.
     pub(super) async fn run(mut self, api: Arc<Api>, mut settings: watch::Receiver<Arc<Settings>>) {
         let mut in_force = settings.borrow_and_update().clone();
-        let mut room = Room::of(&in_force);
-        let mut second_look = tokio::time::interval_at(clock::beat(SECOND_LOOK), SECOND_LOOK);
+        let mut room = ConnectionLimits::of(&in_force);
+        let mut second_look =
+            tokio::time::interval_at(clock::beat(RECHECK_INTERVAL), RECHECK_INTERVAL);
         let mut settings_open = true;
         loop {
             let failed = tokio::select! {
@@ -93,12 +94,12 @@ impl Listener {
                 changed = settings.changed(), if settings_open => {
                     settings_open = changed.is_ok();
                     in_force = settings.borrow_and_update().clone();
-                    room = Room::of(&in_force);
+                    room = ConnectionLimits::of(&in_force);
                     self.follow(&in_force);
                     Ok(())
                 }
                 _ = second_look.tick() => {
-                    self.pending.close_silent_for(IDLE_DEADLINE);
+                    self.pending.close_silent_for(IDLE_TIMEOUT);
                     self.follow(&in_force);
                     Ok(())
                 }
@@ -132,7 +133,7 @@ impl Listener {
                 has_certificate: false,
             },
         );
-        let watch = |stream: &TcpStream, mark: &Arc<Mark>| {
+        let watch = |stream: &TcpStream, mark: &Arc<ConnectionState>| {
             if let Err(error) = self.hangups.watch(stream, mark.number()) {
                 tracing::debug!("connection of {peer}: {error}; it is not seen when it hangs up");
             }
@@ -158,25 +159,25 @@ fn awake(stream: std::net::TcpStream) -> io::Result<TcpStream> {
 }
 
 /// The limits on connections that have and have not sent data.
-pub(super) struct Room {
+pub(super) struct ConnectionLimits {
     silent: usize,
     pub(super) speaking: usize,
 }
 
-impl Room {
+impl ConnectionLimits {
     /// Computes the limits. A quarter of the process's file descriptors is reserved for PostgreSQL, the store and files.
-    pub(super) fn of(settings: &Settings) -> Room {
+    pub(super) fn of(settings: &Settings) -> ConnectionLimits {
         let share = usize::try_from(descriptors() / 4 * 3).unwrap_or(usize::MAX);
         let speaking = settings.max_connections.min(share / 2).max(1);
-        let silent = MAX_SILENT.min(share - speaking).max(1);
-        Room { silent, speaking }
+        let silent = MAX_PENDING_CONNECTIONS.min(share - speaking).max(1);
+        ConnectionLimits { silent, speaking }
     }
 }
 
 /// Raises the limit on file descriptors to what the API can use, and returns the limit. It is not raised further, because child processes
 /// inherit it, and some programs close every descriptor up to the limit.
 fn descriptors() -> u64 {
-    let wanted = (MAX_SILENT + MAX_CONNECTIONS) as u64 / 3 * 4 + 4;
+    let wanted = (MAX_PENDING_CONNECTIONS + MAX_CONNECTIONS) as u64 / 3 * 4 + 4;
     let mut limit = getrlimit(Resource::Nofile);
     let (Some(now), most) = (limit.current, limit.maximum.unwrap_or(u64::MAX)) else {
         return u64::MAX;
@@ -195,7 +196,7 @@ async fn encrypted(
     stream: TcpStream,
     acceptor: TlsAcceptor,
     caller: Caller,
-    mark: Arc<Mark>,
+    mark: Arc<ConnectionState>,
 ) {
     let peer = caller.address;
     let limit = mark.deadline().since(clock::now());
@@ -211,7 +212,7 @@ async fn encrypted(
         Ok(Err(error)) => tracing::debug!("TLS handshake with {peer}: {error}"),
         Err(_) => tracing::debug!(
             "TLS handshake with {peer}: no end within {} s",
-            HEAD_DEADLINE.as_secs()
+            REQUEST_HEAD_TIMEOUT.as_secs()
         ),
     }
 }
@@ -220,7 +221,7 @@ async fn exchanges<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     api: Arc<Api>,
     stream: S,
     caller: Caller,
-    mark: Arc<Mark>,
+    mark: Arc<ConnectionState>,
 ) {
     let service = {
         let mark = mark.clone();
@@ -232,7 +233,7 @@ async fn exchanges<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             }
         })
     };
-    // `Mark` has the deadlines instead of hyper. Each connection has one timer, which is reset only when it fires.
+    // `ConnectionState` has the deadlines instead of hyper. Each connection has one timer, which is reset only when it fires.
     let served = hyper::server::conn::http1::Builder::new()
         .half_close(true)
         .header_read_timeout(None)

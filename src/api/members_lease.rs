@@ -9,10 +9,10 @@ use crate::clock;
 use crate::cluster::wire;
 
 use super::actions::Answer;
-use super::{Api, Need, read_object};
+use super::{Api, BodyRequirement, read_object};
 
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let Some(edition) = body.get("edition").and_then(Value::as_u64) else {
         return Err(api.text(400, "\"edition\" has to be a number"));
     };

@@ -9,7 +9,7 @@ use crate::node::{NodeView, PgTimestamp, Xlog};
 use crate::router::figures::RouterCounters;
 use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
 
-use super::health::{self, SyncDuty};
+use super::health::{self, SyncRole};
 
 /// The states in the order of their numbers, as the metric's comment names them.
 const STATE_NAMES: [&str; 15] = [
@@ -94,7 +94,7 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     let postgres = view.postgres.as_ref();
     let role = health::json_role(view);
     let state = health::json_state(view);
-    let duty = health::sync_duty(view, cluster);
+    let duty = health::sync_role(view, cluster);
     let (mut location, mut received, mut replayed) = (Lsn::ZERO, Lsn::ZERO, Lsn::ZERO);
     let (mut replayed_at, mut replay_paused) = (None, false);
     match postgres.map(|postgres| postgres.xlog) {
@@ -159,12 +159,12 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     page.flag(
         "patroni_sync_standby",
         "1 if this node is a synchronous standby, 0 otherwise.",
-        duty == SyncDuty::Sync,
+        duty == SyncRole::Sync,
     );
     page.flag(
         "patroni_quorum_standby",
         "1 if this node is a quorum standby, 0 otherwise.",
-        duty == SyncDuty::Quorum,
+        duty == SyncRole::Quorum,
     );
     page.metric(
         "patroni_xlog_received_location",

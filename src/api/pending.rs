@@ -16,16 +16,16 @@ use crate::clock;
 use crate::types::Moment;
 
 /// The maximum number of readable connections that are returned in one batch.
-const TOGETHER: usize = 64;
+const MAX_BATCH_SIZE: usize = 64;
 
 /// The pending connections, in order of arrival.
 pub(super) struct PendingConnections {
     poll: AsyncFd<OwnedFd>,
-    waiting: BTreeMap<u64, Silent>,
+    waiting: BTreeMap<u64, PendingConnection>,
     came: u64,
 }
 
-struct Silent {
+struct PendingConnection {
     stream: TcpStream,
     peer: IpAddr,
     since: Moment,
@@ -52,7 +52,7 @@ impl PendingConnections {
         let number = epoll::EventData::new_u64(self.came);
         epoll::add(self.poll.get_ref(), &stream, number, speaks)?;
         let since = clock::now();
-        let silent = Silent {
+        let silent = PendingConnection {
             stream,
             peer,
             since,
@@ -91,9 +91,9 @@ impl PendingConnections {
 /// Removes the connections that have data or were closed, and returns those with data. Returns `None` if there was no event.
 fn call(
     poll: &OwnedFd,
-    waiting: &mut BTreeMap<u64, Silent>,
+    waiting: &mut BTreeMap<u64, PendingConnection>,
 ) -> io::Result<Option<Vec<(TcpStream, IpAddr)>>> {
-    let mut events = Vec::with_capacity(TOGETHER);
+    let mut events = Vec::with_capacity(MAX_BATCH_SIZE);
     epoll::wait(
         poll,
         spare_capacity(&mut events),

@@ -21,11 +21,11 @@ pub(super) struct Permits(Arc<Shared>);
 
 struct Shared {
     limit: usize,
-    taken: Mutex<Taken>,
+    taken: Mutex<HeldPermits>,
 }
 
 #[derive(Default)]
-struct Taken {
+struct HeldPermits {
     tickets: u64,
     permits: BTreeMap<Key, OnEviction>,
 }
@@ -94,7 +94,7 @@ impl Permits {
 }
 
 impl Shared {
-    fn taken(&self) -> MutexGuard<'_, Taken> {
+    fn taken(&self) -> MutexGuard<'_, HeldPermits> {
         lock(&self.taken)
     }
 }

@@ -9,19 +9,19 @@ use serde_json::Value;
 use crate::node::Command;
 
 use super::actions::{Answer, ask};
-use super::{Api, Need, read_object};
+use super::{Api, BodyRequirement, read_object};
 
 /// Time for PostgreSQL to end a process.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Ends the WAL sender of the standby with the given name.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let Some(standby) = body.get("standby").and_then(Value::as_str) else {
         return Err(api.text(400, "\"standby\" has to name who receives"));
     };
     let standby = standby.to_owned();
-    let ended = ask(&api, Some(TIME_LIMIT), |reply| Command::EndSender {
+    let ended = ask(&api, Some(TERMINATE_TIMEOUT), |reply| Command::EndSender {
         standby,
         reply,
     })

@@ -16,28 +16,28 @@ use crate::clock;
 use crate::mutex::lock;
 use crate::node::{Command, NodeView};
 use crate::router::figures::RouterCounters;
-use crate::router::report::{self, Availability, Report, Seen};
+use crate::router::report::{self, Availability, ClusterSnapshot, Report};
 use crate::types::Moment;
 
 use super::actions::{Answer, ask};
 use super::health::{self, Query};
-use super::{Api, Need, feed, read_object};
+use super::{Api, BodyRequirement, feed, read_object};
 
 /// Routers that may listen at once: one beside each member, and some elsewhere.
-pub(super) const LISTENERS: usize = 128;
+pub(super) const MAX_ROUTER_STREAMS: usize = 128;
 
 /// Time for PostgreSQL to end sessions.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Counters older than this are ignored, because their router is gone.
-const ROUTER_COUNTERS_LIFE: Duration = Duration::from_secs(60);
+const ROUTER_COUNTERS_TTL: Duration = Duration::from_secs(60);
 
 impl Api {
     /// Returns the counters of this member's router, if it has reported recently.
     pub(super) fn fresh_router_counters(&self) -> Option<RouterCounters> {
         let router_counters = lock(&self.router_counters);
         let current =
-            |(at, _): &&(Moment, RouterCounters)| clock::now().since(*at) < ROUTER_COUNTERS_LIFE;
+            |(at, _): &&(Moment, RouterCounters)| clock::now().since(*at) < ROUTER_COUNTERS_TTL;
         router_counters
             .as_ref()
             .filter(current)
@@ -46,7 +46,7 @@ impl Api {
 }
 
 pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let router_counters = serde_json::from_value(Value::Object(body));
     let router_counters = router_counters
         .map_err(|error| api.text(400, &format!("These are no figures: {error}")))?;
@@ -57,12 +57,12 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
 
 /// Ends those of a router's sessions that are idle. The router cannot see that itself if they are encrypted.
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let Some(clients) = report::readers(&body) else {
         return Err(api.text(400, "These are no sessions"));
     };
     let command = |reply| Command::EndIdle { clients, reply };
-    let ended = ask(&api, Some(TIME_LIMIT), command).await?;
+    let ended = ask(&api, Some(TERMINATE_TIMEOUT), command).await?;
     Ok(api.text(200, &format!("{ended} sessions ended")))
 }
 
@@ -96,6 +96,6 @@ fn report(view: &NodeView, now: Moment) -> Report {
             draining: view.draining,
             lag: health::lag(view, cluster.map(AsRef::as_ref)),
         },
-        cluster: cluster.map(|cluster| Seen::of(cluster)),
+        cluster: cluster.map(|cluster| ClusterSnapshot::of(cluster)),
     }
 }

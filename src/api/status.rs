@@ -9,7 +9,7 @@ use crate::node::{NodeView, PostgresStatus, Xlog};
 use crate::timestamps::of_postgres;
 use crate::types::Moment;
 
-use super::health::{self, SyncDuty};
+use super::health::{self, SyncRole};
 
 /// Builds the status object, with its keys in Patroni's order.
 #[must_use]
@@ -36,10 +36,10 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
         put("server_version", postgres.server_version.0.into());
         put("xlog", xlog(postgres));
     }
-    match health::sync_duty(view, cluster) {
-        SyncDuty::None => {}
-        SyncDuty::Sync => put("sync_standby", true.into()),
-        SyncDuty::Quorum => put("quorum_standby", true.into()),
+    match health::sync_role(view, cluster) {
+        SyncRole::None => {}
+        SyncRole::Sync => put("sync_standby", true.into()),
+        SyncRole::Quorum => put("quorum_standby", true.into()),
     }
     if let Some(postgres) = &view.postgres {
         put(
@@ -89,7 +89,7 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     if let Some(because) = &view.cannot_serve {
         put("cannot_serve", because.as_str().into());
     }
-    if let Some(tie) = wire::tie_value(view.tie) {
+    if let Some(tie) = wire::wal_link_value(view.tie) {
         put("cut", tie);
     }
     if view.leader_watched {

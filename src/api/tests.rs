@@ -362,7 +362,7 @@ async fn whoever_listens_is_told_every_second_that_the_member_is_there() {
     let mut server = server(Settings::default()).await;
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
     let url = format!("http://{}/patroni", server.address);
-    let mut kept = peers::kept::Kept::new(client, &url);
+    let mut kept = peers::kept::MonitoredPeer::new(client, &url);
     assert!(kept.answers().await && kept.beats().await);
     let began = clock::now();
     for _ in 0..2 {
@@ -518,7 +518,7 @@ async fn open_pages_are_told_of_every_change() {
     );
     // The number of open streams is limited, so one more evicts the first.
     let mut others = Vec::new();
-    for _ in 0..dashboard::FEEDS {
+    for _ in 0..dashboard::MAX_OPEN_PAGES {
         let mut other = TcpStream::connect(server.address).await.unwrap();
         other.write_all(request).await.unwrap();
         next_event(&mut other, &mut String::new()).await;

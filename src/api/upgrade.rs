@@ -15,14 +15,14 @@ use crate::types::PgVersion;
 use crate::upgrade::{Finding, Report, Upgrade, UpgradeRequest, Upgrades};
 
 use super::actions::Answer;
-use super::{Api, Context, Need, read_object};
+use super::{Api, BodyRequirement, Context, read_object};
 
 /// The timeout for listing the installed binaries.
-const TIME_LIMIT: Duration = Duration::from_secs(5);
+const LIST_BINARIES_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the checks before an upgrade. `pg_upgrade` starts a server for them.
-const EXAMINATION: Duration = Duration::from_secs(600);
+const UPGRADE_CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for checking the indexes of all databases.
-const SURVEY: Duration = Duration::from_secs(120);
+const INDEX_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn document(report: &Report) -> Value {
     let majors: Vec<String> = report.majors.iter().map(|major| major.major()).collect();
@@ -70,7 +70,9 @@ pub(super) async fn get(State(api): State<Arc<Api>>) -> Answer {
         answer.await.ok()
     };
     // On a timeout, answer with the previous report.
-    let _old = tokio::time::timeout(TIME_LIMIT, looking).await.is_err();
+    let _old = tokio::time::timeout(LIST_BINARIES_TIMEOUT, looking)
+        .await
+        .is_err();
     let report = upgrades.report.borrow().clone();
     Ok(api.json(&document(&report)))
 }
@@ -81,7 +83,7 @@ pub(super) async fn post(
     Extension(context): Extension<Context>,
     request: Request,
 ) -> Answer {
-    let body = read_object(request, Need::Body).await?;
+    let body = read_object(request, BodyRequirement::Body).await?;
     let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
     let _long = api.long_call(&context)?;
@@ -91,7 +93,7 @@ pub(super) async fn post(
         upgrades.requests.send(worker_request).await.ok()?;
         answer.await.ok()
     };
-    let found = tokio::time::timeout(EXAMINATION, asking).await;
+    let found = tokio::time::timeout(UPGRADE_CHECK_TIMEOUT, asking).await;
     let Ok(Some(found)) = found else {
         return Err(api.text(503, "PostgreSQL could not be looked at in time"));
     };
@@ -121,7 +123,7 @@ pub(super) async fn reindex(
             .ok()?;
         answer.await.ok()
     };
-    match tokio::time::timeout(SURVEY, asking).await {
+    match tokio::time::timeout(INDEX_CHECK_TIMEOUT, asking).await {
         Ok(Some(Ok(lines))) if lines.is_empty() => Ok(api.text(200, "There is nothing to rebuild")),
         Ok(Some(Ok(lines))) => Ok(api.text(202, &lines.join("\n"))),
         Ok(Some(Err(reason))) => Err(api.text(503, &reason)),

@@ -98,9 +98,9 @@ impl BackupInfo {
 }
 
 /// The backup annotation that stores [`BackupInfo::proven`]. Its value is a time.
-pub const PROVEN: &str = "howdah-restored";
+pub const TRIAL_PASSED_ANNOTATION: &str = "howdah-restored";
 /// The backup annotation that stores [`BackupInfo::trial_failure`]. Its value is a time, a space and the reason.
-pub const DISPROVEN: &str = "howdah-restore-failed";
+pub const TRIAL_FAILED_ANNOTATION: &str = "howdah-restore-failed";
 
 /// A cluster's backups and archive for one major version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -305,7 +305,7 @@ struct Range<T> {
 }
 
 /// The status codes of a readable repository: has backups, lacks the stanza, has no backups, and has an incomplete stanza.
-const ANSWERS: [u32; 4] = [0, 1, 2, 3];
+const READABLE_STATUS_CODES: [u32; 4] = [0, 1, 2, 3];
 
 /// Parses the output of `info --output=json` for one stanza.
 ///
@@ -356,7 +356,7 @@ fn stanzas(text: &str) -> Result<Vec<Stanza>, InfoError> {
 
 /// Parts of pgBackRest's messages when it decrypts a file with the wrong passphrase, reads an encrypted file as plain text, or the reverse.
 /// `CryptoError` alone is not enough, because a rejected certificate causes that too.
-const GARBLED: [&str; 3] = [
+const DECRYPTION_ERRORS: [&str; 3] = [
     "CryptoError: unable to flush",
     "cipher header",
     "key/value found outside of section",
@@ -365,7 +365,7 @@ const GARBLED: [&str; 3] = [
 /// Turns pgBackRest's message into an explanation of why a repository cannot be read.
 fn trouble(message: &str) -> String {
     let message = message.trim();
-    if !GARBLED.iter().any(|word| message.contains(word)) {
+    if !DECRYPTION_ERRORS.iter().any(|word| message.contains(word)) {
         return message.to_owned();
     }
     let file = message.split('\'').nth(1).unwrap_or("its files");
@@ -377,7 +377,7 @@ fn trouble(message: &str) -> String {
 
 fn repository(place: &RepoEntry, stanza: &Stanza) -> Repository {
     let number = place.key;
-    let is_silent = !ANSWERS.contains(&place.status.code);
+    let is_silent = !READABLE_STATUS_CODES.contains(&place.status.code);
     let mut databases: Vec<&Database> = (stanza.db.iter())
         .filter(|database| database.repository == number)
         .collect();
@@ -416,8 +416,8 @@ fn made(entry: &Entry) -> Option<BackupInfo> {
     let wal = entry.archive.as_ref()?.stop.clone()?;
     let timeline = u32::from_str_radix(wal.get(..8)?, 16).ok()?;
     let remark = |name: &str| entry.annotation.get(name).map(String::as_str);
-    let proven = remark(PROVEN).and_then(time);
-    let trial_failure = remark(DISPROVEN).and_then(|text| {
+    let proven = remark(TRIAL_PASSED_ANNOTATION).and_then(time);
+    let trial_failure = remark(TRIAL_FAILED_ANNOTATION).and_then(|text| {
         let (at, reason) = text.split_once(' ')?;
         Some((time(at)?, reason.to_owned()))
     });

@@ -167,7 +167,7 @@ fn text(path: &Path) -> String {
 pub const PROGRAM: &str = "pgbackrest";
 
 /// The prefix of a standby's `restore_command`. After this timeout, the standby gives up on the archived file and asks its leader instead.
-const FETCH: &str = "timeout --kill-after=2 30";
+const ARCHIVE_GET_TIMEOUT_PREFIX: &str = "timeout --kill-after=2 30";
 
 /// The configuration file and the stanza, which begin every pgBackRest command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -245,7 +245,10 @@ impl Address {
     #[must_use]
     pub fn restore_command_of_standby(&self) -> String {
         // Every failure must become exit status 1. A signal, or a status that looks like one, would make the server exit.
-        format!("{FETCH} {}", self.restore_command_of_follower())
+        format!(
+            "{ARCHIVE_GET_TIMEOUT_PREFIX} {}",
+            self.restore_command_of_follower()
+        )
     }
 
     fn in_postgresql(&self) -> String {
@@ -264,7 +267,7 @@ impl Address {
         // pgBackRest requires the directory to exist.
         let place = quoted(&text(data_dir));
         let script = format!(
-            "mkdir -p -m 700 {place} && exec {PROGRAM} {configuration} {stanza} {set} {OWN_TIMELINE} restore"
+            "mkdir -p -m 700 {place} && exec {PROGRAM} {configuration} {stanza} {set} {CURRENT_TIMELINE_OPTION} restore"
         );
         format!("/bin/sh -c {}", quoted(&script))
     }
@@ -272,7 +275,7 @@ impl Address {
 
 /// From 2.55 on, pgBackRest refuses a backup that is not in the history of the latest timeline, such as one that an earlier restore has
 /// left behind. This option turns the check off. It also makes pgBackRest write recovery settings, which the agent replaces with its own.
-pub const OWN_TIMELINE: &str = "--target-timeline=current";
+pub const CURRENT_TIMELINE_OPTION: &str = "--target-timeline=current";
 
 /// pgBackRest ends with status 45 when the archive has other content under the same name, and PostgreSQL then archives nothing else. That is
 /// right for a whole segment. A partial one is repeated whenever two servers leave a timeline in the same segment, and the second can be
@@ -296,7 +299,10 @@ fn recovering(get: &str) -> String {
 #[must_use]
 pub fn is_fetch(command_line: &str) -> bool {
     let mut words = command_line.split('\0');
-    FETCH.split(' ').all(|word| words.next() == Some(word)) && words.next() == Some(PROGRAM)
+    ARCHIVE_GET_TIMEOUT_PREFIX
+        .split(' ')
+        .all(|word| words.next() == Some(word))
+        && words.next() == Some(PROGRAM)
 }
 
 /// Quotes `word` as a single shell word, if necessary.

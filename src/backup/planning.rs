@@ -70,7 +70,7 @@ fn last_trial<'a>(made: impl Iterator<Item = &'a BackupInfo>) -> Option<WallTime
 
 /// The backup for the next trial restore: the newest one in the repository that has gone longest without a trial.
 #[must_use]
-pub fn on_trial(inventory: &Inventory) -> Option<&BackupInfo> {
+pub fn backup_for_trial(inventory: &Inventory) -> Option<&BackupInfo> {
     let repositories = inventory.repositories.iter();
     let filled = repositories.filter(|it| !it.backups().is_empty());
     filled

@@ -25,7 +25,7 @@ pub struct TlsIdentity {
 }
 
 /// The common name in every certificate. A member is identified by its whole certificate, not by this name.
-pub const NAME: &str = "howdah";
+pub const COMMON_NAME: &str = "howdah";
 
 /// Where pgBackRest finds the keys and certificates of one backup.
 #[derive(Debug, Clone, PartialEq, Eq)]

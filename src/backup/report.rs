@@ -64,17 +64,18 @@ pub struct Archive {
 }
 
 /// The archive counts as behind once a segment has waited this many milliseconds.
-const BEHIND: i64 = 5 * 60 * 1000;
+const ARCHIVE_LAG_THRESHOLD_MS: i64 = 5 * 60 * 1000;
 /// A full disk is reported only if it is predicted within this many milliseconds.
-const FORESEEN: i64 = 48 * 3600 * 1000;
+const DISK_FULL_HORIZON_MS: i64 = 48 * 3600 * 1000;
 /// How many milliseconds a backup may be overdue before a warning is shown.
-const LATE: i64 = 3600 * 1000;
+const OVERDUE_THRESHOLD_MS: i64 = 3600 * 1000;
 
 impl Archive {
     /// Since when WAL has been waiting, or `None` if the archive is not behind.
     #[must_use]
     pub fn behind(&self, now: WallTime) -> Option<WallTime> {
-        self.since.filter(|since| now.0 - since.0 > BEHIND)
+        self.since
+            .filter(|since| now.0 - since.0 > ARCHIVE_LAG_THRESHOLD_MS)
     }
 
     /// When the disk will be full if WAL keeps accumulating at its rate since the archive fell behind. Returns `None` if the archive is not behind,
@@ -84,7 +85,7 @@ impl Archive {
         let since = self.behind(now)?;
         let rate = self.bytes as f64 / (now.0 - since.0) as f64;
         let left = self.free as f64 / rate;
-        (left < FORESEEN as f64).then(|| WallTime(now.0 + left as i64))
+        (left < DISK_FULL_HORIZON_MS as f64).then(|| WallTime(now.0 + left as i64))
     }
 }
 
@@ -98,14 +99,14 @@ pub struct Remark {
 }
 
 /// For how many milliseconds an inventory counts as current, so that the repository need not be read again.
-const FRESH: i64 = 5000;
+const INVENTORY_TTL_MS: i64 = 5000;
 
 impl Report {
     /// Whether the repository was read within the last few seconds.
     #[must_use]
     pub fn is_fresh(&self, now: WallTime) -> bool {
         self.read_at
-            .is_some_and(|at| (0..=FRESH).contains(&now.0.saturating_sub(at.0)))
+            .is_some_and(|at| (0..=INVENTORY_TTL_MS).contains(&now.0.saturating_sub(at.0)))
     }
 
     /// The time ranges in which every moment can be restored.
@@ -170,7 +171,7 @@ impl Report {
             say(true, doubt.clone());
         }
         if let Some(next) = self.next
-            && now.0 - next.0 > LATE
+            && now.0 - next.0 > OVERDUE_THRESHOLD_MS
             && self.running.is_none()
         {
             let next = iso_utc(next);

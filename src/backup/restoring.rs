@@ -74,7 +74,7 @@ pub struct RestoreSpec {
 }
 
 /// The value of `timeline` that selects the timeline which the last restore abandoned.
-pub const LEFT: &str = "left";
+pub const ABANDONED_TIMELINE: &str = "left";
 
 impl RestoreSpec {
     /// A request to return the cluster to its state before the last restore.
@@ -84,7 +84,7 @@ impl RestoreSpec {
             target: Target::End,
             inclusive: true,
             backup: None,
-            timeline: LEFT.to_owned(),
+            timeline: ABANDONED_TIMELINE.to_owned(),
         }
     }
 

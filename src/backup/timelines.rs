@@ -13,21 +13,21 @@ use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, Timeline, WallTime};
 
 /// The reason that PostgreSQL writes into a history file when a standby is promoted. After a restore to a target, it writes the target instead.
-const PROMOTED: &str = "no recovery target specified";
+const PROMOTION_REASON: &str = "no recovery target specified";
 
 /// The reason that Howdah writes into a history file when a restore ran to the end of an abandoned timeline.
-const RESTORED: &str = "at the end, by a restore";
+const RESTORE_REASON: &str = "at the end, by a restore";
 
 /// Marks the last entry of a history file as a restore. For a restore without a target, PostgreSQL writes the same reason as for a promotion. Returns
 /// `None` if the entry has a different reason.
 #[must_use]
 pub fn by_restore(history: &str) -> Option<String> {
-    let history = history.trim_end().strip_suffix(PROMOTED)?;
-    Some(format!("{history}{RESTORED}\n"))
+    let history = history.trim_end().strip_suffix(PROMOTION_REASON)?;
+    Some(format!("{history}{RESTORE_REASON}\n"))
 }
 
 /// In a history file, separates the reason of a restore in place from the time that follows it.
-const LEFT_AT: &str = "; the previous data were current at ";
+const ABANDONED_AT_SEPARATOR: &str = "; the previous data were current at ";
 
 /// Appends to a restored cluster's history file the time at which the last commit before the restore began.
 ///
@@ -35,7 +35,7 @@ const LEFT_AT: &str = "; the previous data were current at ";
 #[must_use]
 pub fn with_last_commit(history: &str, at: WallTime) -> String {
     format!(
-        "{}{LEFT_AT}{}\n",
+        "{}{ABANDONED_AT_SEPARATOR}{}\n",
         history.trim_end(),
         timestamps::iso_utc(at)
     )
@@ -78,7 +78,7 @@ impl Epoch {
     pub fn end_of_previous(&self) -> Option<WallTime> {
         let noted = self
             .restore()
-            .and_then(|(left, _)| left.reason.split_once(LEFT_AT));
+            .and_then(|(left, _)| left.reason.split_once(ABANDONED_AT_SEPARATOR));
         let noted = noted.and_then(|(_, at)| chrono::DateTime::parse_from_rfc3339(at.trim()).ok());
         self.since
             .into_iter()
@@ -113,7 +113,9 @@ fn left_in_order(mut ancestors: Vec<HistoryEntry>) -> Vec<HistoryEntry> {
 }
 
 fn restore(ancestors: &[HistoryEntry], timeline: Timeline) -> Option<(&HistoryEntry, Timeline)> {
-    let at = ancestors.iter().rposition(|it| it.reason != PROMOTED)?;
+    let at = ancestors
+        .iter()
+        .rposition(|it| it.reason != PROMOTION_REASON)?;
     let begun = ancestors.get(at + 1).map_or(timeline, |next| next.timeline);
     Some((&ancestors[at], begun))
 }
@@ -128,26 +130,26 @@ type Folder = BTreeMap<String, Listed>;
 
 /// The newest WAL segment in an archive folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Newest {
+pub struct NewestSegment {
     /// The segment's name.
     pub segment: String,
     /// When the segment arrived in the archive.
     pub at: WallTime,
 }
 
-impl Newest {
+impl NewestSegment {
     /// Parses the output of `repo-ls --output=json` for a WAL folder. Returns `None` if the folder has no segment.
     ///
     /// # Errors
     /// Fails if the text is not such a listing.
-    pub fn read(text: &str) -> Result<Option<Newest>, serde_json::Error> {
+    pub fn read(text: &str) -> Result<Option<NewestSegment>, serde_json::Error> {
         let files: Folder = serde_json::from_str(text)?;
         let segments = files.iter().filter_map(|(name, file)| {
             let segment = name.get(..24)?;
             let is_segment = segment.bytes().all(|byte| byte.is_ascii_hexdigit());
             is_segment.then_some((segment, file.time?))
         });
-        Ok(segments.max().map(|(segment, time)| Newest {
+        Ok(segments.max().map(|(segment, time)| NewestSegment {
             segment: segment.to_owned(),
             at: WallTime(time * 1000),
         }))
@@ -364,11 +366,11 @@ mod tests {
     fn the_newest_wal_is_found_among_its_marks() {
         let listed = r#"{".":{"type":"path"},"000000010000000000000003-aa.zst":{"time":7},"000000010000000000000004-e02b.zst":{"time":1797908842},
             "000000010000000000000004.00000028.backup":{"time":3},"00000002.history":{"time":9}}"#;
-        let newest = Newest {
+        let newest = NewestSegment {
             segment: "000000010000000000000004".to_owned(),
             at: WallTime(1_797_908_842_000),
         };
-        assert_eq!(Newest::read(listed).unwrap(), Some(newest));
-        assert_eq!(Newest::read("{}").unwrap(), None);
+        assert_eq!(NewestSegment::read(listed).unwrap(), Some(newest));
+        assert_eq!(NewestSegment::read("{}").unwrap(), None);
     }
 }

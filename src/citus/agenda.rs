@@ -69,16 +69,16 @@ pub enum Next<T> {
 
 /// The queued events and the open transaction. A `T` accompanies each event, and is dropped with it when the event times out.
 #[derive(Debug)]
-pub struct Agenda<T> {
+pub struct EventQueue<T> {
     waiting: Vec<(Event, Moment, T)>,
     open: Option<(u32, Moment)>,
     /// The groups with an event in progress, and when it times out.
     busy: BTreeMap<u32, Moment>,
 }
 
-impl<T> Default for Agenda<T> {
+impl<T> Default for EventQueue<T> {
     fn default() -> Self {
-        Agenda {
+        EventQueue {
             waiting: Vec::new(),
             open: None,
             busy: BTreeMap::new(),
@@ -86,7 +86,7 @@ impl<T> Default for Agenda<T> {
     }
 }
 
-impl<T> Agenda<T> {
+impl<T> EventQueue<T> {
     /// Queues an event.
     pub fn add(&mut self, event: Event, ticket: T, now: Moment) {
         let until = now + event.timeout;
@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    fn served(agenda: &mut Agenda<u32>, now: u64) -> Option<u32> {
+    fn served(agenda: &mut EventQueue<u32>, now: u64) -> Option<u32> {
         match agenda.next(at(now)) {
             Next::Serve(_, _, ticket) => Some(ticket),
             Next::RollBack | Next::Nothing(_) => None,
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_open_group_goes_first_then_the_coordinator_then_the_oldest() {
-        let mut agenda = Agenda::default();
+        let mut agenda = EventQueue::default();
         for (ticket, group) in [(1, 2), (2, 1), (3, 0), (4, 2)] {
             agenda.add(event(Phase::BeforeDemote, group), ticket, at(0));
         }
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_transaction_and_an_event_have_their_time() {
-        let mut agenda = Agenda::default();
+        let mut agenda = EventQueue::default();
         agenda.opened(1, at(30));
         agenda.add(event(Phase::BeforeDemote, 2), 7, at(10));
         assert_eq!(agenda.next(at(29)), Next::Nothing(Some(at(30))));
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_group_is_left_alone_until_its_event_is_over() {
-        let mut agenda = Agenda::default();
+        let mut agenda = EventQueue::default();
         agenda.add(event(Phase::BeforePromote, 1), 1, at(0));
         assert_eq!(served(&mut agenda, 0), Some(1));
         assert!(!agenda.may_settle(1, at(29)) && agenda.may_settle(1, at(30)));

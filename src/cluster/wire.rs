@@ -307,7 +307,7 @@ impl Member {
 
 /// Encodes `cut` for the member document and the status: `false`, or the revision of `sync` under which the member was cut off.
 #[must_use]
-pub fn tie_value(tie: WalLink) -> Option<Value> {
+pub fn wal_link_value(tie: WalLink) -> Option<Value> {
     match tie {
         WalLink::Unknown => None,
         WalLink::Kept => Some(false.into()),
@@ -315,9 +315,9 @@ pub fn tie_value(tie: WalLink) -> Option<Value> {
     }
 }
 
-/// Reads what [`tie_value`] writes.
+/// Reads what [`wal_link_value`] writes.
 #[must_use]
-pub fn parse_tie(value: Option<&Value>) -> WalLink {
+pub fn parse_wal_link(value: Option<&Value>) -> WalLink {
     match value {
         Some(Value::Bool(false)) => WalLink::Kept,
         Some(Value::Number(revision)) => revision.as_u64().map_or(WalLink::Unknown, |revision| {
@@ -374,7 +374,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.pause = data.get("pause").is_some_and(truthy);
     member.cannot_serve = owned("cannot_serve");
     member.instance = owned("instance");
-    member.tie = parse_tie(data.get("cut"));
+    member.tie = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
     member
@@ -437,7 +437,7 @@ pub fn member_text(member: &Member) -> String {
         member.cannot_serve.as_deref().map(Value::from),
     );
     put("instance", member.instance.as_deref().map(Value::from));
-    put("cut", tie_value(member.tie));
+    put("cut", wal_link_value(member.tie));
     put("slot", member.slot.as_deref().map(Value::from));
     put(
         "certificate",

@@ -157,7 +157,7 @@ impl FromStr for Stanza {
 }
 
 /// pgBackRest's default port.
-const PORT: u16 = 8432;
+const DEFAULT_PGBACKREST_PORT: u16 = 8432;
 
 /// Reads the section `backup`. Returns `None` if no repository is configured, which turns backups off.
 pub(super) fn section(
@@ -200,7 +200,9 @@ pub(super) fn section(
                 &[("leader", Source::Leader), ("replica", Source::Replica)],
             )
             .unwrap_or(Source::Leader),
-        port: reader.port("backup.port").unwrap_or(PORT),
+        port: reader
+            .port("backup.port")
+            .unwrap_or(DEFAULT_PGBACKREST_PORT),
     })
 }
 

@@ -43,15 +43,16 @@ pub const CONTROLLED_PARAMETERS: [&str; 15] = [
 /// The key of a permanent slot that records who made it.
 pub const MADE_BY: &str = "made_by";
 /// The value of [`MADE_BY`] for a slot that a user made.
-pub const USER: &str = "user";
+pub const MADE_BY_USER: &str = "user";
 
 /// The keys under which a document may list its permanent slots. The first one that is not empty counts.
-pub const SLOTS: [&str; 3] = ["permanent_replication_slots", "permanent_slots", "slots"];
+pub const PERMANENT_SLOT_KEYS: [&str; 3] =
+    ["permanent_replication_slots", "permanent_slots", "slots"];
 
 /// Why a document is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the dynamic configuration is not accepted, the previous one stays in force: {0}")]
-pub struct Unacceptable(pub String);
+pub struct InvalidDocument(pub String);
 
 /// Synchronous replication, as asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -193,14 +194,14 @@ impl Default for Dynamic {
             primary_stop_timeout: None,
             drain_timeout: Duration::from_secs(2),
             primary_answer_timeout: Duration::from_secs(120),
-            disk_timeout: Some(DISK_TIMEOUT),
+            disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
             candidate_checks: true,
-            candidate_free_space: FREE_SPACE,
+            candidate_free_space: DEFAULT_CANDIDATE_FREE_SPACE,
             primary_race_backoff: Duration::ZERO,
             failsafe_mode: false,
             isolation_hold: true,
             fast_failover: true,
-            fast_failover_timeout: SILENCE,
+            fast_failover_timeout: DEFAULT_FAST_FAILOVER_TIMEOUT,
             silence_failover_timeout: None,
             pause: false,
             synchronous_mode: SynchronousMode::Off,
@@ -218,14 +219,14 @@ impl Default for Dynamic {
 }
 
 /// The default of `candidate_free_space`: two WAL segments of the usual size. With less, PostgreSQL is about to stop by itself.
-const FREE_SPACE: u64 = 32 << 20;
+const DEFAULT_CANDIDATE_FREE_SPACE: u64 = 32 << 20;
 
 /// The default of `disk_timeout`. Cloud volumes occasionally stall for several seconds.
-const DISK_TIMEOUT: Duration = Duration::from_secs(15);
+const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The default of `fast_failover_timeout`. Its minimum, [`SHORTEST_SILENCE`], is just long enough to tolerate one missed heartbeat.
-const SILENCE: Duration = Duration::from_millis(1200);
-const SHORTEST_SILENCE: Duration = Duration::from_millis(700);
+/// The default of `fast_failover_timeout`. Its minimum, [`MIN_FAST_FAILOVER_TIMEOUT`], is just long enough to tolerate one missed heartbeat.
+const DEFAULT_FAST_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1200);
+const MIN_FAST_FAILOVER_TIMEOUT: Duration = Duration::from_millis(700);
 
 const DEFAULT_TTL_SECONDS: i64 = crate::lease::DEFAULT_TTL.as_secs().cast_signed();
 
@@ -241,14 +242,14 @@ impl Dynamic {
     ///
     /// # Errors
     /// Fails if a timing is not an integer or a section has the wrong shape. The caller keeps the previous configuration.
-    pub fn read(document: &Map<String, Value>) -> Result<(Dynamic, Vec<String>), Unacceptable> {
+    pub fn read(document: &Map<String, Value>) -> Result<(Dynamic, Vec<String>), InvalidDocument> {
         if let Some((key, reason)) = check(document).into_iter().next() {
-            return Err(Unacceptable(format!("{key} {reason}")));
+            return Err(InvalidDocument(format!("{key} {reason}")));
         }
         let mut warnings = Vec::new();
         let mut document = document.clone();
         adjust_timings(&mut document, &mut warnings);
-        let mut read = Lenient {
+        let mut read = LenientReader {
             document: &document,
             warnings,
         };
@@ -287,7 +288,7 @@ impl Dynamic {
             disk_timeout: read.disk_timeout(),
             candidate_checks: read.boolean_or("candidate_checks", true),
             candidate_free_space: u64::try_from(
-                read.integer("candidate_free_space", FREE_SPACE as i64),
+                read.integer("candidate_free_space", DEFAULT_CANDIDATE_FREE_SPACE as i64),
             )
             .unwrap_or(0),
             primary_race_backoff: read.seconds("primary_race_backoff", 0),
@@ -425,12 +426,12 @@ fn adjust_timings(document: &mut Map<String, Value>, warnings: &mut Vec<String>)
 }
 
 /// Reads single keys. An unreadable value falls back to the default with a warning.
-struct Lenient<'a> {
+struct LenientReader<'a> {
     document: &'a Map<String, Value>,
     warnings: Vec<String>,
 }
 
-impl<'a> Lenient<'a> {
+impl<'a> LenientReader<'a> {
     fn get(&self, key: &str) -> Option<&'a Value> {
         self.document.get(key).filter(|value| !value.is_null())
     }
@@ -482,21 +483,24 @@ impl<'a> Lenient<'a> {
     }
 
     fn silence(&mut self) -> Duration {
-        let given = self.integer("fast_failover_timeout", SILENCE.as_millis() as i64);
+        let given = self.integer(
+            "fast_failover_timeout",
+            DEFAULT_FAST_FAILOVER_TIMEOUT.as_millis() as i64,
+        );
         let wanted = Duration::from_millis(u64::try_from(given).unwrap_or(0));
-        if wanted < SHORTEST_SILENCE {
-            let least = SHORTEST_SILENCE.as_millis();
+        if wanted < MIN_FAST_FAILOVER_TIMEOUT {
+            let least = MIN_FAST_FAILOVER_TIMEOUT.as_millis();
             self.warnings.push(format!(
                 "fast_failover_timeout={given} can't be smaller than {least}, adjusting..."
             ));
         }
-        wanted.max(SHORTEST_SILENCE)
+        wanted.max(MIN_FAST_FAILOVER_TIMEOUT)
     }
 
     fn members_timeout(&mut self) -> Option<Duration> {
         let given = self.integer("silence_failover_timeout", 0);
         let wanted = Duration::from_millis(u64::try_from(given).ok().filter(|it| *it > 0)?);
-        let least = crate::lease::SHORTEST_MEMBERS_TIMEOUT;
+        let least = crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
         if wanted < least {
             self.warnings.push(format!(
                 "silence_failover_timeout={given} can't be smaller than {} (milliseconds), adjusting...",
@@ -518,7 +522,7 @@ impl<'a> Lenient<'a> {
         if word.and_then(value::parse_bool) == Some(false) {
             return None;
         }
-        let preset = i64::try_from(DISK_TIMEOUT.as_secs()).unwrap_or_default();
+        let preset = i64::try_from(DEFAULT_DISK_TIMEOUT.as_secs()).unwrap_or_default();
         Some(self.seconds("disk_timeout", preset)).filter(|limit| !limit.is_zero())
     }
 
@@ -536,23 +540,23 @@ impl<'a> Lenient<'a> {
     }
 
     fn member_slots_ttl(&mut self) -> Duration {
-        const PRESET: i64 = 1800;
+        const DEFAULT_SECONDS: i64 = 1800;
         let Some(given) = self.get("member_slots_ttl") else {
-            return Duration::from_secs(PRESET.unsigned_abs());
+            return Duration::from_secs(DEFAULT_SECONDS.unsigned_abs());
         };
         let seconds = value::parse_int(given, Some("s")).unwrap_or_else(|| {
             let shown = value::text(given);
             self.warnings.push(format!(
-                "member_slots_ttl={shown} is not a time, using {PRESET}"
+                "member_slots_ttl={shown} is not a time, using {DEFAULT_SECONDS}"
             ));
-            PRESET
+            DEFAULT_SECONDS
         });
         Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
     }
 
     fn slots(&mut self) -> BTreeMap<String, PermanentSlot> {
         let mut slots = BTreeMap::new();
-        let Some(given) = SLOTS
+        let Some(given) = PERMANENT_SLOT_KEYS
             .iter()
             .find_map(|key| self.get(key).filter(|value| value::is_truthy(value)))
         else {
@@ -690,7 +694,7 @@ fn permanent_slot(name: &str, spec: &Value) -> Result<PermanentSlot, String> {
     Ok(PermanentSlot {
         kind,
         cluster_type,
-        is_of_user: text(MADE_BY).as_deref() == Some(USER),
+        is_of_user: text(MADE_BY).as_deref() == Some(MADE_BY_USER),
     })
 }
 
@@ -763,7 +767,7 @@ mod tests {
             assert!(warnings.is_empty(), "{warnings:?}");
         }
         let (dynamic, warnings) = read(json!({"disk_timeout": "soon"}));
-        assert_eq!(dynamic.disk_timeout, Some(DISK_TIMEOUT));
+        assert_eq!(dynamic.disk_timeout, Some(DEFAULT_DISK_TIMEOUT));
         assert_eq!(warnings.len(), 1, "{warnings:?}");
     }
 

@@ -218,7 +218,7 @@ impl Environment for FakeEnvironment {
 }
 
 /// The variables that libpq reads, from PostgreSQL 13 to 18: connection options, session settings and file locations.
-const LIBPQ: [&str; 44] = [
+const LIBPQ_VARIABLES: [&str; 44] = [
     "PGAPPNAME",
     "PGCHANNELBINDING",
     "PGCLIENTENCODING",
@@ -268,11 +268,11 @@ const LIBPQ: [&str; 44] = [
 /// Whether libpq reads this variable.
 #[must_use]
 pub fn is_for_libpq(name: &OsStr) -> bool {
-    LIBPQ.iter().any(|known| name == *known)
+    LIBPQ_VARIABLES.iter().any(|known| name == *known)
 }
 
-/// The variables in [`LIBPQ`] that are also defaults for the server's own settings.
-const DEFAULTS_OF_SERVER: [&str; 2] = ["PGCLIENTENCODING", "PGDATESTYLE"];
+/// The variables in [`LIBPQ_VARIABLES`] that are also defaults for the server's own settings.
+const SERVER_DEFAULT_VARIABLES: [&str; 2] = ["PGCLIENTENCODING", "PGDATESTYLE"];
 
 /// The kind of a child process, which decides what it inherits of the environment. No child inherits the agent's own settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -297,7 +297,7 @@ fn left_to(
     child_kind: ChildKind,
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> Vec<(OsString, OsString)> {
-    let is_default = |name: &OsString| DEFAULTS_OF_SERVER.iter().any(|known| name == known);
+    let is_default = |name: &OsString| SERVER_DEFAULT_VARIABLES.iter().any(|known| name == known);
     let mut all = filtered(all);
     all.retain(|(name, _)| match child_kind {
         ChildKind::User => true,
@@ -332,7 +332,7 @@ pub(crate) fn search_path() -> Vec<PathBuf> {
 
 /// The result of reading the `PATRONI_*` variables.
 #[derive(Clone, Default)]
-pub(crate) struct Reading {
+pub(crate) struct ParsedEnvironment {
     /// `PATRONI_CONFIGURATION`, parsed.
     pub document: Option<Map<String, Value>>,
     /// The settings from all variables other than `PATRONI_CONFIGURATION`.
@@ -352,11 +352,11 @@ pub(crate) struct Reading {
 }
 
 /// Reads all `PATRONI_*` variables; an empty value counts as not set.
-pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Reading {
+pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> ParsedEnvironment {
     let mut given = environment.variables();
-    let mut reading = Reading {
+    let mut reading = ParsedEnvironment {
         foreign: foreign::find(&given),
-        ..Reading::default()
+        ..ParsedEnvironment::default()
     };
     given.retain(|name, text| is_setting(name, text));
     for row in variables::table() {
@@ -378,7 +378,9 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Re
             Ok(value) => {
                 // A list of one item may well be quoted.
                 if quoted && (row.kind != Kind::List || text.contains(',')) {
-                    reading.warnings.push(format!("{name}: {QUOTED}"));
+                    reading
+                        .warnings
+                        .push(format!("{name}: {QUOTED_VALUE_HINT}"));
                 }
                 match value {
                     Value::Object(document) if row.key.is_empty() => {
@@ -393,7 +395,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Re
             Err(reason) => {
                 let reason = if row.secret { hide(&reason) } else { reason };
                 let hint = if quoted {
-                    format!("; {QUOTED}")
+                    format!("; {QUOTED_VALUE_HINT}")
                 } else {
                     String::new()
                 };
@@ -411,7 +413,9 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Re
         if !parameter.is_empty() {
             let key = "bootstrap.dcs.postgresql.parameters";
             if in_quotes(text) {
-                reading.warnings.push(format!("{name}: {QUOTED}"));
+                reading
+                    .warnings
+                    .push(format!("{name}: {QUOTED_VALUE_HINT}"));
             }
             at(&mut reading.settings, key).insert(parameter.clone(), Value::String(text.clone()));
             reading
@@ -480,7 +484,7 @@ pub(super) fn text_of(
 }
 
 /// The hint for `NAME="value"` in an environment file, which keeps the quotes.
-const QUOTED: &str = "the quotes are part of the value; remove them where it is set (docker's --env-file takes lines as they are)";
+const QUOTED_VALUE_HINT: &str = "the quotes are part of the value; remove them where it is set (docker's --env-file takes lines as they are)";
 
 /// Whether the whole text is enclosed in one pair of quotes.
 fn in_quotes(text: &str) -> bool {
@@ -649,7 +653,7 @@ fn set(settings: &mut Map<String, Value>, key: &str, value: Value) {
     }
 }
 
-fn unknown(name: &str, reading: &mut Reading) {
+fn unknown(name: &str, reading: &mut ParsedEnvironment) {
     let known = variables::table().iter().flat_map(|row| {
         let file = row.secret.then(|| format!("{}_FILE", row.name));
         std::iter::once(row.name.clone()).chain(file)
@@ -706,7 +710,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn read_ok(variables: &[(&str, &str)]) -> Reading {
+    fn read_ok(variables: &[(&str, &str)]) -> ParsedEnvironment {
         let mut faults = Vec::new();
         let reading = read(&FakeEnvironment::new(variables), &mut faults);
         assert!(faults.is_empty(), "{faults:?}");

@@ -7,7 +7,7 @@ use super::Fault;
 const SPILO: &str = "Spilo";
 
 /// Each row has the foreign variable, the image that uses it, and Howdah's equivalent.
-const NAMES: [(&str, &str, &str); 15] = [
+const FOREIGN_VARIABLES: [(&str, &str, &str); 15] = [
     ("SCOPE", SPILO, "PATRONI_SCOPE"),
     ("SPILO_CONFIGURATION", SPILO, "PATRONI_CONFIGURATION"),
     ("PGUSER_SUPERUSER", SPILO, "PATRONI_SUPERUSER_USERNAME"),
@@ -28,7 +28,7 @@ const NAMES: [(&str, &str, &str); 15] = [
 /// Finds the variables of other images that are set while Howdah's equivalent is not.
 pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
     let is_set = |name: &str| variables.get(name).is_some_and(|text| !text.is_empty());
-    let told = NAMES.iter().filter(|(theirs, _, ours)| {
+    let told = FOREIGN_VARIABLES.iter().filter(|(theirs, _, ours)| {
         is_set(theirs) && !is_set(ours) && !is_set(&format!("{ours}_FILE"))
     });
     told.map(|(theirs, whose, ours)| {
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn ours_exist_and_theirs_are_told_where_ours_are_missing() {
-        for (_, _, ours) in NAMES {
+        for (_, _, ours) in FOREIGN_VARIABLES {
             assert!(
                 variables::table().iter().any(|row| row.name == ours),
                 "{ours}"

@@ -14,10 +14,10 @@ use super::layers::Layers;
 use super::{names, variables};
 
 /// The key of the dynamic configuration in a configuration file.
-const DYNAMIC: &str = "bootstrap.dcs";
+const DYNAMIC_KEY: &str = "bootstrap.dcs";
 
 /// Known keys that have no variable (spec/configuration.md §2.4, §3.3, §9).
-const OTHERS: [&str; 21] = [
+const KEYS_WITHOUT_VARIABLE: [&str; 21] = [
     "restapi.auth",
     "ctl.auth",
     "etcd.ca_cert",
@@ -42,7 +42,7 @@ const OTHERS: [&str; 21] = [
 ];
 
 /// Keys whose value names sibling sections.
-const NAMING: [&str; 3] = ["create_replica_methods", "create_replica_method", "method"];
+const METHOD_KEYS: [&str; 3] = ["create_replica_methods", "create_replica_method", "method"];
 
 /// Warnings about keys of the local configuration that have no effect. Each names the file or variable that set the key.
 pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
@@ -59,14 +59,15 @@ pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
 #[must_use]
 pub fn of_dynamic(document: &Map<String, Value>) -> Vec<String> {
     let mut found = Vec::new();
-    search(document, DYNAMIC, &mut found);
-    let tell = |(key, reason): (String, String)| format!("{} {reason}", &key[DYNAMIC.len() + 1..]);
+    search(document, DYNAMIC_KEY, &mut found);
+    let tell =
+        |(key, reason): (String, String)| format!("{} {reason}", &key[DYNAMIC_KEY.len() + 1..]);
     found.into_iter().map(tell).collect()
 }
 
 /// All known dotted keys, and the sections that contain them.
 fn known() -> &'static BTreeSet<String> {
-    static KNOWN: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+    static KNOWN_KEYS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
         let by_role = ["parameters", "pg_hba", "pg_ident"]
             .into_iter()
             .flat_map(|key| {
@@ -75,7 +76,10 @@ fn known() -> &'static BTreeSet<String> {
             });
         let keys = variables::table().iter().map(|row| row.key.clone());
         let mut known = BTreeSet::new();
-        for key in keys.chain(OTHERS.map(str::to_owned)).chain(by_role) {
+        for key in keys
+            .chain(KEYS_WITHOUT_VARIABLE.map(str::to_owned))
+            .chain(by_role)
+        {
             let parts: Vec<&str> = key.split('.').collect();
             // Most of the section `postgresql` may be dynamic as well.
             let is_shared = parts[0] == "postgresql"
@@ -83,14 +87,14 @@ fn known() -> &'static BTreeSet<String> {
             for length in 1..=parts.len() {
                 let key = parts[..length].join(".");
                 if is_shared {
-                    known.insert(format!("{DYNAMIC}.{key}"));
+                    known.insert(format!("{DYNAMIC_KEY}.{key}"));
                 }
                 known.insert(key);
             }
         }
         known
     });
-    &KNOWN
+    &KNOWN_KEYS
 }
 
 /// The known names in a section. Empty for a map of free names, and for a key that is not a section.
@@ -112,7 +116,7 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
     if names.is_empty() && !is_parameters {
         return;
     }
-    let chosen: Vec<&Value> = NAMING
+    let chosen: Vec<&Value> = METHOD_KEYS
         .iter()
         .filter_map(|key| map.get(*key))
         .flat_map(|value| match value {
@@ -127,7 +131,7 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
             format!("{section}.{name}")
         };
         if is_parameters {
-            let is_dynamic = section.starts_with(DYNAMIC);
+            let is_dynamic = section.starts_with(DYNAMIC_KEY);
             found.extend(parameter(name, is_dynamic).map(|reason| (key, reason)));
         } else if names.contains(&name.as_str()) {
             if let Value::Object(inner) = value {
@@ -160,25 +164,26 @@ fn parameter(name: &str, is_dynamic: bool) -> Option<String> {
         "cluster_name" => "`scope`",
         // `hot_standby` is always on.
         "hot_standby" => return None,
-        other if !is_dynamic && CONTROLLED_PARAMETERS.contains(&other) => CLUSTER,
+        other if !is_dynamic && CONTROLLED_PARAMETERS.contains(&other) => CLUSTER_CONFIG_HINT,
         _ => return None,
     };
     Some(format!("has no effect here: it belongs in {place}"))
 }
 
-const CLUSTER: &str = "the cluster's configuration (`bootstrap.dcs` for a new cluster, `patronictl edit-config` later)";
-const OUTSIDE: &str = "the cluster's configuration itself, outside of its section `postgresql`";
-const NODE: &str = "each node's own configuration";
+const CLUSTER_CONFIG_HINT: &str = "the cluster's configuration (`bootstrap.dcs` for a new cluster, `patronictl edit-config` later)";
+const TOP_LEVEL_HINT: &str =
+    "the cluster's configuration itself, outside of its section `postgresql`";
+const LOCAL_CONFIG_HINT: &str = "each node's own configuration";
 
 /// Where a name belongs, if it is known elsewhere but not in this section.
 fn elsewhere(section: &str, name: &str) -> Option<String> {
-    let dynamic = |section: &str| names_in(&format!("{DYNAMIC}{section}")).contains(&name);
+    let dynamic = |section: &str| names_in(&format!("{DYNAMIC_KEY}{section}")).contains(&name);
     let place = match section {
-        "" if dynamic("") => CLUSTER,
-        "postgresql" if dynamic("") || dynamic(".postgresql") => CLUSTER,
-        DYNAMIC if names_in("").contains(&name) => NODE,
-        "bootstrap.dcs.postgresql" if LOCAL_ONLY.contains(&name) => NODE,
-        "bootstrap.dcs.postgresql" if dynamic("") => OUTSIDE,
+        "" if dynamic("") => CLUSTER_CONFIG_HINT,
+        "postgresql" if dynamic("") || dynamic(".postgresql") => CLUSTER_CONFIG_HINT,
+        DYNAMIC_KEY if names_in("").contains(&name) => LOCAL_CONFIG_HINT,
+        "bootstrap.dcs.postgresql" if LOCAL_ONLY.contains(&name) => LOCAL_CONFIG_HINT,
+        "bootstrap.dcs.postgresql" if dynamic("") => TOP_LEVEL_HINT,
         section => {
             let below = |inner: &&&str| names_in(&format!("{section}.{inner}")).contains(&name);
             let sections = names_in(section);
@@ -226,8 +231,10 @@ mod tests {
 
     #[test]
     fn a_known_key_in_another_place_is_told_with_its_own() {
-        let cluster = |key: &str| format!("{key} has no effect here: it belongs in {CLUSTER}");
-        let node = |key: &str| format!("{key} has no effect here: it belongs in {NODE}");
+        let cluster =
+            |key: &str| format!("{key} has no effect here: it belongs in {CLUSTER_CONFIG_HINT}");
+        let node =
+            |key: &str| format!("{key} has no effect here: it belongs in {LOCAL_CONFIG_HINT}");
         let parameters = |key: &str| {
             format!("{key} has no effect here: parameters of PostgreSQL belong in `parameters`")
         };
@@ -270,7 +277,7 @@ mod tests {
                 node("postgresql.listen"),
                 node("postgresql.authentication"),
                 parameters("postgresql.shared_buffers"),
-                format!("postgresql.slots has no effect here: it belongs in {OUTSIDE}"),
+                format!("postgresql.slots has no effect here: it belongs in {TOP_LEVEL_HINT}"),
             ]
         );
     }

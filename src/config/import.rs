@@ -7,7 +7,7 @@ use super::reader::Reader;
 use crate::percent;
 
 /// The maximum number of parallel connections for an import. Each copies one table.
-const MOST_JOBS: i64 = 64;
+const MAX_JOBS: i64 = 64;
 
 /// The source of the databases with which a new cluster begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl fmt::Display for Address {
 /// Reads the section `import`. Returns `None` if a new cluster is made in another way.
 pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
     let databases = reader.texts("import.databases").unwrap_or_default();
-    let jobs = reader.integer("import.jobs", 1, MOST_JOBS);
+    let jobs = reader.integer("import.jobs", 1, MAX_JOBS);
     let text = reader.secret("import.from");
     let Some(text) = text else {
         if let Some(key) = ["import.databases", "import.jobs"]

@@ -44,7 +44,7 @@ pub(crate) struct Sources {
     /// The file or directory that was given on the command line.
     pub path: Option<PathBuf>,
     /// The environment, read once.
-    pub environment: env::Reading,
+    pub environment: env::ParsedEnvironment,
 }
 
 pub(crate) struct Layers {
@@ -272,7 +272,7 @@ mod tests {
         std::fs::write(dir.path().join("3.yml"), "back: {k: 1}\n").unwrap();
         let sources = Sources {
             path: Some(dir.path().to_owned()),
-            environment: env::Reading::default(),
+            environment: env::ParsedEnvironment::default(),
         };
         let mut faults = Vec::new();
         let layers = merge(&sources, &mut faults);

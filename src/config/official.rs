@@ -15,7 +15,7 @@ use super::{Fault, Listen, Secret, server_files};
 const PREFIX: &str = "POSTGRES_";
 
 /// The variables whose value can come from a file that `<name>_FILE` names.
-pub(super) const WITH_FILES: [&str; 4] = [
+pub(super) const FILE_VARIABLES: [&str; 4] = [
     "POSTGRES_PASSWORD",
     "POSTGRES_USER",
     "POSTGRES_DB",
@@ -40,7 +40,7 @@ struct Variables {
 
 /// The settings from the variables of the image `postgres`. An empty variable counts as not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Official {
+pub(crate) struct OfficialImageSettings {
     /// `POSTGRES_PASSWORD`.
     pub password: Option<Secret>,
     /// Whether `POSTGRES_PASSWORD` is set but empty, which usually means that the user forgot it.
@@ -77,10 +77,10 @@ impl Access {
     }
 }
 
-impl Official {
+impl OfficialImageSettings {
     /// Whether the member is configured like the image `postgres`: by any of its variables, or by existing data alone.
     pub(crate) fn is_given(&self) -> bool {
-        *self != Official::default()
+        *self != OfficialImageSettings::default()
     }
 
     /// Whether all clients may connect without a password.
@@ -105,13 +105,16 @@ pub(super) fn listen(data_dir: &Path, custom_conf: Option<&str>, port: Option<u1
     }
 }
 
-pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Official {
+pub(crate) fn read(
+    environment: &dyn Environment,
+    faults: &mut Vec<Fault>,
+) -> OfficialImageSettings {
     let given: Variables = match envy::prefixed(PREFIX).from_iter(environment.variables()) {
         Ok(given) => given,
         // This happens if two variables differ only in case.
         Err(error) => {
             faults.push(Fault::new("POSTGRES_*", error.to_string()));
-            return Official::default();
+            return OfficialImageSettings::default();
         }
     };
     let has_empty_password = given.password.as_deref() == Some("");
@@ -140,7 +143,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Of
         }
     };
     initdb.extend(wal.map(|directory| format!("--waldir={directory}")));
-    Official {
+    OfficialImageSettings {
         has_empty_password: has_empty_password && password.is_none(),
         password: password.map(Secret::new),
         user,
@@ -156,7 +159,10 @@ mod tests {
     use super::*;
     use crate::config::FakeEnvironment;
 
-    fn read_with(variables: &[(&str, &str)], files: &[(&str, &str)]) -> (Official, Vec<String>) {
+    fn read_with(
+        variables: &[(&str, &str)],
+        files: &[(&str, &str)],
+    ) -> (OfficialImageSettings, Vec<String>) {
         let mut environment = FakeEnvironment::new(variables);
         let files = files
             .iter()
@@ -188,7 +194,7 @@ mod tests {
                 ("/run/secrets/a", "--locale='C' -k\n"),
             ],
         );
-        let expected = Official {
+        let expected = OfficialImageSettings {
             password: Some("it's a,b".into()),
             has_empty_password: false,
             user: Some("me".to_owned()),

@@ -23,7 +23,7 @@ pub struct Pooler {
 }
 
 /// The PgBouncer settings that users may not set because Howdah depends on them. Each has the equivalent key of this section, or an empty text.
-const OWN: [(&str, &str); 12] = [
+const RESERVED_PARAMETERS: [(&str, &str); 12] = [
     ("listen_addr", "listen"),
     ("listen_port", "listen"),
     ("default_pool_size", "size"),
@@ -73,7 +73,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
     let mut parameters = BTreeMap::new();
     for (name, given) in reader.map("pooler.parameters").unwrap_or_default() {
         let key = format!("pooler.parameters.{name}");
-        let own = OWN.iter().find(|(own, _)| *own == name);
+        let own = RESERVED_PARAMETERS.iter().find(|(own, _)| *own == name);
         let text = match &given {
             Value::Bool(is_on) => u8::from(*is_on).to_string(),
             other => value::text(other),

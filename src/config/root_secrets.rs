@@ -7,14 +7,14 @@ use super::{official, variables};
 
 /// The secret variables whose `_FILE` this process can read but the unprivileged user cannot, with their values.
 #[must_use]
-pub fn secrets_to_hand_on(
+pub fn root_only_secrets(
     environment: &dyn Environment,
     successor_may_read: &dyn Fn(&Path) -> bool,
 ) -> Vec<(String, String)> {
     let ours = variables::table().iter().filter(|row| row.secret);
     let names = ours
         .map(|row| row.name.clone())
-        .chain(official::WITH_FILES.map(str::to_owned));
+        .chain(official::FILE_VARIABLES.map(str::to_owned));
     let given = environment.variables();
     names
         .filter(|name| !given.contains_key(name))
@@ -46,7 +46,7 @@ mod tests {
         for path in ["/run/hidden", "/run/open"] {
             environment.files.insert(path.into(), "text\r\n".to_owned());
         }
-        let found = secrets_to_hand_on(&environment, &|path| path == Path::new("/run/open"));
+        let found = root_only_secrets(&environment, &|path| path == Path::new("/run/open"));
         let text = |name: &str| (name.to_owned(), "text".to_owned());
         assert_eq!(
             found,

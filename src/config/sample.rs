@@ -14,7 +14,7 @@ use crate::types::PgVersion;
 pub(crate) const FIXME: &str = "#FIXME";
 
 /// Sections in the order of the output; other top-level keys are not printed.
-const ORDER: [&[&str]; 3] = [
+const SECTION_ORDER: [&[&str]; 3] = [
     &[
         "scope",
         "namespace",
@@ -104,7 +104,7 @@ pub fn render(environment: &dyn Environment, version: PgVersion) -> Result<Strin
 /// The text of a configuration in the order of the sample; no trailing newline.
 pub(crate) fn text(config: &Map<String, Value>) -> String {
     let mut text = String::new();
-    for key in ORDER.concat() {
+    for key in SECTION_ORDER.concat() {
         let Some(section) = config.get(key) else {
             continue;
         };

@@ -22,19 +22,19 @@ pub const FILE_NAME: &str = "howdah-secrets.json";
 
 /// The subdirectory of the data directory that holds a copy of the file, because the data directory may be a volume of its own. Base backups leave
 /// out this subdirectory's contents, and the server ignores plain files in it.
-const COPY_PLACE: &str = "pg_replslot";
+const COPY_DIR: &str = "pg_replslot";
 
 /// The key that marks the data as created in throwaway mode.
-const THROWAWAY: &str = "throwaway";
+const THROWAWAY_KEY: &str = "throwaway";
 
 /// The key of this member's name, which is recorded if the member is named after its container.
-const NAME: &str = "name";
+const MEMBER_NAME_KEY: &str = "name";
 
 /// The key of the superuser's password.
-const SUPERUSER: &str = "superuser";
+const SUPERUSER_PASSWORD_KEY: &str = "superuser";
 
 /// The key of the superuser's name. The keys of passwords are just the kind of user, such as `superuser`.
-const SUPERUSER_NAME: &str = "superuser_name";
+const SUPERUSER_NAME_KEY: &str = "superuser_name";
 
 /// Why the file of generated secrets cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -127,25 +127,25 @@ pub fn complete(
     };
     if config.is_named_by_container {
         let name = Value::String(config.name.to_string());
-        kept.entry(NAME).or_insert(name);
+        kept.entry(MEMBER_NAME_KEY).or_insert(name);
     }
     let has_data = config.postgresql.data_dir.join("PG_VERSION").exists();
     if config.is_throwaway {
-        if has_data && !kept.contains_key(THROWAWAY) {
+        if has_data && !kept.contains_key(THROWAWAY_KEY) {
             return Err(SecretsError::NotThrowaway(
                 config.postgresql.data_dir.clone(),
             ));
         }
-        kept.insert(THROWAWAY.to_owned(), Value::Bool(true));
+        kept.insert(THROWAWAY_KEY.to_owned(), Value::Bool(true));
     }
-    let kept_name = kept.get(SUPERUSER_NAME).and_then(Value::as_str);
+    let kept_name = kept.get(SUPERUSER_NAME_KEY).and_then(Value::as_str);
     let had_name = kept_name.is_some();
     let name = name_superuser(config, kept_name.filter(|_| has_data), superusers);
     if let Some(name) = name.filter(|_| keeps_superuser || had_name) {
-        kept.insert(SUPERUSER_NAME.to_owned(), Value::String(name));
+        kept.insert(SUPERUSER_NAME_KEY.to_owned(), Value::String(name));
     }
     if has_data && config.bootstrap.is_password_for_new {
-        let kept = kept.get(SUPERUSER).and_then(Value::as_str);
+        let kept = kept.get(SUPERUSER_PASSWORD_KEY).and_then(Value::as_str);
         take_password_of_data(config, kept, superusers);
     }
     let mut has_made = false;
@@ -153,7 +153,7 @@ pub fn complete(
         let users = &mut config.postgresql.authentication;
         let application = config.bootstrap.application.as_mut();
         let mut passwords = vec![
-            (SUPERUSER, &mut users.superuser.password),
+            (SUPERUSER_PASSWORD_KEY, &mut users.superuser.password),
             ("replication", &mut users.replication.password),
         ];
         passwords.extend(application.map(|user| ("application", &mut user.password)));
@@ -222,7 +222,7 @@ fn take_password_of_data(config: &mut Config, kept: Option<&str>, superusers: Op
 fn places(data_dir: &Path) -> [PathBuf; 2] {
     [
         parent_of(data_dir).join(FILE_NAME),
-        data_dir.join(COPY_PLACE).join(FILE_NAME),
+        data_dir.join(COPY_DIR).join(FILE_NAME),
     ]
 }
 
@@ -291,7 +291,7 @@ pub(super) fn first_name(data_dir: &Path, environment: &dyn Environment) -> Opti
         .filter(|path| !is_foreign(path))
         .find_map(|path| environment.read(path).ok())?;
     let kept: Map<String, Value> = serde_json::from_str(&text).ok()?;
-    Some(kept.get(NAME)?.as_str()?.to_owned())
+    Some(kept.get(MEMBER_NAME_KEY)?.as_str()?.to_owned())
 }
 
 /// Copies the file, if it exists, into the data directory. If only the data directory is a volume, the original is lost with the container.
@@ -443,7 +443,7 @@ mod tests {
             let kept = read(&file).unwrap().unwrap();
             let superuser = config.postgresql.authentication.superuser;
             let name = superuser.username.unwrap();
-            assert!(kept[SUPERUSER_NAME] == name.as_str() || names.is_empty());
+            assert!(kept[SUPERUSER_NAME_KEY] == name.as_str() || names.is_empty());
             (name, superuser.password.unwrap().expose().to_owned())
         };
         let pair = |name: &str, password: &str| (name.to_owned(), password.to_owned());
@@ -539,7 +539,7 @@ mod tests {
         };
         let first = of_container("0123456789ab");
         assert_eq!(first.name.as_str(), "0123456789ab");
-        fs::create_dir_all(data_dir.join(COPY_PLACE)).unwrap();
+        fs::create_dir_all(data_dir.join(COPY_DIR)).unwrap();
         keep_with_data(&data_dir).unwrap();
         fs::remove_file(dir.path().join(FILE_NAME)).unwrap();
         let second = of_container("ba9876543210");

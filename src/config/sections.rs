@@ -11,7 +11,7 @@ use base64::Engine as _;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::official::{Access, Official};
+use super::official::{Access, OfficialImageSettings};
 use super::reader::Reader;
 use super::{
     Config, HostPort, Listen, Purpose, RESERVED_NAME, Raw, Secret, Source, env, parent_of, stores,
@@ -404,7 +404,7 @@ pub struct Citus {
 }
 
 /// The default name of a one-member cluster that is configured like the image `postgres`, which has no cluster names.
-const SCOPE_ALONE: &str = "postgres";
+const STANDALONE_SCOPE: &str = "postgres";
 
 /// Whether this looks like the host name that Docker gives a container by default.
 fn is_container_id(name: &str) -> bool {
@@ -424,7 +424,7 @@ fn stands_alone(reader: &Reader<'_>) -> bool {
 /// for a new cluster, since existing data may have another, and whether the password is meant only for a new cluster.
 fn official_superuser(
     reader: &mut Reader<'_>,
-    official: &Official,
+    official: &OfficialImageSettings,
     superuser: &mut Credentials,
 ) -> (Option<String>, bool) {
     const KEY: &str = "postgresql.authentication.superuser";
@@ -487,7 +487,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     let official = &source.official;
     let scope = reader.text("scope").or_else(|| {
         let enough = official.is_given() && stands_alone(reader);
-        enough.then(|| SCOPE_ALONE.to_owned())
+        enough.then(|| STANDALONE_SCOPE.to_owned())
     });
     if scope.is_none() && !is_client {
         let name = if reader.layers.from_file {
@@ -576,7 +576,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     if is_throwaway {
         set_where_open(
             &mut local,
-            tuning::THROWAWAY.map(|(name, value)| (name, value.to_owned())),
+            tuning::THROWAWAY_PARAMETERS.map(|(name, value)| (name, value.to_owned())),
         );
         set_where_open(&mut bootstrap.dcs, [("wal_keep_size", "0".to_owned())]);
     }
@@ -1029,7 +1029,7 @@ fn ctl(reader: &mut Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
 }
 
 /// Connection options besides name and passwords (§3.3).
-const OPTIONS: [&str; 9] = [
+const CONNECTION_OPTIONS: [&str; 9] = [
     "sslmode",
     "sslcert",
     "sslkey",
@@ -1043,7 +1043,7 @@ const OPTIONS: [&str; 9] = [
 
 fn credentials(reader: &mut Reader<'_>, key: &str) -> Credentials {
     let mut options = BTreeMap::new();
-    for option in OPTIONS {
+    for option in CONNECTION_OPTIONS {
         if let Some(text) = reader.text(&format!("{key}.{option}")) {
             options.insert(option.to_owned(), text);
         }
@@ -1300,7 +1300,7 @@ fn bootstrap(
 }
 
 /// The access rules of the image `postgres`, if the member is configured like that image and no `pg_hba` setting is given.
-fn official_access(reader: &mut Reader<'_>, official: &Official) -> Option<Access> {
+fn official_access(reader: &mut Reader<'_>, official: &OfficialImageSettings) -> Option<Access> {
     if !official.is_given() {
         return None;
     }

@@ -7,10 +7,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// How deep files may include each other, as in PostgreSQL.
-const DEPTH: usize = 10;
+const MAX_INCLUDE_DEPTH: usize = 10;
 
 /// The start of the last generated line of `postgresql.conf`. Users add their settings below it.
-pub const END: &str = "# End of the generated part";
+pub const GENERATED_END_MARKER: &str = "# End of the generated part";
 
 /// One setting in a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ pub fn of_member(
     let text = fs::read(&generated).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     if custom.is_none()
-        && let Some(at) = text.find(&format!("\n{END}"))
+        && let Some(at) = text.find(&format!("\n{GENERATED_END_MARKER}"))
     {
         let before = text[..=at].lines().count();
         found.extend(of_text(&text[at + 1..], &generated, before));
@@ -85,7 +85,7 @@ fn include(file: &Path, depth: usize, found: &mut Vec<Statement>) {
         let place = file.parent().unwrap_or(Path::new("/"));
         let named = place.join(&statement.value);
         match statement.name.as_str() {
-            _ if depth >= DEPTH => {}
+            _ if depth >= MAX_INCLUDE_DEPTH => {}
             "include" | "include_if_exists" => include(&named, depth + 1, found),
             "include_dir" => {
                 for file in files_of(&named).unwrap_or_default() {
@@ -209,7 +209,7 @@ mod tests {
         write("postgresql.auto.conf", "# by ALTER SYSTEM\nport = '5'\n");
         assert_eq!(values(None), ["1 1", "2 5"]);
         write("postgresql.base.conf", "port = 2\n");
-        let generated = format!("port = 3\n{END} (0); more\nport = 4\n");
+        let generated = format!("port = 3\n{GENERATED_END_MARKER} (0); more\nport = 4\n");
         write("postgresql.conf", &generated);
         assert_eq!(values(None), ["1 2", "3 4", "2 5"]);
         write("own.conf", "\nport = 6\n");

@@ -485,14 +485,13 @@ fn zookeeper(reader: &mut Reader<'_>, section: &str, own_hosts: bool) -> Option<
             Value::Array(items) => items.iter().map(value::text).collect(),
             other => vec![value::text(other)],
         };
-        const KNOWN: [&str; 6] = ["CREATE", "READ", "WRITE", "DELETE", "ADMIN", "ALL"];
-        if let Some(unknown) = permissions
-            .iter()
-            .find(|permission: &&String| !KNOWN.contains(&permission.to_ascii_uppercase().as_str()))
-        {
+        const ACL_PERMISSIONS: [&str; 6] = ["CREATE", "READ", "WRITE", "DELETE", "ADMIN", "ALL"];
+        if let Some(unknown) = permissions.iter().find(|permission: &&String| {
+            !ACL_PERMISSIONS.contains(&permission.to_ascii_uppercase().as_str())
+        }) {
             reader.fault(
                 &key("set_acls"),
-                format!("{unknown:?} is not one of {}", KNOWN.join(", ")),
+                format!("{unknown:?} is not one of {}", ACL_PERMISSIONS.join(", ")),
             );
         }
         set_acls.insert(principal, permissions);
@@ -692,7 +691,7 @@ fn computed_address(host: &super::Host, nodes: &[String]) -> Option<HostPort> {
 }
 
 /// The minimum time between a node's heartbeats.
-const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Checks the relations that the Raft timeouts must satisfy (§3.7).
 fn raft_timeouts(reader: &mut Reader<'_>, raft: &Raft) {
@@ -705,8 +704,8 @@ fn raft_timeouts(reader: &mut Reader<'_>, raft: &Raft) {
         )
     };
     let period = raft.append_entries_period;
-    if raft.self_addr.is_some() && period < SHORTEST_PERIOD {
-        let least = SHORTEST_PERIOD.as_secs_f64();
+    if raft.self_addr.is_some() && period < MIN_HEARTBEAT_INTERVAL {
+        let least = MIN_HEARTBEAT_INTERVAL.as_secs_f64();
         reader.fault(
             "raft.append_entries_period",
             format!("is {}, and must be at least {least}", period.as_secs_f64()),

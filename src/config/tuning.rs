@@ -5,7 +5,7 @@ use std::path::Path;
 use super::env::Environment;
 
 /// The settings for a database that need not survive a crash of the machine. It still recovers from a crash of the server.
-pub(super) const THROWAWAY: [(&str, &str); 5] = [
+pub(super) const THROWAWAY_PARAMETERS: [(&str, &str); 5] = [
     ("fsync", "off"),
     ("synchronous_commit", "off"),
     ("full_page_writes", "off"),
@@ -14,14 +14,14 @@ pub(super) const THROWAWAY: [(&str, &str); 5] = [
 ];
 
 /// The files with the memory limit of this process's cgroup.
-const LIMITS: [&str; 2] = [
+const CGROUP_LIMIT_FILES: [&str; 2] = [
     "/sys/fs/cgroup/memory.max",
     "/sys/fs/cgroup/memory/memory.limit_in_bytes",
 ];
 
 /// The megabytes that the server may use: the container's limit, or else the machine's memory.
 pub(super) fn memory(environment: &dyn Environment) -> Option<u64> {
-    let limits = LIMITS.iter().filter_map(|path| {
+    let limits = CGROUP_LIMIT_FILES.iter().filter_map(|path| {
         let text = environment.read(Path::new(path)).ok()?;
         text.trim().parse::<u64>().ok()
     });
@@ -70,9 +70,15 @@ mod tests {
             memory_with("/proc/meminfo", "MemFree: 1 kB\nMemTotal:  8388608 kB\n"),
             Some(8192)
         );
-        assert_eq!(memory_with(LIMITS[0], "max\n"), Some(8192));
-        assert_eq!(memory_with(LIMITS[1], "9223372036854771712\n"), Some(8192));
-        assert_eq!(memory_with(LIMITS[0], "1073741824\n"), Some(1024));
+        assert_eq!(memory_with(CGROUP_LIMIT_FILES[0], "max\n"), Some(8192));
+        assert_eq!(
+            memory_with(CGROUP_LIMIT_FILES[1], "9223372036854771712\n"),
+            Some(8192)
+        );
+        assert_eq!(
+            memory_with(CGROUP_LIMIT_FILES[0], "1073741824\n"),
+            Some(1024)
+        );
     }
 
     #[test]

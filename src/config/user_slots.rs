@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::dynamic::{MADE_BY, SLOTS, USER};
+use super::dynamic::{MADE_BY, MADE_BY_USER, PERMANENT_SLOT_KEYS};
 use super::value;
 use crate::slots::LogicalSlot;
 
@@ -16,19 +16,23 @@ pub fn record(
     slots: &BTreeMap<String, LogicalSlot>,
 ) -> Option<Map<String, Value>> {
     let has_any = |key: &&str| document.get(*key).is_some_and(value::is_truthy);
-    let key = SLOTS.iter().copied().find(has_any).unwrap_or("slots");
+    let key = PERMANENT_SLOT_KEYS
+        .iter()
+        .copied()
+        .find(has_any)
+        .unwrap_or("slots");
     let before = match document.get(key) {
         Some(Value::Object(before)) => before.clone(),
         Some(other) if value::is_truthy(other) => return None,
         _ => Map::new(),
     };
-    let is_of_user = |slot: &Value| slot.get(MADE_BY).and_then(Value::as_str) == Some(USER);
+    let is_of_user = |slot: &Value| slot.get(MADE_BY).and_then(Value::as_str) == Some(MADE_BY_USER);
     let mut after = before.clone();
     after.retain(|name, slot| !is_of_user(slot) || slots.contains_key(name));
     for (name, slot) in slots {
         if after.get(name).is_none_or(is_of_user) {
             let entry = json!({
-                "type": "logical", "database": slot.database, "plugin": slot.plugin, MADE_BY: USER,
+                "type": "logical", "database": slot.database, "plugin": slot.plugin, MADE_BY: MADE_BY_USER,
             });
             after.insert(name.clone(), entry);
         }

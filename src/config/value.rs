@@ -185,14 +185,14 @@ fn float_prefix(text: &str) -> Option<(f64, &str)> {
 }
 
 /// The memory units, largest first, with their sizes in bytes.
-const MEMORY: &[(&str, f64)] = &[
+const MEMORY_UNITS: &[(&str, f64)] = &[
     ("TB", 1_099_511_627_776.0),
     ("GB", 1_073_741_824.0),
     ("MB", 1_048_576.0),
     ("kB", 1024.0),
     ("B", 1.0),
 ];
-const TIME: &[(&str, f64)] = &[
+const TIME_UNITS: &[(&str, f64)] = &[
     ("d", 86_400e6),
     ("h", 3_600e6),
     ("min", 60e6),
@@ -209,7 +209,7 @@ fn convert(number: f64, unit: &str, base_unit: &str) -> Option<f64> {
     } else {
         multiplier.parse().ok()?
     };
-    let family = [MEMORY, TIME]
+    let family = [MEMORY_UNITS, TIME_UNITS]
         .into_iter()
         .find(|family| family.iter().any(|(name, _)| *name == base))?;
     let size = |wanted: &str| {

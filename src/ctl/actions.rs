@@ -18,11 +18,11 @@ use super::members::local_time;
 use super::{Done, Failure, RoleChoice, Session, Target, View, error};
 
 /// The timeout for requests that a node answers at once.
-const SHORT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a restart, which is answered only when it has finished.
-const LONG: Duration = Duration::from_secs(3600);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long a member that is being rebuilt may fail to report its state before it counts as gone.
-const SILENCE: Duration = Duration::from_secs(60);
+const REINIT_SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Which members.
 #[derive(Debug, Args)]
@@ -281,7 +281,15 @@ impl Session<'_> {
         self.confirm_members(&members, "reload", arguments.selection.force)?;
         let mut refused = false;
         for member in &members {
-            let answer = request(&peers, member, Method::POST, "reload", None, SHORT).await;
+            let answer = request(
+                &peers,
+                member,
+                Method::POST,
+                "reload",
+                None,
+                REQUEST_TIMEOUT,
+            )
+            .await;
             match &answer {
                 Ok(Answer { status: 202, .. }) => {
                     let loop_wait = Target::loop_wait(&view.cluster);
@@ -388,9 +396,21 @@ impl Session<'_> {
         let mut refused = false;
         for member in &members {
             if force && schedule.is_some() && member.scheduled_restart.is_some() {
-                let _ = request(&peers, member, Method::DELETE, "restart", None, SHORT).await;
+                let _ = request(
+                    &peers,
+                    member,
+                    Method::DELETE,
+                    "restart",
+                    None,
+                    REQUEST_TIMEOUT,
+                )
+                .await;
             }
-            let time_limit = if schedule.is_some() { SHORT } else { LONG };
+            let time_limit = if schedule.is_some() {
+                REQUEST_TIMEOUT
+            } else {
+                RESTART_TIMEOUT
+            };
             let answer = request(
                 &peers,
                 member,
@@ -450,7 +470,7 @@ impl Session<'_> {
                     Method::POST,
                     "reinitialize",
                     Some(&body),
-                    SHORT * 2,
+                    REQUEST_TIMEOUT * 2,
                 )
                 .await;
                 if matches!(answer, Ok(Answer { status: 200, .. })) {
@@ -480,7 +500,8 @@ impl Session<'_> {
                 "Waiting for reinitialize to complete on: {}",
                 names.join(", ")
             ))?;
-            self.await_rebuilt(&peers, started, SILENCE).await?;
+            self.await_rebuilt(&peers, started, REINIT_SILENCE_TIMEOUT)
+                .await?;
         }
         if refused {
             Err(Failure::Refused)
@@ -498,7 +519,7 @@ impl Session<'_> {
         silence: Duration,
     ) -> Done {
         // This many polls must find the server down, because a failed clone is retried after some seconds.
-        const DOWN_FOR_GOOD: u32 = 15;
+        const MAX_DOWN_POLLS: u32 = 15;
         let mut waiting: Vec<(Member, u32, bool, u32, Option<Moment>)> = members
             .into_iter()
             .map(|member| (member, 0, false, 0, None))
@@ -509,7 +530,15 @@ impl Session<'_> {
             let mut still = Vec::new();
             for (member, mut looks, mut begun, mut down, silent_since) in waiting {
                 let asked = clock::now();
-                let answer = request(peers, &member, Method::GET, "patroni", None, SHORT).await;
+                let answer = request(
+                    peers,
+                    &member,
+                    Method::GET,
+                    "patroni",
+                    None,
+                    REQUEST_TIMEOUT,
+                )
+                .await;
                 let state = answer
                     .as_ref()
                     .ok()
@@ -536,7 +565,7 @@ impl Session<'_> {
                     Some("running") | None => {}
                     Some(state @ ("stopped" | "crashed" | "start failed")) if begun => {
                         down += 1;
-                        if down >= DOWN_FOR_GOOD {
+                        if down >= MAX_DOWN_POLLS {
                             lost = true;
                             self.screen.line(&format!(
                                 "Failed: reinitialize for member {}, its PostgreSQL is {state}",
@@ -590,7 +619,15 @@ impl Session<'_> {
                     .line(&format!("No scheduled restart for member {}", member.name))?;
                 continue;
             }
-            let answer = request(&peers, member, Method::DELETE, "restart", None, SHORT).await;
+            let answer = request(
+                &peers,
+                member,
+                Method::DELETE,
+                "restart",
+                None,
+                REQUEST_TIMEOUT,
+            )
+            .await;
             match &answer {
                 Ok(Answer {
                     status: 200 | 404, ..
@@ -626,7 +663,16 @@ impl Session<'_> {
             .values()
             .filter(|member| leader.is_none_or(|leader| leader.name != member.name));
         for member in leader.into_iter().chain(others) {
-            match request(&peers, member, Method::DELETE, "switchover", None, SHORT).await {
+            match request(
+                &peers,
+                member,
+                Method::DELETE,
+                "switchover",
+                None,
+                REQUEST_TIMEOUT,
+            )
+            .await
+            {
                 Ok(Answer {
                     status: 200, body, ..
                 }) => return self.screen.line(&format!("Success: {body}")),

@@ -15,11 +15,11 @@ use super::table::{self, Format, column, numbers};
 use super::{ClusterArgument, Done, Failure, Session, Target, error, yaml};
 
 /// The timeout for a request. The member queries the repository before it answers.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between two polls of running work.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many polls in a row may fail before the command gives up.
-const SILENCES: u32 = 20;
+const MAX_FAILED_POLLS: u32 = 20;
 
 #[derive(Debug, Args)]
 pub(super) struct Backup {
@@ -128,7 +128,13 @@ impl Session<'_> {
         });
         let before = newest(&ask(&target).await?);
         let body = json!({ "type": kind }).to_string();
-        let asking = client.call(Method::POST, api_url, "backup", Some(&body), DEADLINE);
+        let asking = client.call(
+            Method::POST,
+            api_url,
+            "backup",
+            Some(&body),
+            REQUEST_TIMEOUT,
+        );
         let answer = asking
             .await
             .map_err(|error| Failure::Error(format!("{name} does not answer: {error}")))?;
@@ -162,7 +168,7 @@ pub(super) async fn follow<T>(
 ) -> Result<T, Failure> {
     let mut silences = 0;
     loop {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         match told_by(client, api_url, endpoint).await {
             Ok(told) => {
                 silences = 0;
@@ -170,7 +176,7 @@ pub(super) async fn follow<T>(
                     return Ok(end);
                 }
             }
-            Err(_) if silences < SILENCES => silences += 1,
+            Err(_) if silences < MAX_FAILED_POLLS => silences += 1,
             Err(error) => return Err(error),
         }
     }
@@ -207,7 +213,7 @@ fn leader_first(cluster: &Cluster) -> impl Iterator<Item = (&MemberName, &str)> 
 }
 
 async fn told_by(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
-    let call = client.call(Method::GET, api_url, endpoint, None, DEADLINE);
+    let call = client.call(Method::GET, api_url, endpoint, None, REQUEST_TIMEOUT);
     let answer = call
         .await
         .map_err(|error| Failure::Error(error.to_string()))?;

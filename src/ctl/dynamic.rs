@@ -20,9 +20,9 @@ use super::leader::leader_role;
 use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, Session, Target, error, interrupt, yaml};
 
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a member to return or check a configuration.
-const OPINION: Duration = Duration::from_secs(6);
+const CONFIG_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Args)]
 pub(super) struct Pause {
@@ -122,7 +122,7 @@ pub(super) async fn in_force(peers: &Members, cluster: &Cluster) -> Option<Map<S
             continue;
         };
         let client = peers.member(&member.name);
-        let asking = client.call(Method::GET, api_url, "config", None, OPINION);
+        let asking = client.call(Method::GET, api_url, "config", None, CONFIG_QUERY_TIMEOUT);
         if let Ok(answer) = asking.await
             && answer.status == 200
             && let Ok(Value::Object(data)) = serde_json::from_str(&answer.body)
@@ -150,7 +150,7 @@ async fn patch_member(
             api_url,
             "config",
             Some(&patch.to_string()),
-            TIME_LIMIT,
+            REQUEST_TIMEOUT,
         )
         .await
 }
@@ -171,7 +171,13 @@ async fn refused_by_postgresql(
         };
         let answer = peers
             .member(&member.name)
-            .call(Method::POST, api_url, "config", Some(&body), OPINION)
+            .call(
+                Method::POST,
+                api_url,
+                "config",
+                Some(&body),
+                CONFIG_QUERY_TIMEOUT,
+            )
             .await;
         if let Ok(answer) = answer
             && answer.status == 200
@@ -316,7 +322,7 @@ impl Session<'_> {
             .any(|source| source.as_deref() == Some("-"));
         if current.data.get("postgresql") != data.get("postgresql") {
             let asking = refused_by_postgresql(&target, &members, &data);
-            let refused = tokio::time::timeout(OPINION, asking).await;
+            let refused = tokio::time::timeout(CONFIG_QUERY_TIMEOUT, asking).await;
             // A timeout is harmless, because the members log the same warnings when they get the configuration.
             for line in refused.unwrap_or_default() {
                 self.screen.complain(&format!(

@@ -18,11 +18,11 @@ use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session};
 
 /// The timeout for a request. A member that reports on the others polls them before it answers.
-const DEADLINE: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// A member that has not answered within this time may be unreachable, so the others are asked about it meanwhile.
-const SILENT: Duration = Duration::from_millis(700);
+const ASK_OTHERS_DELAY: Duration = Duration::from_millis(700);
 /// How many members are asked about the others. Each of them polls the whole cluster.
-const WITNESSES: usize = 3;
+const MAX_MEMBERS_ASKED: usize = 3;
 
 #[derive(Debug, Args)]
 pub(super) struct Explain {
@@ -94,7 +94,7 @@ async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
         member,
         "explain?only=self"
     ))));
-    let early = timeout(SILENT, &mut asking).await.ok();
+    let early = timeout(ASK_OTHERS_DELAY, &mut asking).await.ok();
     let mut witnesses: Vec<&Member> = members().collect();
     if let Some(reports) = &early {
         let told = |member: &Member| {
@@ -111,7 +111,7 @@ async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
         witnesses.retain(answers);
     }
     witnesses.sort_by_key(|member| !cluster.is_led_by(&member.name));
-    let witnesses = witnesses.into_iter().take(WITNESSES);
+    let witnesses = witnesses.into_iter().take(MAX_MEMBERS_ASKED);
     let telling = join_all(witnesses.map(|member| ask(peers, member, "explain")));
     let (own, told) = match early {
         Some(own) => (own, telling.await),
@@ -128,7 +128,7 @@ fn is_among<'a>(rows: impl IntoIterator<Item = &'a Map<String, Value>>, name: &s
 async fn ask(peers: &Members, member: &Member, what: &str) -> Option<Report> {
     let api_url = member.api_url.as_deref()?;
     let client = peers.member(&member.name);
-    let call = client.call(Method::GET, api_url, what, None, DEADLINE);
+    let call = client.call(Method::GET, api_url, what, None, REQUEST_TIMEOUT);
     let answer = call.await.ok()?;
     let document: Value = serde_json::from_str(&answer.body).ok()?;
     let members = document.get("members")?.as_array()?;

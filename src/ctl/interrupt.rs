@@ -62,9 +62,9 @@ fn show(shown: &Termios) {
 }
 
 /// A guard that restores the terminal's previous state when it is dropped.
-pub(super) struct Changed;
+pub(super) struct TerminalGuard;
 
-impl Drop for Changed {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
         if let Terminal::Hidden(shown) = std::mem::replace(&mut *terminal(), Terminal::Ours) {
             show(&shown);
@@ -73,18 +73,18 @@ impl Drop for Changed {
 }
 
 /// Turns echo off. Returns `None` if standard input is not a terminal.
-pub(super) fn hide() -> Option<Changed> {
+pub(super) fn hide() -> Option<TerminalGuard> {
     let stdin = std::io::stdin();
     let shown = isatty(&stdin).then(|| tcgetattr(&stdin).ok()).flatten()?;
     let mut hidden = shown.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
     *terminal() = Terminal::Hidden(shown);
     let _ = tcsetattr(&stdin, OptionalActions::Now, &hidden);
-    Some(Changed)
+    Some(TerminalGuard)
 }
 
 /// Hands the terminal, and so Ctrl-C, to an editor or a pager.
-pub(super) fn lend() -> Changed {
+pub(super) fn lend() -> TerminalGuard {
     *terminal() = Terminal::Lent;
-    Changed
+    TerminalGuard
 }

@@ -19,12 +19,12 @@ use super::members::local_time;
 use super::{ClusterArgument, Done, Failure, GROUP_MISSING, Part, Session, Target, error};
 
 /// The time added to the node's own timeout, because the node first queries the store and the candidates.
-const MARGIN: Duration = Duration::from_secs(10);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
 /// Returns the timeout for a switchover or failover request. A node answers within twice its `loop_wait` or 20 seconds, whichever is longer
 /// (spec/rest-api.md §12.1).
 pub(super) fn time_limit(cluster: &Cluster) -> Duration {
-    2 * Duration::from_secs(Target::loop_wait(cluster).max(10)) + MARGIN
+    2 * Duration::from_secs(Target::loop_wait(cluster).max(10)) + TIMEOUT_MARGIN
 }
 
 #[derive(Debug, Args)]

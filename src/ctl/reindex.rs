@@ -8,7 +8,7 @@ use super::backups::follow;
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader checks all databases before it answers.
-const DEADLINE: Duration = Duration::from_secs(130);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
 
 impl Session<'_> {
     pub(super) async fn reindex(&mut self, cluster: ClusterArgument) -> Done {
@@ -21,7 +21,7 @@ impl Session<'_> {
             return error("the cluster has no leader, and only that one can rebuild indexes");
         };
         let client = peers.member(name);
-        let asking = client.call(Method::POST, api_url, "reindex", None, DEADLINE);
+        let asking = client.call(Method::POST, api_url, "reindex", None, REQUEST_TIMEOUT);
         let answer = asking
             .await
             .map_err(|error| Failure::Error(format!("{name} does not answer: {error}")))?;

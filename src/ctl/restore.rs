@@ -11,7 +11,7 @@ use super::backups::{ask, follow, time};
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader archives its WAL and queries the repository before it answers.
-const DEADLINE: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
 pub(super) struct Restore {
@@ -119,7 +119,13 @@ impl Session<'_> {
             }
         }
         let body = request_body.to_string();
-        let asking = client.call(Method::POST, api_url, "restore", Some(&body), DEADLINE);
+        let asking = client.call(
+            Method::POST,
+            api_url,
+            "restore",
+            Some(&body),
+            REQUEST_TIMEOUT,
+        );
         let answer = asking
             .await
             .map_err(|error| Failure::Error(format!("{name} does not answer: {error}")))?;

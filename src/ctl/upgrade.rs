@@ -16,7 +16,7 @@ use super::backups::follow;
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
-const DEADLINE: Duration = Duration::from_secs(660);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
 
 #[derive(Debug, Args)]
 pub(super) struct Upgrade {
@@ -187,7 +187,13 @@ impl Session<'_> {
 
 async fn ask(client: &Client, api_url: &str, to: &str, check: bool) -> Result<Value, Failure> {
     let body = json!({"to": to, "check": check}).to_string();
-    let asking = client.call(Method::POST, api_url, "upgrade", Some(&body), DEADLINE);
+    let asking = client.call(
+        Method::POST,
+        api_url,
+        "upgrade",
+        Some(&body),
+        REQUEST_TIMEOUT,
+    );
     let answer = asking
         .await
         .map_err(|error| Failure::Error(format!("the leader does not answer: {error}")))?;

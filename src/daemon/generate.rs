@@ -48,7 +48,7 @@ const LOCAL_SETTINGS: [&str; 8] = [
 
 /// The connection options for the superuser's section. Each has its name, its variable, its default if a DSN is given, and the first major
 /// version that supports it.
-const OPTIONS: [(&str, &str, Option<&str>, u32); 10] = [
+const CONNECTION_OPTIONS: [(&str, &str, Option<&str>, u32); 10] = [
     ("sslmode", "PGSSLMODE", Some("prefer"), 0),
     ("sslcert", "PGSSLCERT", None, 0),
     ("sslkey", "PGSSLKEY", None, 0),
@@ -111,7 +111,7 @@ fn login(dsn: Option<&str>, variables: &BTreeMap<String, String>) -> Result<Logi
     };
     let part = |key: &str, variable: &str| given.get(key).cloned().or_else(|| named(variable));
     let mut options = BTreeMap::new();
-    for (option, variable, preset, _) in OPTIONS {
+    for (option, variable, preset, _) in CONNECTION_OPTIONS {
         let found = part(option, variable).or_else(|| dsn.and(preset).map(str::to_owned));
         if let Some(found) = found {
             options.insert(option.to_owned(), found);
@@ -136,7 +136,7 @@ fn conninfo_parts(text: &str) -> Result<BTreeMap<String, String>, GenerateError>
     let parsed = Conninfo::parse(text).map_err(|_| GenerateError::Dsn)?;
     let keys = ["host", "port", "user", "password", "dbname"]
         .into_iter()
-        .chain(OPTIONS.iter().map(|(option, ..)| *option));
+        .chain(CONNECTION_OPTIONS.iter().map(|(option, ..)| *option));
     Ok(keys
         .filter_map(|key| Some((key.to_owned(), parsed.get(key)?.to_owned())))
         .collect())
@@ -318,7 +318,7 @@ fn render(
             .iter()
             .map(|password| ("password".to_owned(), json!(password.expose()))),
     );
-    for (option, _, _, since) in OPTIONS {
+    for (option, _, _, since) in CONNECTION_OPTIONS {
         if version.at_least(since)
             && let Some(text) = login.options.get(option)
         {

@@ -41,7 +41,7 @@ pub trait Probes {
 pub struct SystemProbes;
 
 /// Longest wait for a connection.
-const TIME_LIMIT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Probes for SystemProbes {
     fn connects(&self, address: &HostPort) -> bool {
@@ -53,7 +53,7 @@ impl Probes for SystemProbes {
         let Ok(mut found) = (host, address.port.unwrap_or(0)).to_socket_addrs() else {
             return false;
         };
-        found.any(|address| TcpStream::connect_timeout(&address, TIME_LIMIT).is_ok())
+        found.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
     }
 
     fn programs(&self, settings: &Settings) -> Result<PgVersion, String> {
@@ -118,7 +118,7 @@ pub fn run(
     };
     let (effective, found) = Effective::build(config, &dynamic, None);
     warnings.extend(found);
-    let mut trial = Trial {
+    let mut trial = Validator {
         config,
         probes,
         errors: Vec::new(),
@@ -131,7 +131,7 @@ pub fn run(
     }
     trial.store();
     trial.addresses();
-    let Trial {
+    let Validator {
         errors, warnings, ..
     } = trial;
     Validation {
@@ -142,14 +142,14 @@ pub fn run(
 }
 
 /// Collects the problems that the daemon would meet at start-up.
-struct Trial<'a> {
+struct Validator<'a> {
     config: &'a Config,
     probes: &'a dyn Probes,
     errors: Vec<String>,
     warnings: Vec<String>,
 }
 
-impl Trial<'_> {
+impl Validator<'_> {
     fn note(&mut self, outcome: anyhow::Result<()>) {
         let found = outcome.err().map(|error| causes::line(&error));
         self.errors.extend(found);

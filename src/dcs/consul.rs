@@ -18,12 +18,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tokio::sync::{Mutex, watch};
 
-use self::agent::{Agent, Failure, Found, Op, Opened, Outcome};
+use self::agent::{Agent, Failure, KvEntry, Op, Outcome, SessionReply};
 use self::service::Registration;
 use super::copy::{self, Copy, Stored};
 use super::keys::{self, Keys};
-use super::limit::Limit;
-use super::watching::Watching;
+use super::limit::SizeLimit;
+use super::watching::WatchTask;
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Write,
 };
@@ -112,7 +112,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<C
     let keys = Keys::of(identity);
     let copy = Arc::new(Copy::new(identity.name.clone()));
     let work = watcher::run(Arc::clone(&agent), Arc::clone(&copy), keys.clone());
-    let watching = Watching::new(identity.name.is_some(), work);
+    let watching = WatchTask::new(identity.name.is_some(), work);
     let member = identity.name.as_ref();
     let registration = member.map(|name| Registration::new(&settings.scope, name));
     Ok(Arc::new(Consul {
@@ -144,7 +144,7 @@ pub struct Consul {
     /// The current settings of the member's service, or `None` if no service is wanted.
     service: Blocking<Option<ServiceSettings>>,
     registration: Mutex<Option<Registration>>,
-    watching: Watching,
+    watching: WatchTask,
 }
 
 /// What this node knows of its own Consul session.
@@ -172,17 +172,17 @@ impl Session {
 }
 
 /// Consul's size limit. Documents are sent as base64, which turns three bytes into four.
-const LIMIT: Limit = Limit {
+const SIZE_LIMIT: SizeLimit = SizeLimit {
     bytes: 524_288 / 4 * 3,
     store: "consul",
     setting: "three quarters of limits.txn_max_req_len of its servers",
 };
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const LEAST_STEP: Duration = Duration::from_millis(500);
+const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest time for which service registration may delay a turn of the loop.
-const SERVICE_LIMIT: Duration = Duration::from_secs(1);
+const SERVICE_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The Consul node that sessions are attached to. It exists only in the catalog, has no agent or health checks, and is shared by all clusters.
 ///
@@ -244,8 +244,8 @@ impl Consul {
         Ok(cluster)
     }
 
-    async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<Found>> {
-        if clock::now().until(deadline) < LEAST_STEP / 2 {
+    async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<KvEntry>> {
+        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
             return None;
         }
         self.agent.get(deadline, key).await.ok()
@@ -283,20 +283,20 @@ impl Consul {
                 .agent
                 .create_session(deadline, &name, node, &self.checks, lasts);
             match (opening.await, node) {
-                (Ok(Opened::Session(id)), _) => break (id, sent),
-                (Ok(Opened::TooShort(shortest)), _) if session.shortest < Some(shortest) => {
+                (Ok(SessionReply::Session(id)), _) => break (id, sent),
+                (Ok(SessionReply::TooShort(shortest)), _) if session.shortest < Some(shortest) => {
                     tracing::warn!(
                         "consul allows no session shorter than {shortest:?}: a leader that vanishes is noticed after {:?}, not after ttl {ttl:?}; see session_ttl_min in consul's configuration",
                         shortest * 2
                     );
                     session.shortest = Some(shortest);
                 }
-                (Ok(Opened::TooShort(shortest)), _) => {
+                (Ok(SessionReply::TooShort(shortest)), _) => {
                     return Err(Failure::Rejected(format!(
                         "consul refuses sessions of {lasts:?}, it wants {shortest:?}"
                     )));
                 }
-                (Ok(Opened::NoSuchNode), Some(wanted)) if !registered => {
+                (Ok(SessionReply::NoSuchNode), Some(wanted)) if !registered => {
                     registered = true;
                     match self.agent.register_node(deadline, wanted).await {
                         Ok(()) => {}
@@ -306,7 +306,7 @@ impl Consul {
                         Err(failure) => return Err(failure),
                     }
                 }
-                (Ok(Opened::NoSuchNode), _) => {
+                (Ok(SessionReply::NoSuchNode), _) => {
                     return Err(Failure::Unreachable(self.agent.describe(
                         "the node that the session should hang on is not in consul's catalog",
                     )));
@@ -405,7 +405,11 @@ impl Consul {
     }
 
     /// Reads the leader key, and returns it if it holds this member's name on one of this node's sessions or on that of `token`.
-    async fn owned(&self, deadline: Moment, token: &LeaseToken) -> Result<Option<Found>, Failure> {
+    async fn owned(
+        &self,
+        deadline: Moment,
+        token: &LeaseToken,
+    ) -> Result<Option<KvEntry>, Failure> {
         let Some(me) = &self.name else {
             return Ok(None);
         };
@@ -496,7 +500,7 @@ impl Consul {
     /// Registers or deregisters this member's service if its document requires a change, or if the Consul agent has dropped the service. A failure is
     /// retried in the next turn.
     async fn register(&self, value: &str) {
-        let deadline = clock::now() + SERVICE_LIMIT;
+        let deadline = clock::now() + SERVICE_REGISTRATION_TIMEOUT;
         let ttl = self.agent.timings().ttl;
         let mut registration = self.registration.lock().await;
         let Some(registration) = registration.as_mut() else {
@@ -765,7 +769,7 @@ impl Dcs for Consul {
 
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
         let written = self.put_document(document, value, expect).await;
-        LIMIT.explain(document.key(), value, written)
+        SIZE_LIMIT.explain(document.key(), value, written)
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
@@ -818,7 +822,7 @@ impl Dcs for Consul {
 
 /// Whether reading back the written value proves that a write with this condition happened. It does if no other client can have written the value, or
 /// if it does not matter which client did.
-fn may_be_ours(found: &Found, expect: Expect) -> bool {
+fn may_be_ours(found: &KvEntry, expect: Expect) -> bool {
     match expect {
         Expect::Anything => true,
         Expect::At(revision) => found.revision > revision.0,

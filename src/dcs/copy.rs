@@ -84,7 +84,7 @@ pub(super) struct Summary {
 
 /// The state of the copy when a consistent read began.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Mark {
+pub(super) struct ReadStart {
     index: u64,
     wanted: u64,
     at: Moment,
@@ -99,7 +99,7 @@ pub(super) struct Copy {
 }
 
 /// A watch that has not reported a known change within this time is considered broken.
-const DEAF: Duration = Duration::from_secs(3);
+const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Copy {
     pub(super) fn new(me: Option<MemberName>) -> Self {
@@ -145,9 +145,9 @@ impl Copy {
     }
 
     /// Records the state of the copy at the start of a consistent (linearizable) read.
-    pub(super) fn mark(&self) -> Mark {
+    pub(super) fn mark(&self) -> ReadStart {
         let state = self.state();
-        Mark {
+        ReadStart {
             index: state.index,
             wanted: state.wanted,
             at: clock::now(),
@@ -156,7 +156,7 @@ impl Copy {
 
     /// Replaces the copy with the result of a full read, unless the copy is newer. Pass `begun` for consistent reads and no others, because it
     /// confirms the copy. If a consistent read is older than the copy was at `begun`, the store's index has been reset.
-    pub(super) fn replace(&self, fresh: Contents, index: u64, begun: Option<Mark>) {
+    pub(super) fn replace(&self, fresh: Contents, index: u64, begun: Option<ReadStart>) {
         let mut state = self.state();
         // Accept a reset only if the copy has not changed since `begun`, so that this node's writes since then are kept. The next read decides.
         if begun.is_some_and(|begun| {
@@ -195,7 +195,7 @@ impl Copy {
     ///
     /// A copy that is complete up to the newest change can only lack deletions, and those show in the number of keys. Only this node's own writes
     /// that the watch has not reported yet could mask a deletion.
-    pub(super) fn compare(&self, found: Summary, begun: Mark) -> Option<Cluster> {
+    pub(super) fn compare(&self, found: Summary, begun: ReadStart) -> Option<Cluster> {
         let mut state = self.state();
         if state.misses(Some(found.newest)) {
             self.watch_stalled.notify_one();
@@ -326,14 +326,14 @@ impl State {
         }
     }
 
-    /// Whether the watch has failed to report, within `DEAF`, a change that an earlier read found. If so, marks the copy as unwatched. If no such
+    /// Whether the watch has failed to report, within `WATCH_STALL_TIMEOUT`, a change that an earlier read found. If so, marks the copy as unwatched. If no such
     /// change is pending, starts waiting for `newest`, the newest change that this read found.
     fn misses(&mut self, newest: Option<u64>) -> bool {
         let (Some(told), now) = (self.told, clock::now()) else {
             return false;
         };
         match self.untold.filter(|(index, _)| *index > told) {
-            Some((_, found)) if now.since(found) >= DEAF => {
+            Some((_, found)) if now.since(found) >= WATCH_STALL_TIMEOUT => {
                 self.watched = false;
                 self.told = None;
                 return true;
@@ -509,12 +509,12 @@ mod tests {
             *found = Moment(found.0.saturating_sub(since));
         };
         read(4);
-        untold(DEAF / 2);
+        untold(WATCH_STALL_TIMEOUT / 2);
         read(5);
         assert!(copy.recent(LONG).is_some(), "it is on its way");
         copy.apply_events([("config".to_owned(), 5, Some(stored("{}", 5)))]);
         read(6);
-        untold(DEAF);
+        untold(WATCH_STALL_TIMEOUT);
         read(6);
         assert!(copy.recent(LONG).is_none());
         tokio::time::timeout(LONG, copy.watch_stalled())

@@ -17,7 +17,7 @@ use crate::clock;
 use crate::mutex::lock;
 
 /// The DNS cache of this process.
-static NAMES: Names = Names(Mutex::new(BTreeMap::new()));
+static DNS_CACHE: DnsCache = DnsCache(Mutex::new(BTreeMap::new()));
 
 /// Connects to a name or an address within `time_limit`.
 ///
@@ -27,7 +27,7 @@ pub(super) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Res
     if let Ok(address) = host.parse::<IpAddr>() {
         return any(&[SocketAddr::new(address, port)], time_limit).await;
     }
-    NAMES
+    DNS_CACHE
         .dial(host, time_limit, look_up(host.to_owned(), port))
         .await
 }
@@ -52,9 +52,9 @@ async fn look_up(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// The last known addresses of each name, the one that answered last at the front.
-struct Names(Mutex<BTreeMap<String, Vec<SocketAddr>>>);
+struct DnsCache(Mutex<BTreeMap<String, Vec<SocketAddr>>>);
 
-impl Names {
+impl DnsCache {
     fn known(&self) -> MutexGuard<'_, BTreeMap<String, Vec<SocketAddr>>> {
         // Every change is one assignment, so the map stays valid after a panic elsewhere.
         lock(&self.0)
@@ -139,8 +139,8 @@ mod tests {
 
     const TIME_LIMIT: Duration = Duration::from_secs(2);
 
-    fn names() -> &'static Names {
-        Box::leak(Box::new(Names(Mutex::default())))
+    fn names() -> &'static DnsCache {
+        Box::leak(Box::new(DnsCache(Mutex::default())))
     }
 
     #[tokio::test]

@@ -16,11 +16,11 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::pool::{Failure, Kind, Known, Pool, Reply};
+use self::pool::{Failure, IndexedReply, Pool, Reply, RequestKind};
 use self::tenure::Tenure;
 use super::copy::{self, Contents, Copy, Stored};
 use super::keys::{self, Keys};
-use super::watching::Watching;
+use super::watching::WatchTask;
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
     Write,
@@ -52,7 +52,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<E
         keys: keys.clone(),
     };
     let work = async move { tokio::join!(watcher.run(), watcher.pool.keep_discovering()).0 };
-    let watching = Watching::new(identity.name.is_some(), work);
+    let watching = WatchTask::new(identity.name.is_some(), work);
     Ok(Arc::new(Etcd {
         keys,
         name: identity.name.clone(),
@@ -70,11 +70,11 @@ pub struct Etcd {
     pool: Arc<Pool>,
     copy: Arc<Copy>,
     tenure: Arc<Tenure>,
-    watching: Watching,
+    watching: WatchTask,
 }
 
 /// What happened to the leader key after a given change.
-enum Next {
+enum LeaderKeyEvent {
     Written {
         name: String,
         index: u64,
@@ -87,7 +87,7 @@ enum Next {
 }
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const LEAST_STEP: Duration = Duration::from_millis(500);
+const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
@@ -171,7 +171,13 @@ async fn read_all(
 async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u64), Failure> {
     let target = format!("{}/?recursive=true&quorum=true", path(folder(keys)));
     let known = pool
-        .call(deadline, Kind::Repeatable, Method::GET, &target, None)
+        .call(
+            deadline,
+            RequestKind::Repeatable,
+            Method::GET,
+            &target,
+            None,
+        )
         .await?;
     let mut contents = Contents::new();
     match known.told {
@@ -293,10 +299,10 @@ impl Etcd {
     async fn write(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         key: &str,
         fields: &[(&str, String)],
-    ) -> Result<Known, Failure> {
+    ) -> Result<IndexedReply, Failure> {
         let (path, body) = (path(key), form(fields));
         let asked = clock::now();
         let written = self
@@ -312,10 +318,15 @@ impl Etcd {
         Ok(known)
     }
 
-    async fn remove(&self, deadline: Moment, key: &str, condition: &str) -> Result<Known, Failure> {
+    async fn remove(
+        &self,
+        deadline: Moment,
+        key: &str,
+        condition: &str,
+    ) -> Result<IndexedReply, Failure> {
         let target = format!("{}{condition}", path(key));
         self.pool
-            .call(deadline, Kind::Once, Method::DELETE, &target, None)
+            .call(deadline, RequestKind::Once, Method::DELETE, &target, None)
             .await
     }
 
@@ -324,7 +335,13 @@ impl Etcd {
         let target = format!("{}?quorum=true", path(key));
         let known = self
             .pool
-            .call(deadline, Kind::Repeatable, Method::GET, &target, None)
+            .call(
+                deadline,
+                RequestKind::Repeatable,
+                Method::GET,
+                &target,
+                None,
+            )
             .await?;
         Ok(match known.told {
             Reply::Yes(document) => node(&document),
@@ -333,7 +350,7 @@ impl Etcd {
     }
 
     async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<(String, u64)>> {
-        if clock::now().until(deadline) < LEAST_STEP / 2 {
+        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
             return None;
         }
         self.get(deadline, key).await.ok()
@@ -367,7 +384,7 @@ impl Etcd {
         };
         let mut fields = vec![("value", name.to_string()), ("ttl", self.ttl())];
         fields.extend(condition);
-        match self.write(deadline, Kind::Once, &key, &fields).await {
+        match self.write(deadline, RequestKind::Once, &key, &fields).await {
             Ok(known) => match known.told {
                 Reply::Yes(document) => {
                     let index = node(&document).map_or(known.index, |(_, index)| index);
@@ -391,40 +408,43 @@ impl Etcd {
     }
 
     /// Asks etcd what happened to the leader key next after index `since`.
-    async fn next_change(&self, since: u64) -> Result<Next, Failure> {
+    async fn next_change(&self, since: u64) -> Result<LeaderKeyEvent, Failure> {
         let target = format!(
             "{}?wait=true&waitIndex={}",
             path(&self.keys.leader()),
             since + 1
         );
         // etcd reports a past event at once, unless the server is slow or lags.
-        let next = self.pool.wait(clock::now() + LEAST_STEP, &target).await?;
+        let next = self
+            .pool
+            .wait(clock::now() + MIN_STEP_TIMEOUT, &target)
+            .await?;
         Ok(match next.map(|known| known.told) {
             Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
-                (Some("expire"), _) => Next::RanOut,
-                (Some("delete" | "compareAndDelete"), _) => Next::Deleted,
-                (_, Some((name, index))) => Next::Written { name, index },
-                (_, None) => Next::Untold,
+                (Some("expire"), _) => LeaderKeyEvent::RanOut,
+                (Some("delete" | "compareAndDelete"), _) => LeaderKeyEvent::Deleted,
+                (_, Some((name, index))) => LeaderKeyEvent::Written { name, index },
+                (_, None) => LeaderKeyEvent::Untold,
             },
             // etcd keeps a limited history, and later writes have pushed the event out of it.
-            Some(Reply::Cleared) => Next::RanOut,
-            Some(Reply::Absent | Reply::Conflict) | None => Next::Untold,
+            Some(Reply::Cleared) => LeaderKeyEvent::RanOut,
+            Some(Reply::Absent | Reply::Conflict) | None => LeaderKeyEvent::Untold,
         })
     }
 
     /// Waits until the previous holder can no longer believe that it leads, in case a server's clock expired its key early. Returns a refusal if that
     /// wait is too long for one call.
     async fn outlast(&self) -> Result<(), Write<Lease>> {
-        while let Some((index, left)) = self.tenure.believed(false, clock::now()) {
+        while let Some((index, left)) = self.tenure.remaining_lease(false, clock::now()) {
             match self.next_change(index).await {
                 // The key was renewed once more before it ended, at an unknown time.
-                Ok(Next::Written { index, .. }) => {
+                Ok(LeaderKeyEvent::Written { index, .. }) => {
                     let ttl = self.pool.timings().ttl;
                     self.tenure.found(Some(index), clock::now(), ttl);
                 }
-                Ok(Next::Deleted) => return Ok(()),
+                Ok(LeaderKeyEvent::Deleted) => return Ok(()),
                 // If nothing has happened, the key still exists and cannot be acquired either.
-                Ok(Next::RanOut | Next::Untold) if left > LEAST_STEP => {
+                Ok(LeaderKeyEvent::RanOut | LeaderKeyEvent::Untold) if left > MIN_STEP_TIMEOUT => {
                     let copy = Arc::clone(&self.copy);
                     tokio::spawn(async move {
                         tokio::time::sleep(left).await;
@@ -432,7 +452,7 @@ impl Etcd {
                     });
                     return Err(Write::Refused(Refusal::Precondition));
                 }
-                Ok(Next::RanOut | Next::Untold) => {
+                Ok(LeaderKeyEvent::RanOut | LeaderKeyEvent::Untold) => {
                     tokio::time::sleep(left).await;
                     return Ok(());
                 }
@@ -445,7 +465,7 @@ impl Etcd {
     /// Recreates this member's leader key if it expired early by this node's clock. No other member takes the key before the lease should end. `now`
     /// is the store's current index.
     async fn revive(&self, me: &str, now: u64) -> Write {
-        let mut since = match self.tenure.believed(true, clock::now()) {
+        let mut since = match self.tenure.remaining_lease(true, clock::now()) {
             // If the store's index is lower, the store has been reset and has no history of the key.
             Some((since, _)) if since <= now => since,
             _ => return Write::Refused(Refusal::Precondition),
@@ -453,15 +473,15 @@ impl Etcd {
         loop {
             match self.next_change(since).await {
                 // A renewal whose answer was lost.
-                Ok(Next::Written { name, index }) if name == me => since = index,
-                Ok(Next::RanOut) => {
+                Ok(LeaderKeyEvent::Written { name, index }) if name == me => since = index,
+                Ok(LeaderKeyEvent::RanOut) => {
                     let condition = ("prevExist", "false".to_owned());
                     return self.claim_for_me(Some(condition)).await.map(|_| ());
                 }
-                Ok(Next::Deleted | Next::Written { .. }) => {
+                Ok(LeaderKeyEvent::Deleted | LeaderKeyEvent::Written { .. }) => {
                     return Write::Refused(Refusal::Precondition);
                 }
-                Ok(Next::Untold) => {
+                Ok(LeaderKeyEvent::Untold) => {
                     let why = "nobody tells how the leader key has ended";
                     return Write::Unknown(pool::error("", why));
                 }
@@ -557,8 +577,11 @@ impl Dcs for Etcd {
         ];
         let until = clock::now() + self.pool.timings().ttl;
         // Repeating a renewal is harmless: it only renews later, and the lease counts from the start of the call.
-        match self.write(deadline, Kind::Repeatable, &key, &fields).await {
-            Ok(Known {
+        match self
+            .write(deadline, RequestKind::Repeatable, &key, &fields)
+            .await
+        {
+            Ok(IndexedReply {
                 told: Reply::Yes(document),
                 ..
             }) => {
@@ -568,7 +591,7 @@ impl Dcs for Etcd {
                 }
                 Write::Done(())
             }
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Absent,
                 index,
             }) => self.revive(&me, index).await,
@@ -586,7 +609,7 @@ impl Dcs for Etcd {
         let key = self.keys.leader();
         let condition = format!("?prevValue={}", percent::path_encoded(me));
         match self.remove(deadline, &key, &condition).await {
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Yes(document),
                 ..
             }) => {
@@ -642,10 +665,15 @@ impl Dcs for Etcd {
         let fields = [("value", value.to_owned()), ("ttl", self.ttl())];
         let deadline = self.pool.deadline();
         match self
-            .write(deadline, Kind::Repeatable, &self.keys.member(me), &fields)
+            .write(
+                deadline,
+                RequestKind::Repeatable,
+                &self.keys.member(me),
+                &fields,
+            )
             .await
         {
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Yes(document),
                 ..
             }) => {
@@ -668,7 +696,7 @@ impl Dcs for Etcd {
             .remove(self.pool.deadline(), &self.keys.member(me), "")
             .await
         {
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Yes(document),
                 ..
             }) => {
@@ -689,8 +717,8 @@ impl Dcs for Etcd {
             Expect::Absent => fields.push(("prevExist", "false".to_owned())),
             Expect::At(revision) => fields.push(("prevIndex", revision.0.to_string())),
         }
-        match self.write(deadline, Kind::Once, &key, &fields).await {
-            Ok(Known {
+        match self.write(deadline, RequestKind::Once, &key, &fields).await {
+            Ok(IndexedReply {
                 told: Reply::Yes(answer),
                 index,
             }) => {
@@ -718,14 +746,14 @@ impl Dcs for Etcd {
             Expect::Anything | Expect::Absent => String::new(),
         };
         match self.remove(deadline, &key, &condition).await {
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Yes(answer),
                 ..
             }) => {
                 self.forget(document.key(), &answer);
                 Write::Done(())
             }
-            Ok(Known {
+            Ok(IndexedReply {
                 told: Reply::Absent,
                 ..
             }) if !matches!(expect, Expect::At(_)) => Write::Done(()),
@@ -743,7 +771,13 @@ impl Dcs for Etcd {
         let deadline = self.pool.deadline();
         let deleted = self
             .pool
-            .call(deadline, Kind::Repeatable, Method::DELETE, &target, None)
+            .call(
+                deadline,
+                RequestKind::Repeatable,
+                Method::DELETE,
+                &target,
+                None,
+            )
             .await;
         match deleted {
             Ok(known) => {

@@ -23,12 +23,12 @@ use etcd_client::{
 };
 use tokio::sync::watch;
 
-use self::pool::{Answer, Failure, Kind, Pool, Stamp};
+use self::pool::{Answer, Failure, HistoryPosition, Pool, RequestKind};
 use self::watcher::{count, model_revision, revision};
 use super::copy::{self, Copy, Stored};
 use super::keys::{self, Keys};
-use super::limit::Limit;
-use super::watching::Watching;
+use super::limit::SizeLimit;
+use super::watching::WatchTask;
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
     Write,
@@ -59,7 +59,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<E
     let keys = Keys::of(identity);
     let copy = Arc::new(Copy::new(identity.name.clone()));
     let work = watcher::run(Arc::clone(&pool), Arc::clone(&copy), keys.clone());
-    let watching = Watching::new(identity.name.is_some(), work);
+    let watching = WatchTask::new(identity.name.is_some(), work);
     Ok(Arc::new(Etcd3 {
         keys,
         name: identity.name.clone(),
@@ -77,7 +77,7 @@ pub struct Etcd3 {
     pool: Arc<Pool>,
     copy: Arc<Copy>,
     session: tokio::sync::Mutex<Session>,
-    watching: Watching,
+    watching: WatchTask,
 }
 
 /// What this node knows of its own etcd lease.
@@ -112,7 +112,7 @@ struct Renewal {
 }
 
 impl Answer for Renewal {
-    fn stamp(&self) -> Option<Stamp> {
+    fn stamp(&self) -> Option<HistoryPosition> {
         self.read.stamp()
     }
 }
@@ -127,14 +127,14 @@ async fn keep_alive(client: &Client, lease: i64) -> Result<bool, Error> {
     }
 }
 
-const LIMIT: Limit = Limit {
+const SIZE_LIMIT: SizeLimit = SizeLimit {
     bytes: 1_572_864,
     store: "etcd",
     setting: "--max-request-bytes of its servers",
 };
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const LEAST_STEP: Duration = Duration::from_millis(500);
+const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
@@ -168,7 +168,12 @@ impl Etcd3 {
         copy::max_cache_age(self.pool.timings().ttl)
     }
 
-    async fn txn(&self, deadline: Moment, kind: Kind, txn: &Txn) -> Result<TxnResponse, Failure> {
+    async fn txn(
+        &self,
+        deadline: Moment,
+        kind: RequestKind,
+        txn: &Txn,
+    ) -> Result<TxnResponse, Failure> {
         let asked = clock::now();
         let answer = self
             .pool
@@ -202,7 +207,7 @@ impl Etcd3 {
     async fn get(&self, deadline: Moment, key: &str) -> Result<Option<KeyValue>, Failure> {
         let answer = self
             .pool
-            .call(deadline, Kind::Read, |client| async move {
+            .call(deadline, RequestKind::Read, |client| async move {
                 client.kv_client().get(key, None).await
             })
             .await?;
@@ -211,7 +216,7 @@ impl Etcd3 {
 
     /// Reads a key back after a write that was not answered; `None` when there is no time or no answer.
     async fn read_back(&self, deadline: Moment, key: &str) -> Option<Option<KeyValue>> {
-        if clock::now().until(deadline) < LEAST_STEP / 2 {
+        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
             return None;
         }
         self.get(deadline, key).await.ok()
@@ -233,7 +238,7 @@ impl Etcd3 {
         let reading = Txn::new().and_then([leader, newest]);
         let renewal = self
             .pool
-            .call(deadline, Kind::Read, |client| {
+            .call(deadline, RequestKind::Read, |client| {
                 let reading = reading.clone();
                 async move {
                     let mut reader = client.kv_client();
@@ -263,7 +268,7 @@ impl Etcd3 {
         // If the request is repeated, the unused lease expires by itself.
         let answer = self
             .pool
-            .call(deadline, Kind::Repeatable, |client| async move {
+            .call(deadline, RequestKind::Repeatable, |client| async move {
                 client.lease_client().grant(seconds, None).await
             })
             .await?;
@@ -305,7 +310,7 @@ impl Etcd3 {
             }
             let kept = self
                 .pool
-                .call(deadline, Kind::Repeatable, |client| async move {
+                .call(deadline, RequestKind::Repeatable, |client| async move {
                     keep_alive(&client, lease).await
                 });
             if kept.await? {
@@ -344,7 +349,7 @@ impl Etcd3 {
                 .when(compares.clone())
                 .and_then([put_op(&key, me, lease)])
                 .or_else([TxnOp::get(key.as_str(), None)]);
-            match self.txn(deadline, Kind::Once, &txn).await {
+            match self.txn(deadline, RequestKind::Once, &txn).await {
                 Ok(answer) if answer.succeeded() => {
                     let revision = header_revision(&answer);
                     self.wrote(&key, Some(me), lease, revision);
@@ -429,7 +434,7 @@ impl Etcd3 {
                 Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
             ])
             .and_then([put_op(&key, me, lease)]);
-        match self.txn(deadline, Kind::Once, &txn).await {
+        match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
                 self.wrote(&key, Some(me), lease, header_revision(&answer));
                 Write::Done(())
@@ -470,7 +475,7 @@ impl Etcd3 {
         let txn = Txn::new()
             .when(conditions(&key, expect))
             .and_then([TxnOp::put(key.as_str(), value, None)]);
-        match self.txn(deadline, Kind::Once, &txn).await {
+        match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
                 let revision = header_revision(&answer);
                 self.wrote(&key, Some(value), 0, revision);
@@ -592,7 +597,7 @@ impl Dcs for Etcd3 {
                 Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
             ])
             .and_then([TxnOp::delete(key.as_str(), None)]);
-        match self.txn(deadline, Kind::Once, &txn).await {
+        match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
                 self.wrote(&key, None, 0, header_revision(&answer));
                 Write::Done(())
@@ -624,7 +629,7 @@ impl Dcs for Etcd3 {
                 Compare::mod_revision(key.as_str(), CompareOp::Equal, held.mod_revision()),
             ])
             .and_then([put_op(&key, candidate.name.as_str(), session)]);
-        match self.txn(deadline, Kind::Once, &txn).await {
+        match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
                 let candidate = Some(candidate.name.as_str());
                 self.wrote(&key, candidate, session, header_revision(&answer));
@@ -664,7 +669,7 @@ impl Dcs for Etcd3 {
         }
         for last_try in [false, true] {
             let txn = Txn::new().and_then([put_op(&key, value, lease)]);
-            match self.txn(deadline, Kind::Once, &txn).await {
+            match self.txn(deadline, RequestKind::Once, &txn).await {
                 Ok(answer) => {
                     self.wrote(&key, Some(value), lease, header_revision(&answer));
                     return Write::Done(());
@@ -690,7 +695,10 @@ impl Dcs for Etcd3 {
         let key = self.keys.member(me);
         let txn = Txn::new().and_then([TxnOp::delete(key.as_str(), None)]);
         // Repeating the deletion is harmless, because only this node writes the key and it waits for this call.
-        match self.txn(self.pool.deadline(), Kind::Repeatable, &txn).await {
+        match self
+            .txn(self.pool.deadline(), RequestKind::Repeatable, &txn)
+            .await
+        {
             Ok(answer) => {
                 self.wrote(&key, None, 0, header_revision(&answer));
                 Write::Done(())
@@ -701,7 +709,7 @@ impl Dcs for Etcd3 {
 
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
         let written = self.put_document(document, value, expect).await;
-        LIMIT.explain(document.key(), value, written)
+        SIZE_LIMIT.explain(document.key(), value, written)
     }
 
     async fn delete(&self, document: Document, expect: Expect) -> Write {
@@ -710,7 +718,7 @@ impl Dcs for Etcd3 {
         let txn = Txn::new()
             .when(conditions(&key, expect))
             .and_then([TxnOp::delete(key.as_str(), None)]);
-        match self.txn(deadline, Kind::Once, &txn).await {
+        match self.txn(deadline, RequestKind::Once, &txn).await {
             Ok(answer) if answer.succeeded() => {
                 self.wrote(&key, None, 0, header_revision(&answer));
                 Write::Done(())
@@ -730,7 +738,7 @@ impl Dcs for Etcd3 {
             .pool
             .call(
                 self.pool.deadline(),
-                Kind::Repeatable,
+                RequestKind::Repeatable,
                 |client| async move {
                     let options = DeleteOptions::new().with_prefix();
                     client.kv_client().delete(prefix, Some(options)).await

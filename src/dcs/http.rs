@@ -26,9 +26,9 @@ use crate::tls::client::Tls;
 use crate::types::Moment;
 
 /// The maximum size of an answer. A whole cluster's documents take a few kilobytes, so anything larger does not come from a store.
-const ANSWER_LIMIT: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// The maximum number of idle connections that are kept for reuse.
-const KEPT_OPEN: usize = 2;
+const MAX_IDLE_CONNECTIONS: usize = 2;
 
 /// Why there is no answer.
 #[derive(Debug, Clone)]
@@ -145,7 +145,7 @@ impl Lines {
                 let rest = self.buffer.split_off(end + 1);
                 return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
-            if self.buffer.len() > ANSWER_LIMIT {
+            if self.buffer.len() > MAX_RESPONSE_BYTES {
                 return Err("a line without end".to_owned());
             }
             match self.body.frame().await {
@@ -243,13 +243,13 @@ impl Server {
         let exchange = async {
             let (mut sender, response) = self.send(deadline, request, &mut sent).await?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, ANSWER_LIMIT)
+            let body = Limited::new(body, MAX_RESPONSE_BYTES)
                 .collect()
                 .await
                 .map_err(|error| NoAnswer::Unanswered(error.to_string()))?;
             if sender.ready().await.is_ok() {
                 let mut idle = self.idle();
-                if idle.len() < KEPT_OPEN {
+                if idle.len() < MAX_IDLE_CONNECTIONS {
                     idle.push(sender);
                 }
             }

@@ -26,7 +26,7 @@ use self::api::{Api, Failure};
 use self::cache::{Cache, Kind};
 use self::object::{Annotations, Names, Object, Part, Record, RoleLabels};
 use self::watcher::Source;
-use super::watching::Watching;
+use super::watching::WatchTask;
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, Refusal, Timings, Write, copy,
 };
@@ -113,7 +113,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<K
     let lease = watcher::watch_the_lease(Arc::clone(&cache));
     let servers = Arc::clone(&api);
     let bypass = settings.bypass_api_service;
-    let watching = Watching::new(identity.name.is_some(), async move {
+    let watching = WatchTask::new(identity.name.is_some(), async move {
         let servers = async {
             if bypass {
                 watcher::watch_the_servers(servers).await;
@@ -168,15 +168,15 @@ pub struct Kubernetes {
     pod_ip: Option<String>,
     ports: Vec<Value>,
     role_labels: RoleLabels,
-    services_kept: Mutex<Kept>,
+    services_kept: Mutex<ServicesState>,
     /// The UID of this member's pod, known after the first write to it. A force-deleted pod may keep running while a new pod has its name.
     own_pod: OnceLock<String>,
-    watching: Watching,
+    watching: WatchTask,
 }
 
 /// What is known about the Services that keep Kubernetes from deleting the Endpoints.
 #[derive(Debug, Default)]
-struct Kept {
+struct ServicesState {
     /// The parts whose Service exists.
     parts: Vec<Part>,
     /// After the creation of a Service was refused, the time before which it is not retried.
@@ -184,11 +184,11 @@ struct Kept {
 }
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const LEAST_STEP: Duration = Duration::from_millis(500);
+const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before retrying a Service whose creation was refused.
-const REFUSED: Duration = Duration::from_secs(600);
+const SERVICE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// The maximum number of attempts in one call. Conflicts arise when others write other annotations of the same object.
-const TRIES: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
@@ -246,7 +246,7 @@ impl Kubernetes {
     }
 
     async fn read_back(&self, deadline: Moment, part: Part) -> Option<Option<Object>> {
-        if clock::now().until(deadline) < LEAST_STEP / 2 {
+        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
             return None;
         }
         self.read(deadline, part).await.ok()
@@ -298,7 +298,7 @@ impl Kubernetes {
         Ok(object)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, ServicesState> {
         // Every change is one call, so the state stays valid after a panic elsewhere.
         lock(&self.services_kept)
     }
@@ -325,7 +325,7 @@ impl Kubernetes {
             match self.api.create(deadline, &self.services, &body).await {
                 Ok(_) | Err(Failure::Conflict) => self.kept().parts.push(part),
                 Err(Failure::Rejected(detail) | Failure::Forbidden(detail)) => {
-                    self.kept().refused_until = Some(now + REFUSED);
+                    self.kept().refused_until = Some(now + SERVICE_RETRY_DELAY);
                     tracing::warn!(
                         "cannot create the Service {name}; if there is none, Kubernetes deletes the Endpoints of that name: {detail}"
                     );
@@ -414,7 +414,7 @@ impl Kubernetes {
         annotations: &Annotations,
         version: Option<u64>,
     ) -> Result<Object, Failure> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             match self.patch(deadline, part, annotations, version, None).await {
                 Err(Failure::Absent) if version.is_none() => {}
                 // Without a version, a conflict can only be between the API server and its own store, so retry.
@@ -534,7 +534,7 @@ impl Dcs for Kubernetes {
         };
         let deadline = self.api.deadline();
         self.keep_endpoints(deadline).await;
-        let leads = self.cache.is_led()
+        let leads = self.cache.has_leader()
             && self
                 .cache
                 .part(Part::Leader)

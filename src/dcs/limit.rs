@@ -3,7 +3,7 @@
 use super::{Refusal, Write};
 
 /// The largest document that a store accepts with the default settings of its servers.
-pub(super) struct Limit {
+pub(super) struct SizeLimit {
     pub(super) bytes: usize,
     /// The store's name, for the message. `setting` says where the limit comes from.
     pub(super) store: &'static str,
@@ -11,16 +11,16 @@ pub(super) struct Limit {
 }
 
 /// The approximate size of a request without its document, in bytes.
-const OVERHEAD: usize = 1024;
+const REQUEST_OVERHEAD_BYTES: usize = 1024;
 
-impl Limit {
+impl SizeLimit {
     /// Adds the limit to the error message if the write failed and the document is near or above the limit.
     pub(super) fn explain<T>(&self, key: &str, value: &str, written: Write<T>) -> Write<T> {
-        if value.len() + OVERHEAD <= self.bytes {
+        if value.len() + REQUEST_OVERHEAD_BYTES <= self.bytes {
             return written;
         }
         let explained = |detail: &str| {
-            let Limit {
+            let SizeLimit {
                 bytes,
                 store,
                 setting,
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn only_what_is_too_large_is_explained() {
-        let limit = Limit {
+        let limit = SizeLimit {
             bytes: 3000,
             store: "etcd",
             setting: "--max",

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Member, wire};
 use crate::types::MemberName;
 
 /// The WAL positions, which change all the time. A change to a member document that affects only these is not news.
-const POSITIONS: [&str; 3] = ["xlog_location", "replay_lsn", "receive_lsn"];
+const WAL_POSITION_FIELDS: [&str; 3] = ["xlog_location", "replay_lsn", "receive_lsn"];
 
 /// Whether the change of one relative key from `old` to `new` (`None` = absent) is news to `me`.
 ///
@@ -79,7 +79,7 @@ fn without_positions(text: Option<&str>) -> Option<Value> {
     let text = text?;
     match serde_json::from_str(text) {
         Ok(Value::Object(mut data)) => {
-            data.retain(|key, _| !POSITIONS.contains(&key.as_str()));
+            data.retain(|key, _| !WAL_POSITION_FIELDS.contains(&key.as_str()));
             Some(Value::Object(data))
         }
         _ => Some(Value::from(text)),

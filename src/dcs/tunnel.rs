@@ -21,7 +21,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// The maximum number of bytes read of the proxy's response to `CONNECT`.
-    const HEAD_LIMIT: usize = 16 << 10;
+    const MAX_RESPONSE_HEAD_BYTES: usize = 16 << 10;
 
     /// Parses `http://[user:password@]host[:port]`.
     ///
@@ -63,7 +63,7 @@ impl Proxy {
             stream.write_all(request.as_bytes()).await?;
             let mut head = Vec::new();
             // Read byte by byte, because everything after the headers comes from the server.
-            while !head.ends_with(b"\r\n\r\n") && head.len() < Self::HEAD_LIMIT {
+            while !head.ends_with(b"\r\n\r\n") && head.len() < Self::MAX_RESPONSE_HEAD_BYTES {
                 head.push(stream.read_u8().await?);
             }
             Ok::<_, std::io::Error>(head)

@@ -7,21 +7,21 @@ use tokio::task::JoinHandle;
 
 use crate::mutex::lock;
 
-type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+type WatchFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The watch task of a connection. For a member it starts at once. Other clients, such as ctl, may read once and exit, so their watch starts only
 /// when they ask for changes.
-pub(super) struct Watching(Mutex<State>);
+pub(super) struct WatchTask(Mutex<State>);
 
 enum State {
-    Wanted(Option<Work>),
+    Wanted(Option<WatchFuture>),
     Running(JoinHandle<()>),
 }
 
-impl Watching {
+impl WatchTask {
     /// Starts `work` at once if `is_member` is set, which needs a running tokio runtime.
     pub(super) fn new(is_member: bool, work: impl Future<Output = ()> + Send + 'static) -> Self {
-        let watching = Watching(Mutex::new(State::Wanted(Some(Box::pin(work)))));
+        let watching = WatchTask(Mutex::new(State::Wanted(Some(Box::pin(work)))));
         if is_member {
             watching.begin();
         }
@@ -47,7 +47,7 @@ impl Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatchTask {
     fn drop(&mut self) {
         if let State::Running(task) = &*self.state() {
             task.abort();

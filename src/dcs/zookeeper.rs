@@ -24,12 +24,12 @@ use async_trait::async_trait;
 use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use self::connection::{Answered, Connection, NotConnected, Servers};
-use self::proto::{ANY, Acl, Code, Reply, Request, Session, Stat};
-use self::reader::{Asked, Reader};
+use self::connection::{Connection, NotConnected, Response, Servers};
+use self::proto::{ANY_VERSION, Acl, Code, Reply, Request, Session, Stat};
+use self::reader::{ReadRequest, Reader};
 use super::copy::{self, Copy, Stored};
 use super::keys::{self, Keys};
-use super::limit::Limit;
+use super::limit::SizeLimit;
 use super::{
     Dcs, DcsError, Document, Expect, Freshness, Identity, Lease, LeaseToken, Refusal, Timings,
     Write,
@@ -203,7 +203,7 @@ pub struct Zookeeper {
     copy: Arc<Copy>,
     timings: Arc<Blocking<Timings>>,
     owner: Mutex<Owner>,
-    asking: mpsc::Sender<Asked>,
+    asking: mpsc::Sender<ReadRequest>,
     /// Whether the reader watches. A member's reader always does. For other clients it starts when they first ask for changes.
     watches: watch::Sender<bool>,
     reading: JoinHandle<()>,
@@ -247,7 +247,7 @@ impl Owner {
 
 /// Which existing leader key a claim may replace.
 #[derive(Debug, Clone, Copy)]
-enum Over<'a> {
+enum Replaces<'a> {
     Nobody,
     /// Only the key that this snapshot shows.
     This(&'a Leader),
@@ -267,14 +267,14 @@ enum Failure {
     Rejected(String),
 }
 
-const LIMIT: Limit = Limit {
+const SIZE_LIMIT: SizeLimit = SizeLimit {
     bytes: 1_048_575,
     store: "zookeeper",
     setting: "jute.maxbuffer of its servers",
 };
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
-const LEAST_STEP: Duration = Duration::from_millis(500);
+const MIN_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The outcome of a write that ended in `failure`, when nothing can be learned by reading back.
 fn failed<T>(failure: Failure) -> Write<T> {
@@ -300,7 +300,7 @@ fn refusal<T>(code: Code) -> Write<T> {
 }
 
 /// Interprets the answer to a `Get`. Returns `None` if the node does not exist.
-fn found(answer: Option<Answered>) -> Result<Option<(String, Stat)>, Failure> {
+fn found(answer: Option<Response>) -> Result<Option<(String, Stat)>, Failure> {
     match answer {
         Some((_, Ok(Reply::Data(value, stat)))) => Ok(Some((value, stat))),
         Some((_, Err(Code::NoNode))) => Ok(None),
@@ -354,7 +354,7 @@ impl Zookeeper {
     /// Sends a request to the reader task and waits for its reply.
     async fn read<T>(
         &self,
-        what: impl FnOnce(oneshot::Sender<Result<T, String>>) -> reader::Answer,
+        what: impl FnOnce(oneshot::Sender<Result<T, String>>) -> reader::ReplyChannel,
     ) -> Result<T, DcsError> {
         let deadline = self.deadline();
         let (answer, answered) = oneshot::channel();
@@ -444,7 +444,7 @@ impl Zookeeper {
         deadline: Moment,
         owner: &mut Owner,
         requests: &[Request],
-    ) -> Result<Vec<Answered>, Failure> {
+    ) -> Result<Vec<Response>, Failure> {
         if owner.connection.is_none() {
             self.reopen(deadline, owner).await?;
         }
@@ -453,7 +453,7 @@ impl Zookeeper {
         };
         // Reserve some time for reading back.
         let left = clock::now().until(deadline);
-        let time_limit = left.saturating_sub(LEAST_STEP).max(left / 2);
+        let time_limit = left.saturating_sub(MIN_STEP_TIMEOUT).max(left / 2);
         let exchange = tokio::time::timeout(time_limit, connection.exchange(requests));
         let detail = match exchange.await {
             Ok(Ok(answers)) => {
@@ -490,7 +490,7 @@ impl Zookeeper {
         deadline: Moment,
         owner: &mut Owner,
         request: Request,
-    ) -> Result<Answered, Failure> {
+    ) -> Result<Response, Failure> {
         let mut answers = self.ask(deadline, owner, &[request]).await?;
         answers
             .pop()
@@ -535,7 +535,7 @@ impl Zookeeper {
         let path = path.to_owned();
         let check = Request::Check {
             path: path.clone(),
-            version: ANY,
+            version: ANY_VERSION,
         };
         let requests = [
             Request::Multi(vec![check]),
@@ -551,7 +551,7 @@ impl Zookeeper {
         owner: &mut Owner,
         path: &str,
     ) -> Option<Option<(String, Stat)>> {
-        if clock::now().until(deadline) < LEAST_STEP / 2 {
+        if clock::now().until(deadline) < MIN_STEP_TIMEOUT / 2 {
             return None;
         }
         self.get(deadline, owner, path).await.ok()
@@ -574,7 +574,7 @@ impl Zookeeper {
         path: &str,
         data: &str,
         ephemeral: bool,
-    ) -> Result<Answered, Failure> {
+    ) -> Result<Response, Failure> {
         let node = self.create_request(path, data, ephemeral);
         let answer = self.one(deadline, owner, node.clone()).await?;
         if !matches!(answer, (_, Err(Code::NoNode))) {
@@ -671,7 +671,7 @@ impl Zookeeper {
     }
 
     /// Creates the leader node with this member's name, on its session.
-    async fn claim(&self, over: Over<'_>) -> Write<Lease> {
+    async fn claim(&self, over: Replaces<'_>) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.as_str(),
             Err(refusal) => return Write::Refused(refusal),
@@ -694,13 +694,13 @@ impl Zookeeper {
         deadline: Moment,
         owner: &mut Owner,
         me: &str,
-        over: Over<'_>,
+        over: Replaces<'_>,
     ) -> Write<Lease> {
         let path = self.keys.leader();
         let removal = match over {
-            Over::Nobody => Ok(Some(Vec::new())),
-            Over::This(leader) => self.removal(deadline, owner, leader).await,
-            Over::Anybody => self.get(deadline, owner, &path).await.map(|found| {
+            Replaces::Nobody => Ok(Some(Vec::new())),
+            Replaces::This(leader) => self.removal(deadline, owner, leader).await,
+            Replaces::Anybody => self.get(deadline, owner, &path).await.map(|found| {
                 let delete = |(_, held): (String, Stat)| Request::Delete {
                     path: path.clone(),
                     version: held.version,
@@ -770,11 +770,11 @@ impl Zookeeper {
                 Ok(None) => return Write::Refused(Refusal::Precondition),
                 Err(failure) => return failed(failure),
             },
-            Expect::Anything => match self.one(deadline, &mut owner, set(ANY)).await {
+            Expect::Anything => match self.one(deadline, &mut owner, set(ANY_VERSION)).await {
                 Ok((_, Err(Code::NoNode))) => {
                     match self.create(deadline, &mut owner, &path, value, false).await {
                         Ok((_, Err(Code::NodeExists))) => {
-                            self.one(deadline, &mut owner, set(ANY)).await
+                            self.one(deadline, &mut owner, set(ANY_VERSION)).await
                         }
                         other => other,
                     }
@@ -813,11 +813,11 @@ impl Dcs for Zookeeper {
         {
             return Ok(cluster);
         }
-        self.read(reader::Answer::Cluster).await
+        self.read(reader::ReplyChannel::Cluster).await
     }
 
     async fn load_groups(&self) -> Result<BTreeMap<u32, Cluster>, DcsError> {
-        self.read(reader::Answer::Groups).await
+        self.read(reader::ReplyChannel::Groups).await
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -826,7 +826,7 @@ impl Dcs for Zookeeper {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        self.claim(Over::Nobody).await
+        self.claim(Replaces::Nobody).await
     }
 
     async fn adopt(&self, leader: &Leader) -> Write<Lease> {
@@ -837,15 +837,15 @@ impl Dcs for Zookeeper {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        self.claim(Over::This(from)).await
+        self.claim(Replaces::This(from)).await
     }
 
     async fn take(&self) -> Write<Lease> {
         let deadline = self.deadline();
         loop {
-            let claimed = self.claim(Over::Anybody).await;
+            let claimed = self.claim(Replaces::Anybody).await;
             let lost_a_race = matches!(claimed, Write::Refused(Refusal::Precondition));
-            if !lost_a_race || clock::now().until(deadline) < LEAST_STEP {
+            if !lost_a_race || clock::now().until(deadline) < MIN_STEP_TIMEOUT {
                 return claimed;
             }
         }
@@ -877,7 +877,7 @@ impl Dcs for Zookeeper {
                 revision: Revision(index(stat.changed)),
                 session: Some(stat.owner.to_string()),
             };
-            let over = Over::This(&held);
+            let over = Replaces::This(&held);
             let moved = self.claim_on(deadline, &mut owner, me.as_str(), over);
             return moved.await.map(|_| ());
         }
@@ -977,7 +977,7 @@ impl Dcs for Zookeeper {
                 let set = Request::Set {
                     path,
                     data: value.to_owned(),
-                    version: ANY,
+                    version: ANY_VERSION,
                 };
                 self.one(deadline, &mut owner, set).await
             }
@@ -1011,7 +1011,7 @@ impl Dcs for Zookeeper {
         let mut owner = self.owner.lock().await;
         let delete = Request::Delete {
             path: self.keys.member(me),
-            version: ANY,
+            version: ANY_VERSION,
         };
         match self.one(deadline, &mut owner, delete).await {
             Ok((zxid, Ok(_))) => {
@@ -1027,7 +1027,7 @@ impl Dcs for Zookeeper {
 
     async fn put(&self, document: Document, value: &str, expect: Expect) -> Write<Revision> {
         let written = self.put_document(document, value, expect).await;
-        LIMIT.explain(document.key(), value, written)
+        SIZE_LIMIT.explain(document.key(), value, written)
     }
 
     /// `sync` is emptied instead of deleted, as in Patroni, so that its version keeps counting.
@@ -1048,7 +1048,7 @@ impl Dcs for Zookeeper {
                 Ok(None) => return Write::Refused(Refusal::Precondition),
                 Err(failure) => return failed(failure),
             },
-            Expect::Anything | Expect::Absent => ANY,
+            Expect::Anything | Expect::Absent => ANY_VERSION,
         };
         let delete = Request::Delete {
             path: path.clone(),
@@ -1101,7 +1101,10 @@ impl Dcs for Zookeeper {
             let deletions: Vec<Request> = found
                 .into_iter()
                 .rev()
-                .map(|path| Request::Delete { path, version: ANY })
+                .map(|path| Request::Delete {
+                    path,
+                    version: ANY_VERSION,
+                })
                 .collect();
             match self.ask(deadline, &mut owner, &deletions).await {
                 Ok(answers) => {

@@ -20,7 +20,7 @@ pub struct FailsafeRequest<'a> {
 
 /// The member that receives the request, and its own view of the store.
 #[derive(Debug, Clone, Copy)]
-pub struct Listener<'a> {
+pub struct Recipient<'a> {
     pub me: &'a MemberName,
     pub tags: &'a Tags,
     /// The cluster as the store has shown it within the last ttl.
@@ -44,7 +44,7 @@ pub enum Objection {
 
 /// Returns why this member refuses its promise, or `None` if its view of the store shows nothing against the leader.
 #[must_use]
-pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Option<Objection> {
+pub fn objection(request: &FailsafeRequest<'_>, listener: &Recipient<'_>) -> Option<Objection> {
     let cluster = listener.cluster;
     if let Some(leader) = &cluster.leader
         && leader.name != *request.leader
@@ -66,7 +66,7 @@ pub fn objection(request: &FailsafeRequest<'_>, listener: &Listener<'_>) -> Opti
 }
 
 /// Whether this member could replace the leader. Only then does it object, because a leader that the store refuses is better than none.
-fn may_lead(listener: &Listener<'_>) -> bool {
+fn may_lead(listener: &Recipient<'_>) -> bool {
     let sync = &listener.cluster.sync;
     let is_electable = sync.leader.is_none() || sync.standbys.contains(listener.me);
     is_electable && !listener.tags.never_leads()
@@ -97,7 +97,7 @@ mod tests {
     fn said(
         cluster: &Cluster,
         refused: bool,
-        change: impl Fn(&mut Listener<'_>),
+        change: impl Fn(&mut Recipient<'_>),
     ) -> Option<Objection> {
         let (leader, me, tags) = (name("a"), name("b"), Tags::default());
         let request = FailsafeRequest {
@@ -105,7 +105,7 @@ mod tests {
             api_url: "http://a/patroni",
             refused,
         };
-        let mut listener = Listener {
+        let mut listener = Recipient {
             me: &me,
             tags: &tags,
             cluster,
@@ -142,7 +142,7 @@ mod tests {
             api_url: "http://a/patroni",
             refused: true,
         };
-        let listener = Listener {
+        let listener = Recipient {
             me: &me,
             tags: &never,
             cluster: &cluster,
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn where_members_are_listed_for_as_long_as_they_exist_an_absent_leader_was_removed() {
-        let pods = |it: &mut Listener<'_>| it.lists_silent_members = true;
+        let pods = |it: &mut Recipient<'_>| it.lists_silent_members = true;
         assert_eq!(said(&led_by("a"), false, pods), Some(Objection::Removed));
         let mut cluster = led_by("a");
         let mut member = super::super::failsafe::as_member(&crate::ha::observation::Promise {

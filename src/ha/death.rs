@@ -19,10 +19,10 @@ use super::observation::{Observation, Position, Process, Synchronous};
 use super::turn::Turn;
 
 /// WAL that the leader had sent before it ended is received within this time.
-const ARRIVES_WITHIN: Duration = Duration::from_millis(300);
-const LOOK_AGAIN_MILLIS: u64 = 10;
+const WAL_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(300);
+const POLL_INTERVAL_MILLIS: u64 = 10;
 /// The timeout for a member's answer. It is short so that a member that died together with the leader does not delay the others.
-pub(super) const ANSWER: Duration = Duration::from_millis(500);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Whether this member is a running standby that may replace a dead leader early.
 pub(super) fn applies(obs: &Observation, cluster: &Cluster) -> bool {
@@ -105,7 +105,7 @@ pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, W
         return (Step::TakeOver, Why::TakingOver { leader });
     }
     if is_arriving(turn, &leader) {
-        turn.wake_in(LOOK_AGAIN_MILLIS);
+        turn.wake_in(POLL_INTERVAL_MILLIS);
         return (Step::Rest, Why::LastWalArrives { leader });
     }
     (Step::TakeOver, Why::LeaderDied { leader })
@@ -114,7 +114,7 @@ pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, W
 /// Whether a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
 fn is_arriving(turn: &Turn<'_>, leader: &MemberName) -> bool {
     let noticed = turn.obs.death.as_ref().map(|death| death.at);
-    let lately = noticed.is_some_and(|at| turn.obs.now.since(at) < ARRIVES_WITHIN);
+    let lately = noticed.is_some_and(|at| turn.obs.now.since(at) < WAL_ARRIVAL_TIMEOUT);
     let peers = turn.obs.peers.iter().flatten();
     let mut others = peers.filter(|peer| peer.name != *leader);
     let streams = others.any(|peer| peer.answer.as_ref().is_some_and(|it| it.streaming));

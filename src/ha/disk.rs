@@ -12,7 +12,7 @@ use super::observation::{Outcome, Process};
 use super::turn::{Choice, PASS, Turn};
 
 /// How often to check a hanging disk, because no event signals its recovery.
-const LOOK_AGAIN_MILLIS: u64 = 1000;
+const POLL_INTERVAL_MILLIS: u64 = 1000;
 
 /// Records whether the disk hangs and for how long, so that it is reported to the other members.
 pub(super) fn note(turn: &mut Turn<'_>) {
@@ -28,7 +28,7 @@ fn lasts(turn: &mut Turn<'_>) -> Option<Duration> {
         turn.wake_by(since + limit);
         return None;
     }
-    turn.wake_in(LOOK_AGAIN_MILLIS);
+    turn.wake_in(POLL_INTERVAL_MILLIS);
     Some(after)
 }
 
@@ -57,7 +57,7 @@ pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Keeps a stopped server down, and starts no job, while the disk hangs.
-pub(super) fn await_it(turn: &Turn<'_>) -> Choice {
+pub(super) fn wait_for_disk(turn: &Turn<'_>) -> Choice {
     let after = turn.memory.health.disk_hangs?;
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
     down.then_some((Step::Rest, Why::DiskHangs { after }))

@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, Leader, Member, Tags};
 use crate::types::{MemberName, PgState, Revision, Role};
 
 use super::decision::{Asked, Job, Step, Why, Write};
-use super::facts::peers::{TIME_LIMIT, limitation};
+use super::facts::peers::{MEMBER_TIMEOUT, limitation};
 use super::facts::{election, histories, lease};
 use super::isolation;
 use super::memory::FailsafeOff;
@@ -178,8 +178,8 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
     } else {
         isolation::silence_in(turn)
     };
-    let time_limit = hurry.map_or(TIME_LIMIT, |left| {
-        (left / ATTEMPTS).clamp(ISOLATED_TIMEOUT, TIME_LIMIT)
+    let time_limit = hurry.map_or(MEMBER_TIMEOUT, |left| {
+        (left / ATTEMPTS).clamp(ISOLATED_TIMEOUT, MEMBER_TIMEOUT)
     });
     let asked = |(name, api_url)| Asked {
         name,
@@ -407,7 +407,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 let theirs = (answer.timeline, answer.lsn);
                 limitation(answer).is_none()
                     && !election::ahead(mine, theirs)
-                    && !turn.is_of_other_data(answer)
+                    && !turn.has_other_system_id(answer)
             }
             None => peer.is_returning(),
         };
@@ -433,7 +433,7 @@ pub(super) fn more_to_ask(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -
         .map(|(name, api_url)| Asked {
             name: name.clone(),
             api_url: api_url.clone(),
-            time_limit: TIME_LIMIT,
+            time_limit: MEMBER_TIMEOUT,
         })
         .collect()
 }

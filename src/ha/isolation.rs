@@ -16,9 +16,9 @@ use super::sync;
 use super::turn::{Choice, PASS, Turn};
 
 /// A leader counts as isolated after this long without any answer. Detecting that takes at most two seconds, and acting another half second.
-const SILENCE: Duration = Duration::from_millis(1500);
+const ISOLATION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often the store is asked while the members are silent.
-const LISTEN_AGAIN_MILLIS: u64 = 1000;
+const STORE_POLL_INTERVAL_MILLIS: u64 = 1000;
 
 /// The members that a leader monitors, with their addresses. The list is empty if its commits are never held, or already wait for a standby.
 pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
@@ -35,7 +35,9 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     // Once the files list no member, the value that is still in force may be dropped at any moment.
     let released = match &obs.postgres.standby_names {
         Some(StandbyNames::Managed(None) | StandbyNames::Configured) => true,
-        Some(StandbyNames::Managed(Some(names))) => is_held(obs) && names != sync::HELD,
+        Some(StandbyNames::Managed(Some(names))) => {
+            is_held(obs) && names != sync::ISOLATED_PLACEHOLDER
+        }
         None => false,
     };
     let waits =
@@ -56,14 +58,14 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
 pub(super) fn listen(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
     // There may have been no answer at all since this agent started.
-    let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= SILENCE);
+    let silent = |at: Option<Moment>| at.is_none_or(|at| now.since(at) >= ISOLATION_TIMEOUT);
     let heard = &turn.obs.heard;
     if !silent(heard.members) || heartbeat_peers(turn.obs).is_empty() {
         return;
     }
     match heard.standbys.filter(|_| !silent(heard.standbys)) {
-        Some(at) => turn.wake_by(at + SILENCE),
-        None => turn.wake_in(LISTEN_AGAIN_MILLIS),
+        Some(at) => turn.wake_by(at + ISOLATION_TIMEOUT),
+        None => turn.wake_in(STORE_POLL_INTERVAL_MILLIS),
     }
 }
 
@@ -76,11 +78,11 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     let last = last_contact(obs)?;
-    if obs.now.since(last) < SILENCE {
-        turn.wake_by(last + SILENCE);
+    if obs.now.since(last) < ISOLATION_TIMEOUT {
+        turn.wake_by(last + ISOLATION_TIMEOUT);
         return PASS;
     }
-    let held = StandbyNames::Managed(Some(sync::HELD.to_owned()));
+    let held = StandbyNames::Managed(Some(sync::ISOLATED_PLACEHOLDER.to_owned()));
     // If the server has not applied the value, writing it again will not help.
     if sync::written_since(turn, &held).is_some() {
         return PASS;
@@ -92,13 +94,13 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
 pub(super) fn silence_in(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
     let last = last_contact(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
-    Some(obs.now.until(last + SILENCE))
+    Some(obs.now.until(last + ISOLATION_TIMEOUT))
 }
 
 /// Whether a member has answered recently.
 pub(super) fn hears_a_member(turn: &Turn<'_>) -> bool {
     let last = turn.obs.heard.members;
-    last.is_some_and(|at| turn.obs.now.since(at) < SILENCE)
+    last.is_some_and(|at| turn.obs.now.since(at) < ISOLATION_TIMEOUT)
 }
 
 fn last_contact(obs: &Observation) -> Option<Moment> {
@@ -117,7 +119,7 @@ pub(super) fn is_held(obs: &Observation) -> bool {
         .postgres
         .replication
         .as_ref()
-        .is_some_and(|replication| replication.names == sync::HELD);
+        .is_some_and(|replication| replication.names == sync::ISOLATED_PLACEHOLDER);
     running && is_primary(obs)
 }
 
@@ -158,7 +160,7 @@ pub(super) fn release_by_agreement(turn: &Turn<'_>) -> Choice {
 
 /// Removes the standby name that holds commits. Call it when PostgreSQL is down, which has ended every session whose commit was held.
 pub(super) fn forget(turn: &Turn<'_>) -> Choice {
-    let held = StandbyNames::Managed(Some(sync::HELD.to_owned()));
+    let held = StandbyNames::Managed(Some(sync::ISOLATED_PLACEHOLDER.to_owned()));
     let written = turn.obs.postgres.standby_names.as_ref() == Some(&held);
     (written && turn.obs.tried.names.is_none()).then(|| {
         let names = unheld(turn);

@@ -9,7 +9,7 @@ use super::turn::{Choice, PASS, Turn};
 use super::{leader, lost_key, recovery, shutdown, switchover};
 
 /// Decides while a job is running. Usually that ends the turn.
-pub(super) fn at_work(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let JobView::Running {
         job,

@@ -11,7 +11,7 @@ use super::turn::{Choice, PASS, Turn, stop};
 use super::{failsafe, isolation, read_only, serving, switchover, sync, takeover, upgrade};
 
 /// How soon to retry after the job that waits for a promotion has failed.
-const LOOK_AGAIN_MILLIS: u64 = 1000;
+const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Keeps the record of the lease in step with the snapshot, and renews it.
 pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -185,7 +185,8 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
     if let Some(choice) = watchdog(turn) {
         return choice;
     }
-    let choice = steady(turn, cluster, timeline).or_else(|| serving::step_down(turn, cluster));
+    let choice =
+        steady(turn, cluster, timeline).or_else(|| serving::switch_over_if_impaired(turn, cluster));
     choice.unwrap_or_else(|| {
         let me = turn.obs.me.clone();
         let why = sync::overridden(turn).unwrap_or(Why::Leading { me });
@@ -306,7 +307,7 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 pub(super) fn finish_promotion(turn: &mut Turn<'_>) -> (Step, Why) {
     let failed = turn.failed(|job| *job == Job::Promote).is_some();
     let step = if failed {
-        turn.wake_in(LOOK_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         Step::Rest
     } else {
         Step::Start(Job::Promote)

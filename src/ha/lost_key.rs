@@ -1,6 +1,6 @@
 //! Stops a server that may take writes when this member finds that it does not hold the leader key (S1).
 //!
-//! This file decides those stops, except that `members_lease::give_way` kills a frozen server. What happens depends on the key and on the
+//! This file decides those stops, except that `members_lease::kill_if_frozen` kills a frozen server. What happens depends on the key and on the
 //! state of the server:
 //!
 //! | the server                                                             | another member has the key | the key is free                   |

@@ -18,13 +18,13 @@ use super::turn::{Choice, PASS, Turn};
 use super::{death, failsafe};
 
 /// A member observes the silence itself for this long before it acts, because its own machine may have been the one that stalled.
-const WATCHED: Duration = Duration::from_millis(1500);
+const MIN_OBSERVED_SILENCE: Duration = Duration::from_millis(1500);
 /// Members close an edition this long before the timeout, so that nothing is left to do when it ends.
-const CLOSE_LEAD: Duration = Duration::from_millis(500);
+const CLOSE_MARGIN: Duration = Duration::from_millis(500);
 /// A leader whose predecessor was replaced for silence lists no members for this long, so that stalls cannot cause one failover after another.
-const SPARED: Duration = Duration::from_secs(60);
-const SOON_MILLIS: u64 = 50;
-const LATER_MILLIS: u64 = 500;
+const FAILOVER_COOLDOWN: Duration = Duration::from_secs(60);
+const FAST_POLL_MILLIS: u64 = 50;
+const SLOW_POLL_MILLIS: u64 = 500;
 
 /// The timeout under which this member, as the leader, offers to be replaced.
 fn offered_timeout(obs: &Observation, cluster: &Cluster) -> Option<Duration> {
@@ -99,12 +99,12 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     if !turn.obs.holder.frozen || !lease::may_write(turn) {
         return PASS;
     }
-    turn.wake_in(LATER_MILLIS);
+    turn.wake_in(SLOW_POLL_MILLIS);
     Some((Step::Rest, Why::Frozen))
 }
 
 /// Kills a frozen server that has lost the key, because a stop would have to unfreeze it. A revoked key is then released.
-pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn kill_if_frozen(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let is_revoked = turn.leads && death::is_revoked(cluster);
     let is_replaced = turn.obs.holder.frozen && !cluster.is_led_by(&turn.obs.me);
     let step = match lease::may_write(turn) {
@@ -114,7 +114,7 @@ pub(super) fn give_way(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         false if is_revoked => Step::Release { publish: None },
         false => return PASS,
     };
-    turn.wake_in(SOON_MILLIS);
+    turn.wake_in(FAST_POLL_MILLIS);
     Some((step, Why::ReplacedForSilence))
 }
 
@@ -163,7 +163,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if may_overwrite && !turn.writes_fail() {
         return Some((Step::Write(Write::Tenure(wanted)), why));
     }
-    turn.wake_in(LATER_MILLIS);
+    turn.wake_in(SLOW_POLL_MILLIS);
     let why = if holder.frozen { Why::Frozen } else { why };
     ((is_inherited || holder.frozen) && !obs.stopping).then_some((Step::Rest, why))
 }
@@ -173,7 +173,7 @@ fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
     let spared_until = &mut turn.memory.tenure.spared_until;
     if cluster.tenure.iter().any(|it| it.revoked.is_some()) {
-        *spared_until = Some(obs.now + SPARED);
+        *spared_until = Some(obs.now + FAILOVER_COOLDOWN);
     }
     let is_spared = spared_until.is_some_and(|until| obs.now < until);
     let names = grantors(obs).into_iter().map(|member| member.name.clone());
@@ -210,18 +210,22 @@ pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (tenure, mine) = (watched(turn, cluster)?, obs.grant?);
     let (_, seen) = turn.memory.members_lease.seen?;
     let left = tenure.timeout.saturating_sub(mine.age.min(now.since(seen)));
-    if left > WATCHED + CLOSE_LEAD {
-        turn.wake_by(now + (left - WATCHED - CLOSE_LEAD));
+    if left > MIN_OBSERVED_SILENCE + CLOSE_MARGIN {
+        turn.wake_by(now + (left - MIN_OBSERVED_SILENCE - CLOSE_MARGIN));
         return PASS;
     }
     let since = suspected.unwrap_or(now);
     turn.memory.members_lease.suspected_since = Some(since);
-    if now.since(since) < WATCHED {
-        turn.wake_by(since + WATCHED);
+    if now.since(since) < MIN_OBSERVED_SILENCE {
+        turn.wake_by(since + MIN_OBSERVED_SILENCE);
         return PASS;
     }
     let lasts = now.since(since) > tenure.timeout;
-    turn.wake_in(if lasts { LATER_MILLIS } else { SOON_MILLIS });
+    turn.wake_in(if lasts {
+        SLOW_POLL_MILLIS
+    } else {
+        FAST_POLL_MILLIS
+    });
     let leader = tenure.leader.clone();
     let whom = others(turn, cluster, tenure)?;
     let Some(answers) = turn.answers(&whom) else {
@@ -230,7 +234,7 @@ pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     };
     let theirs = answers.iter().filter_map(|(_, answer)| answer.grant);
     let grants: Vec<Grant> = theirs.chain([mine]).collect();
-    let is_silent = |grant: &Grant| grant.age + CLOSE_LEAD >= tenure.timeout;
+    let is_silent = |grant: &Grant| grant.age + CLOSE_MARGIN >= tenure.timeout;
     if grants.len() < tenure.heard_by.len() || !grants.iter().all(is_silent) {
         return PASS;
     }
@@ -253,7 +257,7 @@ fn others(turn: &Turn<'_>, cluster: &Cluster, tenure: &Tenure) -> Option<Vec<Ask
     let names = tenure.heard_by.iter().filter(|name| **name != turn.obs.me);
     let asked = |name| {
         Some(Asked {
-            time_limit: death::ANSWER,
+            time_limit: death::RESPONSE_TIMEOUT,
             ..turn.asked(cluster.members.get(name)?, true)?
         })
     };

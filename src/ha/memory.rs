@@ -266,7 +266,7 @@ impl Memory {
 
     /// Whether this standby is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).
     #[must_use]
-    pub fn leaves_synchronous_duty(&self) -> bool {
+    pub fn requests_nosync(&self) -> bool {
         self.sync.leaving.is_some()
     }
 
@@ -280,7 +280,7 @@ impl Memory {
     /// Whether the first synchronous standbys of this new primary are about to be named. A checkpoint at full speed would keep commits from waiting
     /// for them, and so delay their publication in the store, until it is done.
     #[must_use]
-    pub fn names_settle(&self, now: Moment) -> bool {
+    pub fn sync_names_pending(&self, now: Moment) -> bool {
         let is_new = |it: &InForce| now.since(it.primary_since) < Duration::from_secs(2);
         !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(is_new)
     }
@@ -303,7 +303,7 @@ impl Memory {
 
     /// Whether this history has diverged from a standby cluster's remote primary. Such a leader is better than none, because a standby cluster
     /// takes no writes, and an operator may make this site the primary one.
-    pub(super) fn has_left_the_remote(&self) -> bool {
+    pub(super) fn has_diverged_from_remote(&self) -> bool {
         self.history
             .diverged
             .as_ref()

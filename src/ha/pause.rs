@@ -101,7 +101,8 @@ fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
                 (Step::Release { publish: None }, why)
             } else {
                 // The requested promotion includes any restart that it needs.
-                replica::make_room(turn).unwrap_or_else(|| leader::promote(turn, cluster))
+                replica::restart_with_primary_limits(turn)
+                    .unwrap_or_else(|| leader::promote(turn, cluster))
             }
         }
         None if turn.promotion_has_begun() => take_free_key(turn),

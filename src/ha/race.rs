@@ -16,15 +16,15 @@ use super::turn::{Choice, PASS, Turn};
 use super::{death, disk, failsafe, serving, standby, switchover};
 
 /// How long the election waits for the last leader's answer.
-const LAST_LEADER_TIME_LIMIT: Duration = Duration::from_millis(300);
+const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
 /// How soon to check again while other standbys are about to disconnect from the last leader.
-const SOON_MILLIS: u64 = 30;
+const FAST_POLL_MILLIS: u64 = 30;
 /// How soon a member that holds back checks again, if no event wakes it earlier.
-const LOOK_AGAIN_MILLIS: u64 = 1000;
+const POLL_INTERVAL_MILLIS: u64 = 1000;
 
 /// Decides for a running standby while the key is free.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    turn.wake_in(LOOK_AGAIN_MILLIS);
+    turn.wake_in(POLL_INTERVAL_MILLIS);
     let outcome = match turn.obs.tried.acquire {
         Some(outcome) => Some(lost(turn, outcome)),
         None if turn.obs.tried.release.is_some() || turn.obs.tried.hand_over.is_some() => {
@@ -311,7 +311,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     {
         return choice;
     }
-    if let Some(choice) = serving::hold_back(turn, cluster) {
+    if let Some(choice) = serving::defer_if_impaired(turn, cluster) {
         return choice;
     }
     let sync = election::electorate(turn, cluster).is_some();
@@ -320,7 +320,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             .iter()
             .any(|(_, answer)| election::may_confirm(answer))
     {
-        turn.wake_in(SOON_MILLIS);
+        turn.wake_in(FAST_POLL_MILLIS);
     }
     match objection(turn, cluster, &answers) {
         Some(Objection { why, lasts: true }) => return (Step::Rest, why),
@@ -432,7 +432,7 @@ pub(super) fn members_to_ask(
             whom.extend(asked.map(|asked| Asked {
                 // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
                 time_limit: if led {
-                    asked.time_limit.min(LAST_LEADER_TIME_LIMIT)
+                    asked.time_limit.min(LAST_LEADER_TIMEOUT)
                 } else {
                     asked.time_limit
                 },
@@ -445,7 +445,7 @@ pub(super) fn members_to_ask(
     if let Some(dead) = &turn.dead {
         whom.retain(|asked| asked.name != *dead);
         for asked in &mut whom {
-            asked.time_limit = asked.time_limit.min(death::ANSWER);
+            asked.time_limit = asked.time_limit.min(death::RESPONSE_TIMEOUT);
         }
     }
     whom

@@ -17,7 +17,7 @@ use super::{failsafe, isolation, recovery};
 /// Starts a stopped server. The callers have already handled a paused cluster and a shutdown.
 pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
-    if !down || turn.is_at_work() || !may_start(turn) {
+    if !down || turn.is_job_running() || !may_start(turn) {
         return PASS;
     }
     // While the lease lasts, the server may resume as a primary once the store answers. As a standby it would need a new timeline.

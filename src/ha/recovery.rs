@@ -12,7 +12,7 @@ use super::turn::{Choice, PASS, Turn, stop};
 use super::{lost_key, rejoin, serving, switchover, sync, upgrade};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
-const TRY_AGAIN_MILLIS: u64 = 1000;
+const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Checks that the data directory has a readable control file and belongs to this cluster (spec/ha.md §5.6).
 pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -66,7 +66,7 @@ pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str)
         return (Step::Release { publish: None }, Why::NoDataWithLock);
     }
     if turn.leads
-        && let Some(choice) = serving::step_down(turn, cluster)
+        && let Some(choice) = serving::switch_over_if_impaired(turn, cluster)
     {
         return choice;
     }
@@ -126,7 +126,7 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
     }
     let obs = turn.obs;
     if !turn.leads {
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         return (Step::Rest, Why::Starting);
     }
     let timeout = turn.start_limit();
@@ -135,7 +135,7 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
         return too_slow(turn, cluster, took);
     }
     turn.wake_by(since + timeout);
-    turn.wake_in(TRY_AGAIN_MILLIS);
+    turn.wake_in(RETRY_DELAY_MILLIS);
     switchover::on_request(turn, cluster).unwrap_or((Step::Rest, Why::Starting))
 }
 
@@ -181,7 +181,7 @@ pub(super) fn start_failed(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
                 Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
                 Ok(able) if able.is_empty() => {
-                    turn.wake_in(TRY_AGAIN_MILLIS);
+                    turn.wake_in(RETRY_DELAY_MILLIS);
                     (Step::Rest, Why::StartFailedNobodyElse)
                 }
                 Ok(_) => (Step::Release { publish: None }, Why::FailedToStartLeading),
@@ -194,7 +194,7 @@ pub(super) fn start_failed(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 pub(super) fn pause_after_failure(turn: &mut Turn<'_>) -> Choice {
     let detail =
         turn.failed(|job| matches!(job, Job::StartStandby { .. } | Job::RestartToFollow { .. }))?;
-    turn.wake_in(TRY_AGAIN_MILLIS);
+    turn.wake_in(RETRY_DELAY_MILLIS);
     let job = "starting as a secondary";
     Some((Step::Rest, Why::JobFailed { job, detail }))
 }
@@ -229,7 +229,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
             Why::RestartingInPlace { crashed },
         );
     }
-    rejoin::start_alone(turn)
+    rejoin::start_without_upstream(turn)
 }
 
 impl Turn<'_> {

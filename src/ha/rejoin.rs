@@ -13,9 +13,9 @@ use super::observation::{ControlState, Divergence, JobView, Process, Source, Ups
 use super::turn::{Choice, PASS, Turn};
 
 /// How soon a failed comparison is retried, if no event wakes the loop earlier.
-const TRY_AGAIN_MILLIS: u64 = 1000;
+const RETRY_DELAY_MILLIS: u64 = 1000;
 /// How soon a failed rewind is retried. The cause, such as a full disk or a lost source, may be gone by then.
-const REWIND_AGAIN_MILLIS: u64 = 10_000;
+const REWIND_RETRY_DELAY_MILLIS: u64 = 10_000;
 
 /// Handles a directory in which pg_rewind did not finish (S3). It mixes files of two histories under the old control file, so a server would start
 /// on it. Another pg_rewind, especially from another source, could underestimate the divergence. So the directory is replaced, or left to an
@@ -42,7 +42,7 @@ pub(super) fn half_rewound(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Starts the server read-only, as a standby without an upstream.
-pub(super) fn start_alone(turn: &Turn<'_>) -> (Step, Why) {
+pub(super) fn start_without_upstream(turn: &Turn<'_>) -> (Step, Why) {
     let of = Upstream::Nobody;
     let why = if turn.leads {
         Why::ReadOnlyWithLock
@@ -113,8 +113,14 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
 /// How long a server may fail to stream from its leader before the histories are compared again. A standby with delayed replay may not stream for
 /// hours, so the interval doubles, up to a limit, after each comparison that finds nothing new.
 pub(super) fn until_next_comparison(turn: &Turn<'_>) -> Duration {
-    const DOUBLED: u32 = 6;
-    turn.obs.settings.loop_wait * 2u32.pow(turn.memory.following.compared_again.min(DOUBLED))
+    const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+    turn.obs.settings.loop_wait
+        * 2u32.pow(
+            turn.memory
+                .following
+                .compared_again
+                .min(MAX_BACKOFF_DOUBLINGS),
+        )
 }
 
 /// Begins the comparison, if the leader is ready for it.
@@ -130,7 +136,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
     if let Some(detail) =
         turn.failed(|job| matches!(job, Job::CheckDivergence { .. } | Job::CrashRecovery))
     {
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         return (
             Step::Rest,
             Why::JobFailed {
@@ -142,7 +148,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
     if turn.ended(|job| matches!(job, Job::CheckDivergence { .. }))
         && turn.obs.postgres.divergence == Divergence::Unchecked
     {
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         let detail = "no verdict".to_owned();
         return (
             Step::Rest,
@@ -244,7 +250,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         );
     }
     if let Some(detail) = turn.failed(|job| matches!(job, Job::Replace { .. })) {
-        turn.wake_in(5 * TRY_AGAIN_MILLIS);
+        turn.wake_in(5 * RETRY_DELAY_MILLIS);
         return (
             Step::Rest,
             Why::JobFailed {
@@ -257,7 +263,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         && !failed
     {
         // The rewind was cancelled or the source was unhealthy, which does not mean that the directory cannot be rewound.
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         return (
             Step::Rest,
             Why::JobFailed {
@@ -342,7 +348,7 @@ fn await_another_rewind(turn: &mut Turn<'_>) -> Choice {
             turn.failed(|job| matches!(job, Job::Rewind { .. }))
                 .is_none()
         })
-        .unwrap_or(now + Duration::from_millis(REWIND_AGAIN_MILLIS));
+        .unwrap_or(now + Duration::from_millis(REWIND_RETRY_DELAY_MILLIS));
     turn.memory.retry.rewind = Some(again);
     if now >= again {
         return PASS;

@@ -15,7 +15,7 @@ use super::turn::{Choice, PASS, Turn, stop};
 use super::{rejoin, standby, succession, takeover};
 
 /// The minimum time between two clones for missing WAL. Each failed attempt stops a server that could still serve reads.
-const REPLACE_AGAIN: Duration = Duration::from_secs(600);
+const MIN_RECLONE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Makes this standby follow the leader `name`.
 pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
@@ -106,7 +106,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
 
 /// Restarts a standby whose replay is paused because it allows fewer connections than its primary did. Such a standby would exit when promoted
 /// (PostgreSQL documentation, "Hot Standby: Administrator's Overview"). The start uses the values that the control file requires.
-pub(super) fn make_room(turn: &Turn<'_>) -> Choice {
+pub(super) fn restart_with_primary_limits(turn: &Turn<'_>) -> Choice {
     let timeout = turn.obs.settings.start_time_limit();
     let data = Data::Present;
     let restart = Step::Start(Job::Restart { timeout, data });
@@ -157,7 +157,7 @@ fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
         let leader = name;
         return Some((Step::Rest, Why::WalGone { leader, segment }));
     };
-    turn.memory.retry.replace = Some(now + REPLACE_AGAIN);
+    turn.memory.retry.replace = Some(now + MIN_RECLONE_INTERVAL);
     let because = match allowed {
         true => ReplaceReason::RewindFailed,
         false => ReplaceReason::Unrewindable,

@@ -123,7 +123,7 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
             rejoin::as_standby(turn, cluster, &leader.name)
         }
         None if turn.is_primary_in_place() => as_primary(turn, cluster),
-        None => rejoin::start_alone(turn),
+        None => rejoin::start_without_upstream(turn),
     }
 }
 
@@ -131,7 +131,7 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let mine = turn.control().map(|control| control.timeline);
     if mine < cluster.timeline() {
-        return rejoin::start_alone(turn);
+        return rejoin::start_without_upstream(turn);
     }
     let whom = race::members_to_ask(turn, cluster, None);
     let Some(answers) = turn.answers(&whom) else {

@@ -16,7 +16,7 @@ use super::switchover;
 use super::turn::{Choice, PASS, Turn};
 
 /// A leader that has begun a switchover because it cannot serve does not begin another for this many `ttl`.
-const LEASES_BETWEEN_STEPS_DOWN: u32 = 10;
+const SWITCHOVER_COOLDOWN_TTLS: u32 = 10;
 
 /// Updates the memory with the problem in the observation.
 pub(super) fn note(turn: &mut Turn<'_>) {
@@ -40,7 +40,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 }
 
 /// Makes a member that cannot serve leave a free key to those that can, for at most one `ttl`.
-pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn defer_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let because = turn.memory.cannot_serve()?;
     // The WAL that a diverged member has beyond another member's does not count.
     let diverged = turn.memory.history.diverged.is_some();
@@ -67,7 +67,7 @@ pub(super) fn hold_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
-pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
     let ailing = turn.memory.health.ailing.as_ref()?;
     let lasts = turn.obs.serving_problem.is_some() && now.since(ailing.since) >= settings.ttl;
@@ -90,7 +90,7 @@ pub(super) fn step_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Ok(able) => {
             let choice = switchover::begin(turn, able, Why::SteppingDown { because });
             let pause = match choice {
-                Some(_) => settings.ttl * LEASES_BETWEEN_STEPS_DOWN,
+                Some(_) => settings.ttl * SWITCHOVER_COOLDOWN_TTLS,
                 None => settings.loop_wait,
             };
             turn.memory.health.stays_until = Some(now + pause);

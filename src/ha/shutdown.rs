@@ -22,12 +22,12 @@ pub(super) fn while_running(
 ) -> Choice {
     match job {
         Job::Stop { .. } => match shut_down_at {
-            Some(at) if turn.leads && !turn.paused() => {
-                Some(switchover::give_away(turn, cluster, at).unwrap_or_else(|| {
+            Some(at) if turn.leads && !turn.paused() => Some(
+                switchover::transfer_key(turn, cluster, at).unwrap_or_else(|| {
                     turn.wake_in(100);
                     (Step::Rest, Why::NobodyCaughtUp { at })
-                }))
-            }
+                }),
+            ),
             Some(_) | None => PASS,
         },
         Job::Bootstrap if is_finishing(turn) => Some(wait_for(job)),
@@ -49,7 +49,7 @@ pub(super) fn while_running(
 }
 
 /// How long a shutdown waits for a bootstrap that already takes writes. That is enough to create the users, but not for a slow script.
-const FINISH: Duration = Duration::from_secs(3);
+const BOOTSTRAP_FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether to wait for the running bootstrap. Its server already takes writes, and cancelling it would discard them at the next start.
 fn is_finishing(turn: &mut Turn<'_>) -> bool {
@@ -64,7 +64,7 @@ fn is_finishing(turn: &mut Turn<'_>) -> bool {
         .memory
         .bootstrap
         .finish_until
-        .get_or_insert(now + FINISH);
+        .get_or_insert(now + BOOTSTRAP_FINISH_TIMEOUT);
     if now < until {
         turn.wake_by(until);
     }
@@ -125,7 +125,7 @@ fn release(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let Some((at, _)) = turn.memory.downtime.stopped_at else {
         return (Step::Release { publish: None }, Why::ReleasingAtShutdown);
     };
-    switchover::give_away(turn, cluster, at).unwrap_or((
+    switchover::transfer_key(turn, cluster, at).unwrap_or((
         Step::Release { publish: Some(at) },
         Why::ReleasingAtShutdown,
     ))

@@ -17,10 +17,10 @@ use super::turn::{Choice, PASS, Turn, stop};
 use super::{leader, rejoin, switchover};
 
 /// How soon a failed write is retried.
-const TRY_AGAIN_MILLIS: u64 = 1000;
+const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Stops a primary in a standby cluster, so that it restarts as a standby. If another member has the key, `lost_key` stops it instead.
-pub(super) fn no_primary_here(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn demote_if_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     turn.obs.settings.standby_cluster.as_ref()?;
     if !turn.leads && !cluster.is_unlocked() {
         return PASS;
@@ -181,7 +181,7 @@ fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let step = if turn.writes_fail() {
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         Step::Rest
     } else {
         Step::Write(Write::Status(at))
@@ -220,7 +220,7 @@ fn repair(turn: &mut Turn<'_>, cluster: &Cluster, unproven: bool) -> Choice {
         }
         // No repair is allowed. Unless another member leads, the server serves reads and may be elected.
         if turn.leads || cluster.is_unlocked() {
-            return Some(rejoin::start_alone(turn));
+            return Some(rejoin::start_without_upstream(turn));
         }
         let detail = diverged.detail;
         let leader = reference.name;

@@ -17,9 +17,9 @@ use super::takeover;
 use super::turn::{Choice, PASS, Turn};
 
 /// The timeout for the answer of the new leader, which is busy. Without an answer, this standby follows it after its promotion.
-const ANSWER: Duration = Duration::from_millis(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How soon to check again while the last leader is about to close its connections.
-const SOON_MILLIS: u64 = 20;
+const POLL_INTERVAL_MILLIS: u64 = 20;
 
 /// Records the origin of a streaming standby's WAL. `from_leader` is false if it streams from another standby.
 pub(super) fn note(turn: &mut Turn<'_>, leader: &Member, from_leader: bool) {
@@ -64,11 +64,11 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
     }
     // WAL that is still arriving may put this standby ahead of the new leader.
     if upstream::is_streaming(turn) {
-        turn.wake_in(SOON_MILLIS);
+        turn.wake_in(POLL_INTERVAL_MILLIS);
         return PASS;
     }
     let whom = vec![Asked {
-        time_limit: ANSWER,
+        time_limit: RESPONSE_TIMEOUT,
         ..turn.asked(leader, true)?
     }];
     let Some(answers) = turn.answers(&whom) else {

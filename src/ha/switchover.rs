@@ -14,17 +14,17 @@ use super::sync;
 use super::turn::{Choice, PASS, Turn};
 
 /// How long the old leader waits after its stop for a member to be up to date. Then it starts again.
-const CATCH_UP: Duration = Duration::from_secs(5);
-/// Replaces [`CATCH_UP`] while a candidate does not answer. On a busy machine the candidate may be up to date but slow to report it.
-const ANSWER: Duration = Duration::from_secs(15);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces [`CATCH_UP_TIMEOUT`] while a candidate does not answer. On a busy machine the candidate may be up to date but slow to report it.
+const SILENT_CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the old leader asks the candidates for their positions while it waits.
-const ASK_AGAIN_MILLIS: u64 = 50;
+const POSITION_POLL_MILLIS: u64 = 50;
 /// How long a running leader waits for its candidate to connect before it stops.
-const CONNECTION: Duration = Duration::from_secs(6);
+const CANDIDATE_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// How often the leader checks whether its candidate has connected.
-const LOOK_AGAIN_MILLIS: u64 = 100;
+const CONNECTION_POLL_MILLIS: u64 = 100;
 /// How long a stopped leader waits for a member with a higher priority that is still receiving WAL.
-const PREFERENCE: Duration = Duration::from_millis(500);
+const PREFERRED_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handles a switchover or failover request on the leader (spec/ha.md §9.3).
 pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -108,11 +108,11 @@ fn awaits_connection(
     let since = awaited
         .filter(|(name, _)| name == candidate)
         .map_or(obs.now, |(_, since)| since);
-    if obs.now.since(since) >= CONNECTION {
+    if obs.now.since(since) >= CANDIDATE_CONNECT_TIMEOUT {
         return false;
     }
     turn.memory.switchover.connection_awaited = Some((candidate.clone(), since));
-    turn.wake_in(LOOK_AGAIN_MILLIS);
+    turn.wake_in(CONNECTION_POLL_MILLIS);
     true
 }
 
@@ -155,12 +155,12 @@ fn hand_on(
     let (now, at) = (turn.obs.now, turn.my_lsn());
     let since = *turn.memory.switchover.handing_on.get_or_insert(now);
     if !upstream::is_streaming(turn)
-        && let Some(choice) = give_away(turn, cluster, at)
+        && let Some(choice) = transfer_key(turn, cluster, at)
     {
         return Some(choice);
     }
     if now.since(since) < time_limit(turn) {
-        turn.wake_in(ASK_AGAIN_MILLIS);
+        turn.wake_in(POSITION_POLL_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
     turn.memory.switchover.handing_on = None;
@@ -272,8 +272,8 @@ pub(super) fn while_stopping(
     let Some(at) = shut_down_at else {
         return Some((Step::Rest, Why::StoppingForSwitchover));
     };
-    Some(give_away(turn, cluster, at).unwrap_or_else(|| {
-        turn.wake_in(ASK_AGAIN_MILLIS);
+    Some(transfer_key(turn, cluster, at).unwrap_or_else(|| {
+        turn.wake_in(POSITION_POLL_MILLIS);
         (Step::Rest, Why::NobodyCaughtUp { at })
     }))
 }
@@ -289,11 +289,11 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             goes_on.then(|| refuse("PostgreSQL left no shutdown checkpoint"))?
         });
     };
-    if let Some(choice) = give_away(turn, cluster, at) {
+    if let Some(choice) = transfer_key(turn, cluster, at) {
         return Some(choice);
     }
     if turn.obs.now.since(since) < time_limit(turn) {
-        turn.wake_in(ASK_AGAIN_MILLIS);
+        turn.wake_in(POSITION_POLL_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
     if cluster.failover.is_some() && turn.obs.tried.write.is_none() {
@@ -322,8 +322,8 @@ fn time_limit(turn: &Turn<'_>) -> Duration {
         asked.is_some_and(|peer| peer.answer.is_none() && peer.state.is_none())
     };
     match turn.memory.successors.names.iter().any(is_silent) {
-        true => ANSWER,
-        false => CATCH_UP,
+        true => SILENT_CANDIDATE_TIMEOUT,
+        false => CATCH_UP_TIMEOUT,
     }
 }
 
@@ -350,7 +350,7 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Gives the key to a member that has all WAL up to `at`. Passes if there is none.
-pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
+pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
     // A switchover keeps its candidate once it has begun. A shutdown is not bound by a request that is not due yet.
     let request = match turn.obs.stopping {
         true => in_force(turn, cluster),
@@ -391,7 +391,7 @@ pub(super) fn give_away(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choi
             ))
         }
         None | Some(Outcome::Done | Outcome::Refused | Outcome::Unknown) => {
-            turn.wake_in(ASK_AGAIN_MILLIS);
+            turn.wake_in(POSITION_POLL_MILLIS);
             Some((Step::Rest, Why::ReleasingFor { to, at }))
         }
     }
@@ -420,10 +420,10 @@ fn await_preferred(
     }))?;
     let now = turn.obs.now;
     let since = *turn.memory.successors.waiting_since.get_or_insert(now);
-    if now.since(since) >= PREFERENCE {
+    if now.since(since) >= PREFERRED_CANDIDATE_TIMEOUT {
         return PASS;
     }
-    turn.wake_in(ASK_AGAIN_MILLIS);
+    turn.wake_in(POSITION_POLL_MILLIS);
     Some((Step::Rest, Why::AwaitingPreferred { peer, at }))
 }
 

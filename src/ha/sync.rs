@@ -26,16 +26,16 @@ use super::turn::{Choice, PASS, Turn};
 
 use candidates::Candidate;
 use names::{Method, Names};
-use plan::{Change, Node, Nodes, Situation, State, Style};
+use plan::{Change, Node, Nodes, PlanInput, State, Style};
 
 /// After a reload, every process that is not busy has loaded the new value within this time.
-const TAKEN_UP: Duration = Duration::from_millis(100);
+const RELOAD_DELAY: Duration = Duration::from_millis(100);
 /// A standby that disappears is noticed within this time.
-const LOOK_AGAIN_MILLIS: u64 = 1000;
+const POLL_INTERVAL_MILLIS: u64 = 1000;
 /// The standby name that commits wait for while a leader is isolated (`isolation`). No member has this name.
-pub(super) const HELD: &str = "__howdah_isolated__";
+pub(super) const ISOLATED_PLACEHOLDER: &str = "__howdah_isolated__";
 /// The standby name that commits wait for in strict mode when no standby may confirm them.
-pub(super) const NOBODY: &str = "__patroni_strict_sync_replica_placeholder__";
+pub(super) const STRICT_PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// The mode in the planner's terms.
 struct Mode {
@@ -104,11 +104,11 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let in_force = observe_names(turn, replication, *lsn);
     let doubt = in_doubt(turn, cluster, fresh);
     if turn.writes_fail() {
-        turn.wake_in(LOOK_AGAIN_MILLIS);
+        turn.wake_in(POLL_INTERVAL_MILLIS);
         return PASS;
     }
     if let Some(pending) = not_in_force(turn, replication) {
-        turn.wake_in(LOOK_AGAIN_MILLIS);
+        turn.wake_in(POLL_INTERVAL_MILLIS);
         if overridden(turn).is_some() {
             return rely_on_nobody(turn, cluster);
         }
@@ -135,7 +135,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Style::Quorum => candidates::all(&found, mode.wanted),
     };
     let (needed, listed) = required(names.as_ref());
-    let situation = Situation {
+    let situation = PlanInput {
         reconnecting: is_reconnecting(turn, cluster, &in_force, &listed, &found),
         ready: ready(&found, &in_force, &listed),
         state: State {
@@ -156,7 +156,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let known = !doubt && in_force.reference.is_some();
     let rests = known && matches!(change, Change::Settled);
     if !(rests && spares_one && hears_of_losses(turn, cluster)) {
-        turn.wake_in(LOOK_AGAIN_MILLIS);
+        turn.wake_in(POLL_INTERVAL_MILLIS);
     }
     match change {
         Change::Publish { quorum, voters } => Some(publish(turn, cluster, quorum, &voters)),
@@ -218,7 +218,7 @@ fn not_in_force(turn: &Turn<'_>, replication: &Replication) -> Option<Option<Str
     match &turn.obs.postgres.standby_names {
         Some(StandbyNames::Managed(names))
             if names.as_deref().unwrap_or_default() != replication.names
-                && names.as_deref() != Some(HELD) =>
+                && names.as_deref() != Some(ISOLATED_PLACEHOLDER) =>
         {
             Some(names.clone())
         }
@@ -250,7 +250,7 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
     // A commit first checks whether any standby must be waited for, and only the checkpointer sets that flag. It does so when it loads the first
     // value after an empty one, which it may put off until its checkpoint is done.
     let heeded = turn.memory.sync.commits_wait || !replication.checkpointing;
-    if in_force.reference.is_none() && at.since(in_force.since) >= TAKEN_UP && heeded {
+    if in_force.reference.is_none() && at.since(in_force.since) >= RELOAD_DELAY && heeded {
         in_force.reference = Some(lsn);
         turn.memory.sync.commits_wait = !in_force.names.is_empty();
     }
@@ -302,7 +302,7 @@ fn required(names: Option<&Names>) -> (usize, Nodes) {
     let listed: Nodes = names
         .names
         .iter()
-        .filter(|name| name.as_str() != NOBODY && name.as_str() != HELD)
+        .filter(|name| name.as_str() != STRICT_PLACEHOLDER && name.as_str() != ISOLATED_PLACEHOLDER)
         .filter_map(|name| MemberName::new(name.as_str()).ok())
         .map(|name| Node::from(&name))
         .collect();
@@ -328,7 +328,7 @@ fn text(turn: &Turn<'_>, style: Style, needed: usize, listed: &Nodes) -> Option<
         .map(|node| node.name.application_name().into_owned())
         .collect();
     if names.is_empty() {
-        names.push(NOBODY.to_owned());
+        names.push(STRICT_PLACEHOLDER.to_owned());
     }
     let count = u32::try_from(needed.min(names.len())).unwrap_or(u32::MAX);
     names::render(
@@ -479,7 +479,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         return Some(match turn.obs.tried.write {
             None | Some(Outcome::Done) => publish(turn, cluster, quorum, &others),
             Some(Outcome::Refused | Outcome::Unknown) => {
-                turn.wake_in(LOOK_AGAIN_MILLIS);
+                turn.wake_in(POLL_INTERVAL_MILLIS);
                 (Step::Rest, Why::PromotionPostponed)
             }
         });
@@ -497,7 +497,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
         return Some((Step::Rest, Why::NamesNotInForce));
     }
     // The checkpointer may need longer during a restartpoint. That can last minutes, so the promotion does not wait for it.
-    let taken_up = turn.memory.sync.names_on_standby.as_ref()?.1 + TAKEN_UP;
+    let taken_up = turn.memory.sync.names_on_standby.as_ref()?.1 + RELOAD_DELAY;
     if turn.obs.now < taken_up {
         turn.wake_by(taken_up);
         return Some((Step::Rest, Why::NamesNotInForce));

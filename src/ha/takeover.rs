@@ -20,17 +20,17 @@ use super::turn::{Choice, PASS, Turn};
 use super::{death, failsafe, switchover, sync};
 
 /// The timeout for a member's answer. Members that take longer are not counted.
-const ANSWER: Duration = Duration::from_millis(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
-const SOON_MILLIS: u64 = 20;
+const FAST_POLL_MILLIS: u64 = 20;
 /// Once the leader has been silent for twice this time, a quick take-over is unlikely and the checks slow down.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
-const LATER_MILLIS: u64 = 500;
+const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(2);
+const SLOW_POLL_MILLIS: u64 = 500;
 /// How long a better candidate is given to take the key.
-const GOES_FIRST: Duration = Duration::from_millis(500);
+const BETTER_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// For this long, the successor of a leader that was replaced early is itself replaced early only if its processes are gone. Otherwise machines
 /// that stall now and then would cause one failover after another.
-const SPARED: Duration = Duration::from_secs(60);
+const FAILOVER_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Whether this member takes part in early take-overs.
 fn applies(obs: &Observation) -> bool {
@@ -120,7 +120,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         && *before != leader.name
     {
         if turn.obs.postgres.cut.is_some() {
-            turn.memory.takeover.spared_until = Some(now + SPARED);
+            turn.memory.takeover.spared_until = Some(now + FAILOVER_COOLDOWN);
         }
         // `continued_by` applies only to the next leader, not to any later one.
         let holds = |(_, names): &(Lsn, BTreeSet<MemberName>)| {
@@ -173,7 +173,7 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
         return (step, why);
     };
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
-    if turn.obs.stopping && down && !turn.is_at_work() {
+    if turn.obs.stopping && down && !turn.is_job_running() {
         return (Step::Exit { failure: false }, why);
     }
     turn.wake_by(until);
@@ -205,7 +205,7 @@ pub(super) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 }
 
 /// Takes the next step of an early take-over on a running standby whose leader may be dead.
-pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
+pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
     let from = &leader.name;
     if turn.memory.takeover.suspects.as_ref() != Some(from)
         || switchover::in_force(turn, cluster).is_some()
@@ -275,8 +275,12 @@ pub(super) fn pursue(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) ->
 fn look_again(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
     let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
-    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > TIME_LIMIT * 2);
-    turn.wake_in(if lasts { LATER_MILLIS } else { SOON_MILLIS });
+    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW * 2);
+    turn.wake_in(if lasts {
+        SLOW_POLL_MILLIS
+    } else {
+        FAST_POLL_MILLIS
+    });
 }
 
 fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Vec<Asked> {
@@ -284,7 +288,7 @@ fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Ve
     others
         .filter_map(|member| turn.asked(member, true))
         .map(|asked| Asked {
-            time_limit: ANSWER,
+            time_limit: RESPONSE_TIMEOUT,
             ..asked
         })
         .collect()
@@ -368,7 +372,7 @@ fn stand(
     }
     let now = turn.obs.now;
     let since = *turn.memory.takeover.gives_way.get_or_insert(now);
-    if let Some(why) = first.filter(|_| now.since(since) < GOES_FIRST) {
+    if let Some(why) = first.filter(|_| now.since(since) < BETTER_CANDIDATE_TIMEOUT) {
         return (Step::Rest, why);
     }
     turn.memory.sync.elected_under = Some(cluster.sync.revision);

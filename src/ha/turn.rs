@@ -202,7 +202,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Whether a job is running.
-    pub(super) fn is_at_work(&self) -> bool {
+    pub(super) fn is_job_running(&self) -> bool {
         matches!(self.obs.job, JobView::Running { .. })
     }
 

@@ -14,7 +14,7 @@ use super::observation::Source;
 use super::turn::{Choice, PASS, Turn};
 
 /// How soon a failed clone is retried.
-const TRY_AGAIN_MILLIS: u64 = 5000;
+const RETRY_DELAY_MILLIS: u64 = 5000;
 
 /// Handles local data whose identifier differs from the cluster's, if an upgrade is the cause. Passes otherwise.
 pub(super) fn succession(
@@ -96,7 +96,7 @@ fn copy(turn: &mut Turn<'_>, cluster: &Cluster, is_successor: bool) -> (Step, Wh
         return (Step::Rest, Why::WaitingForPromotion { leader });
     };
     if let Some(detail) = turn.failed(|job| matches!(job, Job::Replace { .. })) {
-        turn.wake_in(TRY_AGAIN_MILLIS);
+        turn.wake_in(RETRY_DELAY_MILLIS);
         let job = "reinitialize";
         return (Step::Rest, Why::JobFailed { job, detail });
     }

@@ -671,7 +671,7 @@ pub enum Why {
 ///
 /// The log line also serves as the explanation, unless it is a phrase from Patroni's logs that means little to other readers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Words {
+pub(super) struct Wording {
     /// The reason as the log shows it.
     pub(super) line: Cow<'static, str>,
     /// A plain explanation, if the log line is not clear to readers who do not know the loop.
@@ -682,8 +682,8 @@ pub(super) struct Words {
     pub(super) until: Option<Moment>,
 }
 
-fn says(line: impl Into<Cow<'static, str>>) -> Words {
-    Words {
+fn says(line: impl Into<Cow<'static, str>>) -> Wording {
+    Wording {
         line: line.into(),
         meaning: None,
         waits_for: None,
@@ -691,35 +691,35 @@ fn says(line: impl Into<Cow<'static, str>>) -> Words {
     }
 }
 
-impl Words {
+impl Wording {
     /// The explanation of the member's state.
     pub(super) fn because(&self) -> &str {
         self.meaning.as_ref().unwrap_or(&self.line)
     }
 
-    fn that_is(mut self, meaning: impl Into<Cow<'static, str>>) -> Words {
+    fn that_is(mut self, meaning: impl Into<Cow<'static, str>>) -> Wording {
         self.meaning = Some(meaning.into());
         self
     }
 
-    fn waits_for(mut self, what: impl Into<Cow<'static, str>>) -> Words {
+    fn waits_for(mut self, what: impl Into<Cow<'static, str>>) -> Wording {
         self.waits_for = Some(what.into());
         self
     }
 
-    fn until(mut self, end: Moment) -> Words {
+    fn until(mut self, end: Moment) -> Wording {
         self.until = Some(end);
         self
     }
 }
 
-const STORE: &str = "the store to answer";
-const START: &str = "PostgreSQL to start";
-const STOP: &str = "PostgreSQL to stop";
-const ANSWERS: &str = "their answers";
-const ANOTHER: &str = "another member to lead";
-const RESUME: &str = "the end of the pause";
-const COPY: &str = "the end of the copy";
+const STORE_RESPONSE: &str = "the store to answer";
+const POSTGRES_START: &str = "PostgreSQL to start";
+const POSTGRES_STOP: &str = "PostgreSQL to stop";
+const MEMBER_RESPONSES: &str = "their answers";
+const ANOTHER_LEADER: &str = "another member to lead";
+const END_OF_PAUSE: &str = "the end of the pause";
+const END_OF_COPY: &str = "the end of the copy";
 
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -729,7 +729,7 @@ impl fmt::Display for Why {
 
 impl Why {
     /// Returns the wording of this reason. The match is exhaustive, so every new reason must get one.
-    pub(super) fn words(&self) -> Words {
+    pub(super) fn words(&self) -> Wording {
         match self {
             Why::NotDecidedYet => says("starting")
                 .that_is("it has not looked at the cluster yet")
@@ -739,18 +739,18 @@ impl Why {
                 "demoting self because DCS is not accessible and I was a leader; the lease ends in {} ms",
                 left.as_millis()
             ))
-            .waits_for(STORE),
+            .waits_for(STORE_RESPONSE),
             Why::LeaseEnds { left, store_silent: false } => says(format!(
                 "demoting self because the lease ends in {} ms and was not renewed",
                 left.as_millis()
             ))
-            .waits_for(STOP),
-            Why::LeaseEndsStopping => says("PostgreSQL is being stopped because the lease ends").waits_for(STOP),
+            .waits_for(POSTGRES_STOP),
+            Why::LeaseEndsStopping => says("PostgreSQL is being stopped because the lease ends").waits_for(POSTGRES_STOP),
             Why::LeaseOver => says("the lease is over"),
             Why::RenewalDue => says("renewing the lock"),
             Why::RenewalUnanswered { until } => {
                 says("the store did not answer the renewal of the lock; trying again until the lease ends")
-                    .waits_for(STORE)
+                    .waits_for(STORE_RESPONSE)
                     .until(*until)
             }
             Why::RenewalRefused => says("lost the leader lock: the store refused to renew it"),
@@ -763,7 +763,7 @@ impl Why {
             }
             Why::StoreSilentLeading { until } => says("DCS is not accessible; continuing as the leader until the lease ends")
                 .that_is("the store is silent, and its lease still holds")
-                .waits_for(STORE)
+                .waits_for(STORE_RESPONSE)
                 .until(*until),
             Why::StoreRefuses { until } => says(
                 "the store answers and refuses this member, whose place others may take; continuing as the leader until the lease ends",
@@ -772,24 +772,24 @@ impl Why {
             .until(*until),
             Why::StoreSilent => says("DCS is not accessible")
                 .that_is("the store is silent, and nobody leads without it")
-                .waits_for(STORE),
+                .waits_for(STORE_RESPONSE),
             Why::StoreSilentPaused => says("PAUSE: DCS is not accessible")
                 .that_is("the store is silent and the cluster is paused")
-                .waits_for(STORE),
+                .waits_for(STORE_RESPONSE),
             Why::ReadOnlyWithoutStore => says("starting as readonly because DCS is not accessible")
                 .that_is("the store is silent and its time for writes is over, so it starts read-only")
-                .waits_for(START),
+                .waits_for(POSTGRES_START),
             Why::PrimaryWithoutLease => {
-                says("demoting self because DCS is not accessible and there is no lease on record").waits_for(STORE)
+                says("demoting self because DCS is not accessible and there is no lease on record").waits_for(STORE_RESPONSE)
             }
 
             Why::WritingFailsafe => says("publishing the members for failsafe mode"),
             Why::AskingFailsafe => {
-                says("DCS is not accessible; asking all members whether I may go on as the leader").waits_for(ANSWERS)
+                says("DCS is not accessible; asking all members whether I may go on as the leader").waits_for(MEMBER_RESPONSES)
             }
             Why::FailsafeLeading { until } => {
                 says("continue to run as a leader because failsafe mode is enabled and all members are accessible")
-                    .waits_for(STORE)
+                    .waits_for(STORE_RESPONSE)
                     .until(*until)
             }
             Why::FailsafeRefused { until } => says(
@@ -798,7 +798,7 @@ impl Why {
             .waits_for("the store, or all members, to answer")
             .until(*until),
             Why::RenewalRejected => {
-                says("the store rejects the renewal of the lock; reading it to see whether it lets me in at all").waits_for(STORE)
+                says("the store rejects the renewal of the lock; reading it to see whether it lets me in at all").waits_for(STORE_RESPONSE)
             }
             Why::FreeingMembers => says("PostgreSQL is down: the members need not wait for me any more"),
             Why::FailsafeTakesKeyBack => {
@@ -863,7 +863,7 @@ impl Why {
             }
             Why::Bootstrapping => says("trying to bootstrap a new cluster").waits_for("the new database cluster"),
             Why::BootstrappingStandbyCluster => {
-                says("bootstrapping a standby leader from the remote primary").waits_for(COPY)
+                says("bootstrapping a standby leader from the remote primary").waits_for(END_OF_COPY)
             }
             Why::WritingInitialize => says("publishing the system identifier"),
             Why::WritingConfig => says("publishing the dynamic configuration"),
@@ -872,12 +872,12 @@ impl Why {
             }
             Why::InitializedCluster => says("initialized a new cluster"),
             Why::CannotTakeKey => {
-                says("initialized a new cluster, but could not take its leader key yet").waits_for(STORE)
+                says("initialized a new cluster, but could not take its leader key yet").waits_for(STORE_RESPONSE)
             }
             Why::BootstrapFailed { detail } => says(format!("failed to bootstrap a new cluster: {detail}")),
             Why::Cloning { from } => says(format!("trying to bootstrap from {from}"))
                 .that_is(format!("its data directory is empty and it copies {from}"))
-                .waits_for(COPY),
+                .waits_for(END_OF_COPY),
             Why::CloningWithoutLeader => says("trying to bootstrap without a leader")
                 .that_is("its data directory is empty and it is restored without a leader")
                 .waits_for("the end of the restore"),
@@ -889,7 +889,7 @@ impl Why {
             Why::WaitingForLeader => says("waiting for leader to bootstrap")
                 .that_is("its data directory is empty and there is no leader to copy from")
                 .waits_for("a leader"),
-            Why::EmptyDirectoryPaused => says("PAUSE: running with empty data directory").waits_for(RESUME),
+            Why::EmptyDirectoryPaused => says("PAUSE: running with empty data directory").waits_for(END_OF_PAUSE),
             Why::DataGone => says("the data directory was removed or moved away while PostgreSQL runs: stopping it")
                 .waits_for("that stop"),
             Why::NoDataWithLock => says("released leader key voluntarily as data dir is empty or unusable"),
@@ -905,7 +905,7 @@ impl Why {
             .waits_for("an operator to remove or move the directory"),
             Why::RecordingUpgrade => says("the data are upgraded; writing down whose successor they are"),
             Why::UpgradeTakesEffect => says("the cluster goes on with the upgraded data"),
-            Why::CancellingUpgrade => says("cancelling the last leader's unfinished upgrade before the promotion").waits_for(STORE),
+            Why::CancellingUpgrade => says("cancelling the last leader's unfinished upgrade before the promotion").waits_for(STORE_RESPONSE),
             Why::AwaitingUpgradedLeader => says(
                 "the cluster has been upgraded to another major version of PostgreSQL, and its leader is not there to be copied; if it never comes back, \
                  `patronictl upgrade --undo` goes on with the data from before the upgrade, which this member has",
@@ -915,9 +915,9 @@ impl Why {
                 says("the upgrade of the data here was taken back; they make way for those of the next leader").waits_for("a leader")
             }
 
-            Why::RestartingInPlace { crashed: true } => says("starting primary after failure").waits_for(START),
+            Why::RestartingInPlace { crashed: true } => says("starting primary after failure").waits_for(POSTGRES_START),
             Why::RestartingInPlace { crashed: false } => {
-                says("starting primary: I had the session lock").waits_for(START)
+                says("starting primary: I had the session lock").waits_for(POSTGRES_START)
             }
             Why::GivingUpLock => {
                 says("released leader key voluntarily: PostgreSQL is down and another member can lead")
@@ -926,7 +926,7 @@ impl Why {
                 "the store knows no cluster and PostgreSQL was found running as a standby: start the node that runs its primary first, or name this member in a failover",
             )
             .waits_for("the node that runs the primary, or a failover that names this member"),
-            Why::AskingCandidates => says("asking whether another member can lead").waits_for(ANSWERS),
+            Why::AskingCandidates => says("asking whether another member can lead").waits_for(MEMBER_RESPONSES),
             Why::StartTooSlow { after } => says(format!(
                 "demoting self: PostgreSQL has not started after {} s and another member can lead",
                 after.as_secs()
@@ -936,9 +936,9 @@ impl Why {
                 after.as_secs()
             )),
             Why::StartSlowNobodyElse => {
-                says("PostgreSQL is still starting up, but nobody else can lead").waits_for(START)
+                says("PostgreSQL is still starting up, but nobody else can lead").waits_for(POSTGRES_START)
             }
-            Why::Starting => says("PostgreSQL is still starting up").waits_for(START),
+            Why::Starting => says("PostgreSQL is still starting up").waits_for(POSTGRES_START),
             Why::FailedToStartLeading => {
                 says("PostgreSQL failed to start and another member can lead: giving the leader key away")
             }
@@ -947,9 +947,9 @@ impl Why {
             }
             Why::ReadOnlyWithLock => says("starting as readonly because i had the session lock")
                 .that_is("it starts read-only before it is promoted")
-                .waits_for(START),
-            Why::ReadOnlyWithoutLeader => says("starting as readonly because there is no leader").waits_for(START),
-            Why::StartingAsSecondary { of } => says(format!("starting as a secondary of {of}")).waits_for(START),
+                .waits_for(POSTGRES_START),
+            Why::ReadOnlyWithoutLeader => says("starting as readonly because there is no leader").waits_for(POSTGRES_START),
+            Why::StartingAsSecondary { of } => says(format!("starting as a secondary of {of}")).waits_for(POSTGRES_START),
             Why::CrashRecovering => says("doing crash recovery in a single user mode")
                 .that_is("its PostgreSQL died and recovers before it may follow")
                 .waits_for("crash recovery"),
@@ -957,7 +957,7 @@ impl Why {
                 .that_is(format!("it compares its history with {with}'s before it follows"))
                 .waits_for("the comparison"),
             Why::AskingNextLeader { leader } => {
-                says(format!("asking {leader} for its position, to follow it before it is promoted")).waits_for(ANSWERS)
+                says(format!("asking {leader} for its position, to follow it before it is promoted")).waits_for(MEMBER_RESPONSES)
             }
             Why::WaitingForPromotion { leader } => says(format!("waiting for {leader} to finish its promotion"))
                 .waits_for(format!("the promotion of {leader}")),
@@ -969,7 +969,7 @@ impl Why {
             Why::Rewinding { from, detail } => {
                 says(format!("running pg_rewind from {from}: {detail}")).waits_for("pg_rewind")
             }
-            Why::StoppingToRepair { detail } => says(format!("stopping PostgreSQL to rejoin: {detail}")).waits_for(STOP),
+            Why::StoppingToRepair { detail } => says(format!("stopping PostgreSQL to rejoin: {detail}")).waits_for(POSTGRES_STOP),
             Why::Recloning { from, because } => says(match because {
                 ReplaceReason::Requested | ReplaceReason::RequestedFromLeader => {
                     format!("reinitializing from {from} on request")
@@ -983,7 +983,7 @@ impl Why {
                     format!("reinitializing from {from}: no pg_rewind can mend this data directory; it is kept aside")
                 }
             })
-            .waits_for(COPY),
+            .waits_for(END_OF_COPY),
             Why::CannotRejoin { leader, detail } => says(format!(
                 "cannot follow {leader}: {detail}; enable pg_rewind or removal of diverged directories, or reinitialize this member"
             ))
@@ -996,7 +996,7 @@ impl Why {
             Why::RecloningForWal { leader, segment } => says(format!(
                 "reinitializing from {leader}: the WAL segment {segment}, which this member needs next, has been removed there"
             ))
-            .waits_for(COPY),
+            .waits_for(END_OF_COPY),
             Why::HalfRewound { mark } => says(format!(
                 "pg_rewind did not finish in this data directory, and PostgreSQL must not start there: reinitialize this member, or restore the directory and remove {mark}"
             ))
@@ -1004,12 +1004,12 @@ impl Why {
             Why::RecloneAwaitsResume { leader, detail } => says(format!(
                 "PAUSE: cannot follow {leader}: {detail}; the data directory is replaced once the cluster is resumed"
             ))
-            .waits_for(RESUME),
+            .waits_for(END_OF_PAUSE),
             Why::DivergedPaused { leader, detail } => says(format!(
                 "PAUSE: cannot follow {leader}: {detail}; resume the cluster to have this member mended as configured, or reinitialize it"
             ))
             .waits_for("the end of the pause, or a reinitialize of this member"),
-            Why::DownPaused => says("PAUSE: postgres is not running").waits_for(RESUME),
+            Why::DownPaused => says("PAUSE: postgres is not running").waits_for(END_OF_PAUSE),
             Why::DownPausedWithLock => says("PAUSE: removed leader lock because postgres is not running"),
             Why::NoAnswer => says("Error communicating with PostgreSQL. Will try again later")
                 .that_is("its PostgreSQL runs and does not answer queries")
@@ -1033,7 +1033,7 @@ impl Why {
 
             Why::CannotServe { because } => {
                 says(format!("not healthy enough for leader race: {because}; another member can lead"))
-                    .waits_for(ANOTHER)
+                    .waits_for(ANOTHER_LEADER)
             }
             Why::PeerReplaying { peer, until } => says(format!(
                 "waiting for {peer}, which still replays the WAL it had received before it was started"
@@ -1046,7 +1046,7 @@ impl Why {
             .waits_for(format!("the start of PostgreSQL on {peer}"))
             .until(*until),
             Why::SteppingDown { because } => {
-                says(format!("stepping down: {because}; another member can lead")).waits_for(STOP)
+                says(format!("stepping down: {because}; another member can lead")).waits_for(POSTGRES_STOP)
             }
             Why::NoRaceUntil { until } => says("not racing: the last attempt to lead failed here")
                 .waits_for("the next attempt")
@@ -1059,7 +1059,7 @@ impl Why {
             }
             Why::NoFailover => says("following a different leader because I am not allowed to promote")
                 .that_is("its tags forbid it to lead (nofailover)")
-                .waits_for(ANOTHER),
+                .waits_for(ANOTHER_LEADER),
             Why::KnownDiverged { from } => says(format!(
                 "not healthy enough for leader race: this history has diverged from {from}'s; a failover to this member would force it"
             ))
@@ -1074,16 +1074,16 @@ impl Why {
                 "not healthy enough for leader race: My wal position exceeds maximum replication lag: {bytes} bytes behind the last known position of the cluster"
             ))
             .that_is(format!("it is {bytes} bytes behind the last known position, more than maximum_lag_on_failover"))
-            .waits_for(ANOTHER),
+            .waits_for(ANOTHER_LEADER),
             Why::BehindTimeline { mine: Some(mine), cluster } => says(format!(
                 "not healthy enough for leader race: My timeline {mine} is behind last known cluster timeline {cluster}"
             ))
-            .waits_for(ANOTHER),
+            .waits_for(ANOTHER_LEADER),
             Why::BehindTimeline { mine: None, cluster } => says(format!(
                 "not healthy enough for leader race: own timeline is unknown, the cluster's is {cluster}"
             ))
-            .waits_for(ANOTHER),
-            Why::AskingPeers => says("asking the other members for their position").waits_for(ANSWERS),
+            .waits_for(ANOTHER_LEADER),
+            Why::AskingPeers => says("asking the other members for their position").waits_for(MEMBER_RESPONSES),
             Why::PrimaryAlive { peer } => {
                 says(format!("following a different leader because i am not the healthiest node: Primary ({peer}) is still alive"))
                     .that_is(format!("nobody holds the leader key, but {peer} still runs as primary"))
@@ -1107,23 +1107,23 @@ impl Why {
             Why::FormerLeaderHoldsBack => {
                 says("following a different leader because I gave the lock away and another member can lead")
                     .that_is("it has just given the leadership away")
-                    .waits_for(ANOTHER)
+                    .waits_for(ANOTHER_LEADER)
             }
-            Why::Racing => says("trying to acquire the leader lock").waits_for(STORE),
+            Why::Racing => says("trying to acquire the leader lock").waits_for(STORE_RESPONSE),
             Why::RacingAsCandidate => {
-                says("trying to acquire the leader lock as the requested candidate").waits_for(STORE)
+                says("trying to acquire the leader lock as the requested candidate").waits_for(STORE_RESPONSE)
             }
             Why::PrimaryTakesFreeKey => {
-                says("trying to acquire the leader lock: running as primary and nobody leads").waits_for(STORE)
+                says("trying to acquire the leader lock: running as primary and nobody leads").waits_for(STORE_RESPONSE)
             }
             Why::StandbyLeaderTakesFreeKey => {
-                says("trying to acquire the leader lock: receiving from the remote primary and nobody leads").waits_for(STORE)
+                says("trying to acquire the leader lock: receiving from the remote primary and nobody leads").waits_for(STORE_RESPONSE)
             }
             Why::LostRace => says("following new leader after trying and failing to obtain lock")
                 .that_is("another member was faster to take the leader key")
                 .waits_for("the new leader"),
             Why::RaceInDoubt => {
-                says("the store did not say whether the leader lock is ours; reading again").waits_for(STORE)
+                says("the store did not say whether the leader lock is ours; reading again").waits_for(STORE_RESPONSE)
             }
             Why::StalePrimary { mine, cluster } => says(format!(
                 "demoting self because timeline {mine} is behind the cluster's {cluster} and nobody leads"
@@ -1138,7 +1138,7 @@ impl Why {
             Why::SuspectingLeader { leader } => says(format!(
                 "{leader} leads and does not answer; asking the other members whether they hear it"
             ))
-            .waits_for(ANSWERS),
+            .waits_for(MEMBER_RESPONSES),
             Why::LeaderHeard { leader, by } => {
                 says(format!("{leader} leads and does not answer here; {by} hears it"))
                     .waits_for(format!("an answer of {leader}"))
@@ -1168,7 +1168,7 @@ impl Why {
             Why::PublishingTenure { heard_by } => {
                 let names: Vec<&str> = heard_by.iter().map(MemberName::as_str).collect();
                 let names = names.join(", ");
-                says(format!("publishing the members that may replace this leader if it falls silent: [{names}]")).waits_for(STORE)
+                says(format!("publishing the members that may replace this leader if it falls silent: [{names}]")).waits_for(STORE_RESPONSE)
             }
             Why::RevokingTenure { leader } => says(format!(
                 "{leader} has been silent for longer than silence_failover_timeout; revoking its lease"
@@ -1254,12 +1254,12 @@ impl Why {
             Why::RequestDone => says("cleaning up failover key after acquiring leader lock"),
             Why::RequestRefused { because } => says(format!("cleaning up failover key: {because}")),
             Why::SwitchingOver { candidate: Some(candidate) } => {
-                says(format!("switchover: demote in progress, to {candidate}")).waits_for(STOP)
+                says(format!("switchover: demote in progress, to {candidate}")).waits_for(POSTGRES_STOP)
             }
-            Why::SwitchingOver { candidate: None } => says("switchover: demote in progress").waits_for(STOP),
-            Why::StoppingForSwitchover => says("switchover: waiting for the shutdown checkpoint").waits_for(STOP),
+            Why::SwitchingOver { candidate: None } => says("switchover: demote in progress").waits_for(POSTGRES_STOP),
+            Why::StoppingForSwitchover => says("switchover: waiting for the shutdown checkpoint").waits_for(POSTGRES_STOP),
             Why::VerifyingCandidates { at } => {
-                says(format!("asking who has received everything up to {at}")).waits_for(ANSWERS)
+                says(format!("asking who has received everything up to {at}")).waits_for(MEMBER_RESPONSES)
             }
             Why::AwaitingConnection { candidate } => {
                 says(format!("the switchover waits for {candidate} to connect; still the leader"))
@@ -1291,14 +1291,14 @@ impl Why {
                 "following a different leader: {leader} leads; receiving from {upstream}"
             )),
             Why::RestartingToFollow { upstream } => {
-                says(format!("changing primary_conninfo and restarting, to receive from {upstream}")).waits_for(START)
+                says(format!("changing primary_conninfo and restarting, to receive from {upstream}")).waits_for(POSTGRES_START)
             }
             Why::LeaderUnknown { leader } => says(format!("{leader} leads, but its member key is missing; waiting"))
                 .waits_for(format!("the member key of {leader}")),
             Why::RestartingForRoom => says(
                 "replay has paused, because max_connections or a setting like it is lower here than on the primary: restarting PostgreSQL with as much",
             )
-            .waits_for(START),
+            .waits_for(POSTGRES_START),
             Why::SomebodyElseLeads { leader } => says(format!(
                 "demoting self because I do not have the lock and I was a leader; {leader} leads"
             ))
@@ -1310,16 +1310,16 @@ impl Why {
             Why::LeadingPaused { me } => says(format!("PAUSE: no action. I am ({me}), the leader with the lock"))
                 .that_is("it holds the leader key; the cluster is paused"),
             Why::PrimaryWithoutLockPaused => {
-                says("PAUSE: continue to run as primary without lock").waits_for(RESUME)
+                says("PAUSE: continue to run as primary without lock").waits_for(END_OF_PAUSE)
             }
             Why::NotPrimaryPaused => says("PAUSE: removed leader lock because postgres is not running as primary"),
-            Why::Paused => says("PAUSE: no action").that_is("the cluster is paused").waits_for(RESUME),
+            Why::Paused => says("PAUSE: no action").that_is("the cluster is paused").waits_for(END_OF_PAUSE),
 
             Why::Answering { accepted: true } => says("accepted a request"),
             Why::Answering { accepted: false } => says("refused a request"),
             Why::Restarting => says("restart initiated"),
-            Why::StoppingToReinitialize => says("stopping PostgreSQL to reinitialize").waits_for(STOP),
-            Why::ShuttingDown => says("shutting down: stopping PostgreSQL").waits_for(STOP),
+            Why::StoppingToReinitialize => says("stopping PostgreSQL to reinitialize").waits_for(POSTGRES_STOP),
+            Why::ShuttingDown => says("shutting down: stopping PostgreSQL").waits_for(POSTGRES_STOP),
             Why::ShuttingDownJob { job } => says(format!("shutting down: waiting for {job} to end"))
                 .waits_for(format!("the end of: {job}")),
             Why::ReleasingAtShutdown => says("shutting down: PostgreSQL is down, releasing the leader lock"),
@@ -1328,7 +1328,7 @@ impl Why {
             Why::CannotStop { detail } => says(format!(
                 "PostgreSQL did not stop: {detail}; the leader lock stays until it expires"
             ))
-            .waits_for(STOP),
+            .waits_for(POSTGRES_STOP),
         }
     }
 }

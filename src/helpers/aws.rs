@@ -18,16 +18,16 @@ use crate::clock;
 use crate::peers::{Client, ClientSettings, Verify};
 use crate::percent;
 
-use super::Say;
+use super::LogFn;
 
 /// How long calls to EC2's API are retried.
-pub(super) const TIME_LIMIT: Duration = Duration::from_secs(300);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The timeout for one request.
-const ANSWER: Duration = Duration::from_secs(10);
-const METADATA: &str = "http://169.254.169.254";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const METADATA_URL: &str = "http://169.254.169.254";
 const API_VERSION: &str = "2016-11-15";
 const TOKEN_SERVICE_VERSION: &str = "2011-06-15";
-const FORM: &str = "application/x-www-form-urlencoded; charset=utf-8";
+const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded; charset=utf-8";
 
 type Variables = BTreeMap<String, String>;
 
@@ -35,7 +35,7 @@ type Variables = BTreeMap<String, String>;
 pub(super) async fn run(
     arguments: &[String],
     variables: &Variables,
-    say: &mut Say<'_>,
+    say: &mut LogFn<'_>,
     time_limit: Duration,
 ) -> u8 {
     let [action, role, cluster] = arguments else {
@@ -166,7 +166,7 @@ impl Instance {
     async fn ask(client: &Client, variables: &Variables) -> Result<Instance, String> {
         let metadata = variables
             .get("AWS_EC2_METADATA_SERVICE_ENDPOINT")
-            .map_or(METADATA, String::as_str)
+            .map_or(METADATA_URL, String::as_str)
             .trim_end_matches('/')
             .to_owned();
         let request = Request::builder()
@@ -242,7 +242,7 @@ impl Instance {
         let request = Request::builder()
             .method(Method::POST)
             .uri("/")
-            .header("content-type", FORM)
+            .header("content-type", FORM_CONTENT_TYPE)
             .body(Full::new(Bytes::from(form)))
             .map_err(|error| error.to_string())?;
         let answer = answer(client, &self.endpoint(variables, "sts"), request)
@@ -310,7 +310,7 @@ async fn answer(
 ) -> Result<String, String> {
     let path = request.uri().path().to_owned();
     let answer = client
-        .request(url, request, ANSWER)
+        .request(url, request, REQUEST_TIMEOUT)
         .await
         .map_err(|error| error.to_string())?;
     if answer.status == 200 {
@@ -344,8 +344,8 @@ impl Api<'_> {
         let at = at.format("%Y%m%dT%H%M%SZ").to_string();
         let authority = self.endpoint.split("://").nth(1).unwrap_or_default();
         let host = authority.split('/').next().unwrap_or_default();
-        let signed = Signed {
-            content_type: FORM,
+        let signed = SigningInput {
+            content_type: FORM_CONTENT_TYPE,
             host,
             at: &at,
             region: self.region,
@@ -355,7 +355,7 @@ impl Api<'_> {
         let mut request = Request::builder()
             .method(Method::POST)
             .uri("/")
-            .header("content-type", FORM)
+            .header("content-type", FORM_CONTENT_TYPE)
             .header("x-amz-date", &at)
             .header("authorization", signed.authorization(self.keys));
         if let Some(token) = &self.keys.token {
@@ -371,7 +371,7 @@ impl Api<'_> {
 }
 
 /// The parts of a POST to `/`, without a query, that signature version 4 covers.
-struct Signed<'a> {
+struct SigningInput<'a> {
     content_type: &'a str,
     host: &'a str,
     /// `YYYYMMDDTHHMMSSZ`.
@@ -381,7 +381,7 @@ struct Signed<'a> {
     body: &'a str,
 }
 
-impl Signed<'_> {
+impl SigningInput<'_> {
     fn authorization(&self, keys: &Keys) -> String {
         let mut headers = vec![
             ("content-type", self.content_type),
@@ -451,7 +451,7 @@ mod tests {
     /// From the test suite that AWS publishes for signature version 4 (post-x-www-form-urlencoded).
     #[test]
     fn signatures_are_those_of_the_published_samples() {
-        let signed = Signed {
+        let signed = SigningInput {
             content_type: "application/x-www-form-urlencoded",
             host: "example.amazonaws.com",
             at: "20150830T123600Z",
@@ -600,7 +600,7 @@ mod tests {
             ("AWS_ROLE_ARN", "arn:aws:iam::1:role/db"),
         ];
         let line = "on_start replica c";
-        let (code, said) = ran_with(&identity, line, &url, TIME_LIMIT).await;
+        let (code, said) = ran_with(&identity, line, &url, RETRY_TIMEOUT).await;
         assert!(code == 0 && said.contains("tagged i-1"), "{said}");
         let first = asked.lock().unwrap()[0].clone();
         assert!(
@@ -615,7 +615,7 @@ mod tests {
     #[tokio::test]
     async fn the_instance_and_its_volumes_are_tagged_though_the_api_fails_at_first() {
         let (url, asked) = stand_in(1).await;
-        let (code, said) = ran("on_role_change primary my/cluster", &url, TIME_LIMIT).await;
+        let (code, said) = ran("on_role_change primary my/cluster", &url, RETRY_TIMEOUT).await;
         assert_eq!(code, 0, "{said}");
         assert!(
             said.contains("CreateTags: /: status 503")
@@ -649,7 +649,7 @@ mod tests {
             "{said}"
         );
         assert!(asked.lock().unwrap().is_empty());
-        let (code, said) = ran("on_start replica c", "http://127.0.0.1:1", TIME_LIMIT).await;
+        let (code, said) = ran("on_start replica c", "http://127.0.0.1:1", RETRY_TIMEOUT).await;
         assert!(code == 0 && said.contains("no EC2 instance"), "{said}");
         for line in [
             "",
@@ -657,7 +657,7 @@ mod tests {
             "on_reload replica c",
             "on_start a b c",
         ] {
-            let (code, said) = ran(line, "http://127.0.0.1:1", TIME_LIMIT).await;
+            let (code, said) = ran(line, "http://127.0.0.1:1", RETRY_TIMEOUT).await;
             assert!(code == 1 && said.starts_with("Usage: "), "{line}: {said}");
         }
     }

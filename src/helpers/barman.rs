@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::peers::{CallError, Client, ClientSettings, Verify};
 
-use super::{Parsed, Say};
+use super::{LogFn, ParsedArguments};
 
 const USAGE: &str = "\
 Usage: patroni_barman --api-url URL [--cert-file FILE] [--key-file FILE] [--retry-wait 2] [--max-retries 5] [--log-file FILE] COMMAND
@@ -19,15 +19,15 @@ Usage: patroni_barman --api-url URL [--cert-file FILE] [--key-file FILE] [--retr
   config-switch --barman-server NAME {--barman-model NAME | --reset} --switch-when {promoted|demoted|always} ACTION ROLE CLUSTER";
 
 /// The exit status if the API reports a problem or does not answer at all.
-const API_NOT_OK: u8 = 254;
-const NO_COMMAND: u8 = 255;
-const WRONG_USAGE: u8 = 2;
+const EXIT_API_NOT_OK: u8 = 254;
+const EXIT_NO_COMMAND: u8 = 255;
+const EXIT_USAGE: u8 = 2;
 /// The timeout for one request.
-const ANSWER: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The seconds between two polls of a configuration switch, unless `--loop-wait` is given.
-const SWITCH_WAIT: u64 = 5;
+const SWITCH_POLL_SECONDS: u64 = 5;
 
-const KNOWN: [&str; 13] = [
+const KNOWN_OPTIONS: [&str; 13] = [
     "api-url",
     "cert-file",
     "key-file",
@@ -43,13 +43,13 @@ const KNOWN: [&str; 13] = [
     "barman-model",
 ];
 
-pub(super) async fn run(arguments: &[String], say: &mut Say<'_>) -> u8 {
-    let known: Vec<&str> = KNOWN.into_iter().chain(["switch-when"]).collect();
-    let parsed = match Parsed::new(arguments, &known, &["reset", "help"]) {
+pub(super) async fn run(arguments: &[String], say: &mut LogFn<'_>) -> u8 {
+    let known: Vec<&str> = KNOWN_OPTIONS.into_iter().chain(["switch-when"]).collect();
+    let parsed = match ParsedArguments::new(arguments, &known, &["reset", "help"]) {
         Ok(parsed) => parsed,
         Err(why) => {
             say(&format!("{USAGE}\n{why}"));
-            return WRONG_USAGE;
+            return EXIT_USAGE;
         }
     };
     let mut file = parsed.get("log-file").and_then(|path| {
@@ -70,13 +70,13 @@ pub(super) async fn run(arguments: &[String], say: &mut Say<'_>) -> u8 {
     };
     if !matches!(command, "recover" | "config-switch") {
         say(USAGE);
-        return NO_COMMAND;
+        return EXIT_NO_COMMAND;
     }
     let api = match Api::new(&parsed) {
         Ok(api) => api,
         Err(why) => {
             say(&format!("{USAGE}\n{why}"));
-            return WRONG_USAGE;
+            return EXIT_USAGE;
         }
     };
     if command == "config-switch" {
@@ -92,7 +92,7 @@ pub(super) async fn run(arguments: &[String], say: &mut Say<'_>) -> u8 {
             Ok(switch) => {
                 if let Err(why) = api.is_well().await {
                     say(&why);
-                    return API_NOT_OK;
+                    return EXIT_API_NOT_OK;
                 }
                 let ends = [(Ok(true), 0), (Ok(false), 2), (Err(()), 3)];
                 end(
@@ -108,12 +108,12 @@ pub(super) async fn run(arguments: &[String], say: &mut Say<'_>) -> u8 {
         Ok(recovery) => recovery,
         Err(why) => {
             say(&format!("{USAGE}\n{why}"));
-            return WRONG_USAGE;
+            return EXIT_USAGE;
         }
     };
     if let Err(why) = api.is_well().await {
         say(&why);
-        return API_NOT_OK;
+        return EXIT_API_NOT_OK;
     }
     let (server, request, wait) = recovery;
     let ends = [(Ok(true), 0), (Ok(false), 1), (Err(()), 2)];
@@ -142,7 +142,7 @@ fn end(
         .map_or(1, |(_, status)| *status)
 }
 
-fn recovery(parsed: &Parsed) -> Result<(&str, Value, Duration), String> {
+fn recovery(parsed: &ParsedArguments) -> Result<(&str, Value, Duration), String> {
     let directory = parsed
         .get("data-directory")
         .map_or_else(|| parsed.required("datadir"), Ok)
@@ -171,7 +171,7 @@ struct Switch<'a> {
 }
 
 impl Switch<'_> {
-    fn new<'a>(parsed: &'a Parsed, words: &'a [String]) -> Result<Switch<'a>, String> {
+    fn new<'a>(parsed: &'a ParsedArguments, words: &'a [String]) -> Result<Switch<'a>, String> {
         let [_, role, _] = words else {
             return Err("ACTION, ROLE and CLUSTER are required".to_owned());
         };
@@ -201,7 +201,7 @@ impl Switch<'_> {
             request,
             when,
             role,
-            wait: Duration::from_secs(parsed.number("loop-wait", SWITCH_WAIT)?),
+            wait: Duration::from_secs(parsed.number("loop-wait", SWITCH_POLL_SECONDS)?),
         })
     }
 
@@ -224,7 +224,7 @@ struct Api {
 }
 
 impl Api {
-    fn new(parsed: &Parsed) -> Result<Api, String> {
+    fn new(parsed: &ParsedArguments) -> Result<Api, String> {
         let url = parsed.required("api-url")?.trim_end_matches('/');
         let after_host = url
             .split_once("://")
@@ -265,7 +265,11 @@ impl Api {
                 .header("content-type", "application/json")
                 .body(Full::new(Bytes::from(text)))
                 .map_err(|error| error.to_string())?;
-            let why = match self.client.request(&self.url, request, ANSWER).await {
+            let why = match self
+                .client
+                .request(&self.url, request, REQUEST_TIMEOUT)
+                .await
+            {
                 Ok(answer) if (200..300).contains(&answer.status) => return Ok(answer.body),
                 Ok(answer) => {
                     let body: String = answer.body.chars().take(300).collect();

@@ -9,38 +9,38 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Parsed, Say};
+use super::{LogFn, ParsedArguments};
 use crate::postgres::session_settings::{in_transaction, options};
 
 type Variables = BTreeMap<String, String>;
 
-const RESTORED: u8 = 0;
-const RETRY_LATER: u8 = 1;
-const DO_NOT_RETRY: u8 = 2;
+const EXIT_RESTORED: u8 = 0;
+const EXIT_RETRY_LATER: u8 = 1;
+const EXIT_DO_NOT_RETRY: u8 = 2;
 const USAGE: &str = "\
 Usage: patroni_wale_restore --scope NAME --datadir DIR --connstring DSN --envdir DIR [--retries 1] [--threshold_megabytes 10240]
        [--threshold_backup_size_percentage 30] [--use_iam 0|1] [--no_leader 0|1]";
 /// The number of attempts to query the leader's position.
-const LOOKS: u32 = 3;
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_QUERY_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The size of WAL-E's segments.
-const SEGMENT: u64 = 16 << 20;
+const WAL_SEGMENT_SIZE: u64 = 16 << 20;
 
-pub(super) fn run(arguments: &[String], variables: &Variables, say: &mut Say<'_>) -> u8 {
+pub(super) fn run(arguments: &[String], variables: &Variables, say: &mut LogFn<'_>) -> u8 {
     match Restore::new(arguments, variables) {
         Ok((restore, retries)) => {
             let mut left = retries;
             loop {
                 match restore.attempt(say) {
-                    RETRY_LATER if left > 0 => left -= 1,
+                    EXIT_RETRY_LATER if left > 0 => left -= 1,
                     status => return status,
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
         }
         Err(why) => {
             say(&format!("{USAGE}\n{why}"));
-            DO_NOT_RETRY
+            EXIT_DO_NOT_RETRY
         }
     }
 }
@@ -85,7 +85,7 @@ impl Restore {
             "use-iam",
             "no-leader",
         ];
-        let parsed = Parsed::new(arguments, &known, &[])?;
+        let parsed = ParsedArguments::new(arguments, &known, &[])?;
         parsed.required("scope")?;
         let environment = with_envdir(variables, Path::new(parsed.required("envdir")?))?;
         let in_path = |name: &str| {
@@ -110,7 +110,7 @@ impl Restore {
         Ok((restore, parsed.number("retries", 1)?))
     }
 
-    fn attempt(&self, say: &mut Say<'_>) -> u8 {
+    fn attempt(&self, say: &mut LogFn<'_>) -> u8 {
         let listed = match self.tool {
             Tool::WalE => self.tool(&["backup-list", "--detail", "LATEST"]),
             Tool::WalG => self.tool(&["backup-list", "--detail", "--json"]),
@@ -119,7 +119,7 @@ impl Restore {
             Ok(listed) => listed,
             Err(why) => {
                 say(&format!("the backups can not be listed: {why}"));
-                return RETRY_LATER;
+                return EXIT_RETRY_LATER;
             }
         };
         let backup = match self.tool {
@@ -128,7 +128,7 @@ impl Restore {
         };
         let Some(backup) = backup else {
             say("there is no backup, or its description can not be read");
-            return DO_NOT_RETRY;
+            return EXIT_DO_NOT_RETRY;
         };
         match self.leader_position(say) {
             Some(position) => {
@@ -142,7 +142,7 @@ impl Restore {
                     limit >> 20
                 ));
                 if since > limit {
-                    return DO_NOT_RETRY;
+                    return EXIT_DO_NOT_RETRY;
                 }
             }
             None if self.no_leader || self.connstring.is_empty() => {
@@ -150,7 +150,7 @@ impl Restore {
             }
             None => {
                 say("the leader's position is unknown");
-                return RETRY_LATER;
+                return EXIT_RETRY_LATER;
             }
         }
         let fetched = self
@@ -158,10 +158,10 @@ impl Restore {
             .status();
         match fetched {
             Ok(status) if status.success() => match self.mend_wal_directory() {
-                Ok(()) => RESTORED,
+                Ok(()) => EXIT_RESTORED,
                 Err(why) => {
                     say(&format!("{}: {why}", self.datadir));
-                    DO_NOT_RETRY
+                    EXIT_DO_NOT_RETRY
                 }
             },
             Ok(status) => {
@@ -169,11 +169,11 @@ impl Restore {
                 status
                     .code()
                     .and_then(|code| u8::try_from(code).ok())
-                    .unwrap_or(RETRY_LATER)
+                    .unwrap_or(EXIT_RETRY_LATER)
             }
             Err(why) => {
                 say(&format!("the backup was not fetched: {why}"));
-                RETRY_LATER
+                EXIT_RETRY_LATER
             }
         }
     }
@@ -195,7 +195,7 @@ impl Restore {
     }
 
     /// Queries the WAL position of the server at `connstring`.
-    fn leader_position(&self, say: &mut Say<'_>) -> Option<u64> {
+    fn leader_position(&self, say: &mut LogFn<'_>) -> Option<u64> {
         if self.connstring.is_empty() {
             return None;
         }
@@ -204,7 +204,7 @@ impl Restore {
              THEN COALESCE(pg_catalog.pg_last_wal_receive_lsn(), pg_catalog.pg_last_wal_replay_lsn()) \
              ELSE pg_catalog.pg_current_wal_lsn() END, '0/0')::pg_catalog.int8",
         );
-        for look in 1..=LOOKS {
+        for look in 1..=MAX_QUERY_ATTEMPTS {
             let mut psql = Command::new("psql");
             psql.args(["-X", "-q", "-A", "-t", "-w", "-d", &self.connstring])
                 .args(["-c", &query])
@@ -213,7 +213,7 @@ impl Restore {
                 .stdin(Stdio::null());
             // The last attempt omits the options, because a pooler may refuse them. The query itself also keeps a superuser from calling other
             // users' functions.
-            if look < LOOKS {
+            if look < MAX_QUERY_ATTEMPTS {
                 psql.env("PGOPTIONS", options(&[]));
             }
             match output(psql).and_then(|text| {
@@ -223,8 +223,8 @@ impl Restore {
                 Ok(position) => return Some(position),
                 Err(why) => say(&format!("the leader can not be asked: {why}")),
             }
-            if look < LOOKS {
-                std::thread::sleep(PAUSE);
+            if look < MAX_QUERY_ATTEMPTS {
+                std::thread::sleep(RETRY_DELAY);
             }
         }
         None
@@ -306,7 +306,7 @@ fn latest_of_wal_e(listed: &str) -> Option<Backup> {
     let offset: u64 = cell("wal_segment_offset_backup_start")?.parse().ok()?;
     Some(Backup {
         start: (part(8..16)? << 32)
-            .checked_add(part(16..24)?.checked_mul(SEGMENT)?)?
+            .checked_add(part(16..24)?.checked_mul(WAL_SEGMENT_SIZE)?)?
             .checked_add(offset)?,
         bytes: cell("expanded_size_bytes")?.parse().ok()?,
     })
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn backups_begin_where_all_digits_say() {
-        let start = (1_u64 << 32) + 0x7F * SEGMENT + 8_000_040;
+        let start = (1_u64 << 32) + 0x7F * WAL_SEGMENT_SIZE + 8_000_040;
         let bytes = 1_048_576_000;
         assert_eq!(latest_of_wal_e(LIST), Some(Backup { start, bytes }), "P5");
         assert_eq!(latest_of_wal_e("name\n"), None);
@@ -408,10 +408,10 @@ mod tests {
 
     #[test]
     fn a_near_backup_is_restored_and_its_dangling_link_mended() {
-        let stage = Stage::new(&format!("echo {}", (1_u64 << 32) + 0x80 * SEGMENT));
+        let stage = Stage::new(&format!("echo {}", (1_u64 << 32) + 0x80 * WAL_SEGMENT_SIZE));
         wal_e(&stage, 0);
         let (status, said) = stage.run("");
-        assert_eq!(status, RESTORED, "{said}");
+        assert_eq!(status, EXIT_RESTORED, "{said}");
         let wal = fs::symlink_metadata(stage.path("data/pg_wal")).unwrap();
         assert!(wal.is_dir(), "{wal:?}");
     }
@@ -420,17 +420,17 @@ mod tests {
     fn a_far_backup_is_left_to_the_next_method() {
         let stage = Stage::new(&format!(
             "echo {}",
-            (1_u64 << 32) + 0x7F * SEGMENT + (400 << 20)
+            (1_u64 << 32) + 0x7F * WAL_SEGMENT_SIZE + (400 << 20)
         ));
         wal_e(&stage, 0);
         let (status, said) = stage.run("");
-        assert_eq!(status, DO_NOT_RETRY, "{said}");
+        assert_eq!(status, EXIT_DO_NOT_RETRY, "{said}");
         assert!(!Path::new(&stage.path("data")).exists());
         let (status, said) =
             stage.run("--threshold_backup_size_percentage=50 --threshold-megabytes=100");
-        assert_eq!(status, DO_NOT_RETRY, "both limits hold: {said}");
+        assert_eq!(status, EXIT_DO_NOT_RETRY, "both limits hold: {said}");
         let (status, said) = stage.run("--threshold_backup_size_percentage=50");
-        assert_eq!(status, RESTORED, "{said}");
+        assert_eq!(status, EXIT_RESTORED, "{said}");
     }
 
     #[test]
@@ -438,9 +438,9 @@ mod tests {
         let stage = Stage::new("exit 2");
         wal_e(&stage, 0);
         let (status, said) = stage.run("");
-        assert_eq!(status, RETRY_LATER, "{said}");
+        assert_eq!(status, EXIT_RETRY_LATER, "{said}");
         let (status, said) = stage.run("--no_leader=1");
-        assert_eq!(status, RESTORED, "{said}");
+        assert_eq!(status, EXIT_RESTORED, "{said}");
     }
 
     #[test]
@@ -456,7 +456,7 @@ mod tests {
                 ),
             );
             let (status, said) = stage.run("--connstring=");
-            assert_eq!(status, RESTORED, "{said}");
+            assert_eq!(status, EXIT_RESTORED, "{said}");
             assert!(Path::new(&data).join(wal).is_dir(), "{wal}");
         }
     }
@@ -469,7 +469,7 @@ mod tests {
         fs::remove_file(stage.path("wal-e")).unwrap();
         let (status, said) = stage.run("");
         assert!(
-            status == DO_NOT_RETRY && said.contains("neither wal-e nor wal-g"),
+            status == EXIT_DO_NOT_RETRY && said.contains("neither wal-e nor wal-g"),
             "{said}"
         );
         let json = r#"[{"time": "x", "start_lsn": 0, "uncompressed_size": 1000}]"#;

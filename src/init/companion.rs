@@ -11,10 +11,10 @@ use super::{in_words, say};
 use crate::types::Moment;
 
 /// Repeated exits within this time increase the restart delay.
-const WINDOW: Duration = Duration::from_secs(60);
+const CRASH_WINDOW: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(super) struct Companion {
+pub(super) struct RouterSupervisor {
     /// The fingerprint of the settings that the router should have, or `None` if no router is wanted.
     wanted: Option<String>,
     running: Option<Pid>,
@@ -22,14 +22,14 @@ pub(super) struct Companion {
     ends: Crashes,
 }
 
-impl Companion {
-    pub(super) fn new() -> Companion {
-        Companion {
+impl RouterSupervisor {
+    pub(super) fn new() -> RouterSupervisor {
+        RouterSupervisor {
             wanted: None,
             running: None,
             due: None,
             // Never give up on the router, because its restarts affect nothing else.
-            ends: Crashes::new(usize::MAX, WINDOW),
+            ends: Crashes::new(usize::MAX, CRASH_WINDOW),
         }
     }
 
@@ -63,7 +63,10 @@ impl Companion {
             Ok(child) => self.running = Some(Pid::from_child(&child)),
             Err(error) => {
                 say("ERROR", &format!("cannot start the router: {error}"));
-                self.due = self.ends.count(now).map(|wait| now + wait.max(WINDOW / 60));
+                self.due = self
+                    .ends
+                    .count(now)
+                    .map(|wait| now + wait.max(CRASH_WINDOW / 60));
             }
         }
     }
@@ -102,7 +105,7 @@ mod tests {
         Moment(Duration::from_secs(seconds))
     }
 
-    fn started(companion: &mut Companion, seconds: u64) -> Pid {
+    fn started(companion: &mut RouterSupervisor, seconds: u64) -> Pid {
         assert!(companion.due().is_some_and(|due| due <= at(seconds)));
         companion.start(Command::new("/bin/true"), at(seconds));
         companion.running.unwrap()
@@ -110,7 +113,7 @@ mod tests {
 
     #[test]
     fn it_runs_for_as_long_as_it_is_wanted() {
-        let mut companion = Companion::new();
+        let mut companion = RouterSupervisor::new();
         assert_eq!(companion.due(), None);
         let settings = |text: &str| Some(text.to_owned());
         companion.want(settings("a"), at(0));
@@ -131,7 +134,7 @@ mod tests {
     #[test]
     fn for_its_pooler_alone_it_is_not_started_anew() {
         for (after, signal) in [("a 2", Signal::HUP), ("b 2", Signal::TERM)] {
-            let mut companion = Companion::new();
+            let mut companion = RouterSupervisor::new();
             companion.want(Some("a 1".to_owned()), at(0));
             let mut sleeper = Command::new("/bin/sleep");
             sleeper.arg("600");

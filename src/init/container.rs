@@ -31,7 +31,7 @@ pub struct Container {
 }
 
 /// Where Debian puts the library that gives a uid a name without touching /etc/passwd.
-const NSS_WRAPPER_PLACES: [&str; 4] = [
+const NSS_WRAPPER_PATHS: [&str; 4] = [
     "/usr/lib/libnss_wrapper.so",
     "/usr/lib/x86_64-linux-gnu/libnss_wrapper.so",
     "/usr/lib/aarch64-linux-gnu/libnss_wrapper.so",
@@ -39,7 +39,7 @@ const NSS_WRAPPER_PLACES: [&str; 4] = [
 ];
 
 /// The only program in the image that may change a directory's owner. It does so only for an empty, unused directory.
-const OWN_VOLUME: &str = "/usr/local/bin/own-volume";
+const OWN_VOLUME_PROGRAM: &str = "/usr/local/bin/own-volume";
 
 /// The mode of the image's empty data directory (docker/Dockerfile).
 const PLACEHOLDER_MODE: u32 = 0o1777;
@@ -158,7 +158,7 @@ impl Container {
     /// Gives the current uid a user name, which PostgreSQL's programs require. The name comes from a private copy of the user list. Returns the
     /// variables that make the agent and its children use that copy.
     fn name_for_nameless(&self, passwd: &str) -> Vec<(OsString, OsString)> {
-        let Some(library) = NSS_WRAPPER_PLACES
+        let Some(library) = NSS_WRAPPER_PATHS
             .iter()
             .find(|place| Path::new(place).exists())
         else {
@@ -249,7 +249,7 @@ fn own_volume(data_dir: &Path) {
     let is_unclaimed = |found: fs::Metadata| found.uid() == 0 || is_placeholder(&found);
     if let Some(place) = nearest.filter(|path| fs::metadata(path).is_ok_and(is_unclaimed)) {
         let quiet = || std::process::Stdio::null();
-        let mut program = Command::new(OWN_VOLUME);
+        let mut program = Command::new(OWN_VOLUME_PROGRAM);
         // If the program is missing or lacks its privilege, the owner stays unchanged.
         let _ = program.arg(place).stdout(quiet()).stderr(quiet()).status();
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::process::{ProcessId, children_of, postmaster_of, stop_family};
+use super::process::{ProcessId, children_of, postmaster_of, stop_with_children};
 use crate::types::Moment;
 
 /// How often a stop in progress is checked when no signal reports its end.
-pub(super) const STEP: Duration = Duration::from_millis(20);
+pub(super) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finds the running postmaster: the one that the agent announced, or else the one in the lock file if it runs in the data directory.
 pub(super) fn find(told: Option<ProcessId>, data_dir: Option<&Path>) -> Option<ProcessId> {
@@ -51,11 +51,11 @@ impl Stop {
     }
 
     /// The next moment at which [`Stop::is_complete`] has something to do.
-    pub(super) fn next_look(&self, now: Moment) -> Moment {
+    pub(super) fn next_check_at(&self, now: Moment) -> Moment {
         if self.force_at > now {
-            self.force_at.min(now + STEP)
+            self.force_at.min(now + STOP_POLL_INTERVAL)
         } else {
-            now + STEP
+            now + STOP_POLL_INTERVAL
         }
     }
 
@@ -64,7 +64,7 @@ impl Stop {
     /// The postmaster is frozen first, so it neither forks nor reaps. The list of its children is then complete, and none of their pids can be reused
     /// until it is dead. After that they are init's own children, and init reaps none in between.
     fn kill(&mut self) {
-        if let Some(children) = stop_family(self.postmaster) {
+        if let Some(children) = stop_with_children(self.postmaster) {
             for child in children {
                 if !self.orphans.contains(&child) {
                     self.orphans.push(child);

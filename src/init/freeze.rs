@@ -2,8 +2,8 @@
 
 use rustix::process::Signal;
 
-use super::fence::STEP;
-use super::process::{ProcessId, stop_family};
+use super::fence::STOP_POLL_INTERVAL;
+use super::process::{ProcessId, stop_with_children};
 use crate::types::Moment;
 
 #[derive(Debug, Default)]
@@ -26,8 +26,14 @@ impl Freezer {
     }
 
     /// When to call [`Freezer::advance`] again. Past the deadline, a server that is started late must be caught, too.
-    pub(super) fn next_look(&self, now: Moment) -> Option<Moment> {
-        self.at.map(|at| if at > now { at } else { now + STEP })
+    pub(super) fn next_check_at(&self, now: Moment) -> Option<Moment> {
+        self.at.map(|at| {
+            if at > now {
+                at
+            } else {
+                now + STOP_POLL_INTERVAL
+            }
+        })
     }
 
     /// Freezes the postmaster that `find` returns if the deadline has passed, and thaws it if the deadline has moved.
@@ -50,7 +56,7 @@ impl Freezer {
             return None;
         }
         let postmaster = find()?;
-        self.frozen = Some((postmaster, stop_family(postmaster)?));
+        self.frozen = Some((postmaster, stop_with_children(postmaster)?));
         Some(Change::Frozen)
     }
 

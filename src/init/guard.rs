@@ -20,7 +20,7 @@ use crate::types::Moment;
 
 /// The internal variable that tells the agent that its standard input is the guard's pipe. It is not a setting. Its value is init's pid, so that a
 /// copy that a grandchild inherits has no effect.
-pub(super) const VARIABLE: &str = "HOWDAH_GUARD_PID";
+pub(super) const PID_VARIABLE: &str = "HOWDAH_GUARD_PID";
 
 /// The internal variable that tells an agent which watchdog device its dead predecessor had armed.
 pub(super) const WATCHDOG_VARIABLE: &str = "HOWDAH_GUARD_WATCHDOG";
@@ -47,7 +47,7 @@ pub fn watchdog_left_armed() -> Option<PathBuf> {
 /// Whether this process is an agent that init started: its parent is the process that the variable names.
 #[must_use]
 pub fn is_guarded() -> bool {
-    std::env::var_os(VARIABLE).is_some_and(|value| names_parent(&value))
+    std::env::var_os(PID_VARIABLE).is_some_and(|value| names_parent(&value))
 }
 
 fn names_parent(value: &OsStr) -> bool {

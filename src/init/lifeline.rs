@@ -85,7 +85,7 @@ impl Anchor {
 
     /// Drops the lines that the standbys have closed. An open line is appended to the queue before it is removed from the front, so it stays queued
     /// whatever happens in between.
-    pub(super) fn sort_out(&self) -> io::Result<()> {
+    pub(super) fn drop_closed(&self) -> io::Result<()> {
         for _ in 0..ioctl_fionread(&self.anchor)? {
             let Some(line) = receive(self.anchor.as_fd(), RecvFlags::PEEK)? else {
                 return Ok(());
@@ -166,7 +166,7 @@ mod tests {
         send(anchor.entry.as_fd(), line.as_fd()).unwrap();
         drop((gone, line));
         assert_eq!(queued(&anchor), 2);
-        anchor.sort_out().unwrap();
+        anchor.drop_closed().unwrap();
         assert_eq!(queued(&anchor), 1, "one standby has left");
         let open = |standby: &mut UnixStream| {
             standby.read(&mut [0]).unwrap_err().kind() == io::ErrorKind::WouldBlock

@@ -1,7 +1,7 @@
 //! Processes as /proc shows them: their parents and children, and an identity that is safe against pid reuse.
 //!
 //! This module reads /proc, and signals through [`ProcessId::signal`], which first checks that the pid still means the same process. Only
-//! `stop_family` also signals by bare pid, for the children of a stopped parent, whose pids cannot be reused.
+//! `stop_with_children` also signals by bare pid, for the children of a stopped parent, whose pids cannot be reused.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -98,7 +98,7 @@ pub(super) fn children_of(parent: i32) -> Vec<ProcessId> {
 /// Stops a process and its children with SIGSTOP, and returns the children. `None` means that it does not run or may not be signalled.
 ///
 /// A stopped parent neither forks nor reaps, so none of its children's pids can be reused until it goes on or dies.
-pub(super) fn stop_family(parent: ProcessId) -> Option<Vec<ProcessId>> {
+pub(super) fn stop_with_children(parent: ProcessId) -> Option<Vec<ProcessId>> {
     if !parent.signal(Signal::STOP) {
         return None;
     }
@@ -180,7 +180,7 @@ mod tests {
             .unwrap();
         shell.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
         let parent = ProcessId::of(i32::try_from(shell.id()).unwrap()).unwrap();
-        let mut family = stop_family(parent).unwrap();
+        let mut family = stop_with_children(parent).unwrap();
         family.push(parent);
         let is_stopped = |it: &ProcessId| Stat::read(it.pid).is_some_and(|stat| stat.state == 'T');
         let until = crate::clock::now() + std::time::Duration::from_secs(10);
@@ -193,7 +193,7 @@ mod tests {
         }
         shell.wait().unwrap();
         assert_eq!(stopped, 3);
-        assert_eq!(stop_family(parent), None);
+        assert_eq!(stop_with_children(parent), None);
     }
 
     #[test]

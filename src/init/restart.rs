@@ -26,11 +26,11 @@ impl Ended {
     /// Whether this exit was a crash. A panic or a signal always is. Another failure is a crash only if it left PostgreSQL running, because an agent
     /// that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first. Status 64 is never a crash.
     pub(super) fn is_crash(self, postgres_runs: bool) -> bool {
-        const PANIC: u8 = 101;
-        const USAGE: u8 = 64;
+        const EXIT_PANIC: u8 = 101;
+        const EXIT_USAGE: u8 = 64;
         match self {
-            Ended::Signal(_) | Ended::Status(PANIC) => true,
-            Ended::Status(0 | USAGE) => false,
+            Ended::Signal(_) | Ended::Status(EXIT_PANIC) => true,
+            Ended::Status(0 | EXIT_USAGE) => false,
             Ended::Status(_) => postgres_runs,
         }
     }

@@ -7,12 +7,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::{Client, Stream, Target};
 
 /// The timeout for connecting and receiving the head of the response.
-const TIME_LIMIT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A member that sends nothing for this long counts as gone. It sends a keepalive every five seconds.
-const SILENCE: Duration = Duration::from_secs(12);
-const EVENT_LIMIT: usize = 4 << 20;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
+const MAX_EVENT_BYTES: usize = 4 << 20;
 /// Marks the end of the response's head.
-const END: &[u8] = b"\r\n\r\n";
+const HEAD_TERMINATOR: &[u8] = b"\r\n\r\n";
 
 /// An open stream of events from a member.
 pub(crate) struct Events {
@@ -43,11 +43,11 @@ impl Client {
             asked.map_err(|error| error.to_string())?;
             let mut read = Vec::with_capacity(4096);
             let head = loop {
-                if let Some(at) = find(&read, END) {
+                if let Some(at) = find(&read, HEAD_TERMINATOR) {
                     break at;
                 }
                 match stream.read_buf(&mut read).await {
-                    Ok(1..) if read.len() < EVENT_LIMIT => {}
+                    Ok(1..) if read.len() < MAX_EVENT_BYTES => {}
                     Ok(_) => return Err("the answer is none".to_owned()),
                     Err(error) => return Err(error.to_string()),
                 }
@@ -57,15 +57,15 @@ impl Client {
                 let status = text.lines().next().unwrap_or_default();
                 return Err(format!("it has no such events ({status})"));
             }
-            read.drain(..head + END.len());
+            read.drain(..head + HEAD_TERMINATOR.len());
             Ok(Events { stream, read })
         };
-        match tokio::time::timeout(TIME_LIMIT, opening).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(|error| format!("{}: {error}", target.authority)),
             Err(_) => Err(format!(
                 "{}: no answer within {} s",
                 target.authority,
-                TIME_LIMIT.as_secs()
+                CONNECT_TIMEOUT.as_secs()
             )),
         }
     }
@@ -83,8 +83,8 @@ impl Events {
                 }
             }
             let reading = self.stream.read_buf(&mut self.read);
-            match tokio::time::timeout(SILENCE, reading).await {
-                Ok(Ok(1..)) if self.read.len() < EVENT_LIMIT => {}
+            match tokio::time::timeout(IDLE_TIMEOUT, reading).await {
+                Ok(Ok(1..)) if self.read.len() < MAX_EVENT_BYTES => {}
                 _ => return None,
             }
         }

@@ -14,16 +14,16 @@ use crate::types::Moment;
 use super::{Client, Stream, Target};
 
 /// Ends the head of a response, and so the whole response to HEAD (RFC 9110 section 9.3.2). It also ends a chunked response (RFC 9112 section 7.1).
-const END: &[u8] = b"\r\n\r\n";
+const RESPONSE_TERMINATOR: &[u8] = b"\r\n\r\n";
 
 /// The timeout for checking the identity of the server at the peer's address. A server that is slower, as Patroni is while its PostgreSQL hangs,
 /// is only checked for liveness.
-const INTRODUCTION: Duration = Duration::from_millis(200);
+const IDENTITY_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often the identity is checked again for a peer that always answers, but closes the connection after each response.
-const ACQUAINTED: Duration = Duration::from_secs(10);
+const IDENTITY_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A peer whose liveness is monitored.
-pub(crate) struct Kept {
+pub(crate) struct MonitoredPeer {
     client: Client,
     api_url: String,
     target: Option<Target>,
@@ -31,7 +31,7 @@ pub(crate) struct Kept {
     met: Option<Moment>,
     /// Another server has the peer's address.
     is_taken: bool,
-    line: Line,
+    line: ConnectionState,
     /// The peer sends no heartbeats, so it must be polled.
     must_be_asked: bool,
     /// The interval between heartbeats, if it is not [`BEAT`](crate::clock::BEAT).
@@ -39,7 +39,7 @@ pub(crate) struct Kept {
 }
 
 #[derive(Default)]
-enum Line {
+enum ConnectionState {
     #[default]
     Closed,
     /// The connection is ready for the next request.
@@ -48,26 +48,30 @@ enum Line {
     Beating(Box<dyn Stream>),
 }
 
-impl Kept {
+impl MonitoredPeer {
     /// Creates the monitor, which connects on the first check. With an invalid `api_url`, every check fails.
-    pub(crate) fn new(client: Client, api_url: &str) -> Kept {
-        Kept {
+    pub(crate) fn new(client: Client, api_url: &str) -> MonitoredPeer {
+        MonitoredPeer {
             client,
             api_url: api_url.to_owned(),
             target: Target::parse(api_url),
             met: None,
             is_taken: false,
-            line: Line::Closed,
+            line: ConnectionState::Closed,
             must_be_asked: false,
             every: None,
         }
     }
 
-    /// Like [`Kept::new`], and asks the peer for a heartbeat at this interval. A peer that cannot do that keeps its usual one.
-    pub(crate) fn beating(client: Client, api_url: &str, every: Duration) -> Kept {
-        Kept {
+    /// Like [`MonitoredPeer::new`], and asks the peer for a heartbeat at this interval. A peer that cannot do that keeps its usual one.
+    pub(crate) fn with_heartbeat_interval(
+        client: Client,
+        api_url: &str,
+        every: Duration,
+    ) -> MonitoredPeer {
+        MonitoredPeer {
             every: Some(every),
-            ..Kept::new(client, api_url)
+            ..MonitoredPeer::new(client, api_url)
         }
     }
 
@@ -77,7 +81,7 @@ impl Kept {
         self.is_taken = false;
         let met = self.met.take();
         // A connection with heartbeats is not reused, because the data waiting on it may be old.
-        if let Line::Free(stream) = std::mem::take(&mut self.line)
+        if let ConnectionState::Free(stream) = std::mem::take(&mut self.line)
             && self.exchange(stream).await
         {
             self.met = met;
@@ -86,9 +90,13 @@ impl Kept {
         let Some(target) = &self.target else {
             return false;
         };
-        let mut met = met.filter(|at| clock::now().since(*at) < ACQUAINTED);
+        let mut met = met.filter(|at| clock::now().since(*at) < IDENTITY_RECHECK_INTERVAL);
         if met.is_none() {
-            match self.client.stranger(&self.api_url, INTRODUCTION).await {
+            match self
+                .client
+                .stranger(&self.api_url, IDENTITY_CHECK_TIMEOUT)
+                .await
+            {
                 Ok(None) => met = Some(clock::now()),
                 Ok(Some(_)) => {
                     self.is_taken = true;
@@ -114,8 +122,8 @@ impl Kept {
         let question = self.question("HEAD", "");
         let answer = ask(&mut stream, &question).await;
         // If more than the head arrived, drop the connection: the next response could not be distinguished from the rest of this one.
-        if answer.ends_with(END) {
-            self.line = Line::Free(stream);
+        if answer.ends_with(RESPONSE_TERMINATOR) {
+            self.line = ConnectionState::Free(stream);
         }
         !answer.is_empty()
     }
@@ -124,24 +132,24 @@ impl Kept {
     /// Returns `false` if it does not send heartbeats, or has stopped.
     pub(crate) async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {
-            Line::Beating(mut stream) => {
+            ConnectionState::Beating(mut stream) => {
                 let mut said = Vec::with_capacity(64);
                 let _ = stream.read_buf(&mut said).await;
-                if said.ends_with(END) {
-                    self.line = Line::Free(stream);
+                if said.ends_with(RESPONSE_TERMINATOR) {
+                    self.line = ConnectionState::Free(stream);
                 } else if !said.is_empty() {
-                    self.line = Line::Beating(stream);
+                    self.line = ConnectionState::Beating(stream);
                 } else {
                     self.met = None;
                 }
                 !said.is_empty()
             }
-            Line::Free(mut stream) if !self.must_be_asked => {
+            ConnectionState::Free(mut stream) if !self.must_be_asked => {
                 let question = self.question("GET", "Accept: text/event-stream\r\n");
                 let answer = ask(&mut stream, &question).await;
                 let beats = String::from_utf8_lossy(&answer).contains(": text/event-stream\r\n");
                 if beats {
-                    self.line = Line::Beating(stream);
+                    self.line = ConnectionState::Beating(stream);
                 }
                 // A closed connection does not prove that the peer cannot send heartbeats.
                 self.must_be_asked = !beats && !answer.is_empty();
@@ -169,7 +177,9 @@ impl Kept {
 async fn ask(stream: &mut Box<dyn Stream>, question: &str) -> Vec<u8> {
     let mut answer = Vec::with_capacity(256);
     if stream.write_all(question.as_bytes()).await.is_ok() {
-        while !answer.windows(END.len()).any(|part| part == END)
+        while !answer
+            .windows(RESPONSE_TERMINATOR.len())
+            .any(|part| part == RESPONSE_TERMINATOR)
             && matches!(stream.read_buf(&mut answer).await, Ok(1..))
         {}
     }
@@ -227,13 +237,13 @@ mod tests {
         (url, count)
     }
 
-    fn kept(url: &str) -> Kept {
+    fn kept(url: &str) -> MonitoredPeer {
         let client = Client::new(&ClientSettings::default()).unwrap();
-        Kept::new(client, url)
+        MonitoredPeer::new(client, url)
     }
 
     /// Whether the peer answers within the time that the leader allows its members.
-    async fn answers(kept: &mut Kept) -> bool {
+    async fn answers(kept: &mut MonitoredPeer) -> bool {
         let limit = Duration::from_millis(800);
         let answered = tokio::time::timeout(limit, kept.answers()).await;
         answered.unwrap_or(false)

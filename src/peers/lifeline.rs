@@ -10,11 +10,11 @@ use super::{Client, Target};
 /// The protocol name in the `Upgrade` header.
 pub(crate) const PROTOCOL: &str = "howdah-lifeline";
 /// The leader sends this once the connection would outlive its agent.
-pub(crate) const HELD: &[u8] = b"held\n";
+pub(crate) const HELD_MESSAGE: &[u8] = b"held\n";
 
-const LIMIT: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of the response. A longer one is an error.
-const LONGEST: usize = 4096;
+const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// How a lifeline ended.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Client {
     /// Fails if the member does not answer or offers no lifeline, or if another program has its address.
     pub(crate) async fn lifeline(&self, api_url: &str, session: &str) -> Result<Lifeline, String> {
         let opening = async {
-            let stranger = self.stranger(api_url, LIMIT).await;
+            let stranger = self.stranger(api_url, OPEN_TIMEOUT).await;
             if let Some(stranger) = stranger.map_err(|error| error.to_string())? {
                 return Err(stranger);
             }
@@ -72,8 +72,8 @@ impl Client {
             // From here on only the underlying TCP connection matters.
             Ok(Lifeline(encrypted.into_inner().0))
         };
-        let opened = tokio::time::timeout(LIMIT, opening).await;
-        opened.unwrap_or_else(|_| Err(format!("no answer within {} s", LIMIT.as_secs())))
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
+        opened.unwrap_or_else(|_| Err(format!("no answer within {} s", OPEN_TIMEOUT.as_secs())))
     }
 }
 
@@ -84,10 +84,10 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     let said = |error: std::io::Error| error.to_string();
     stream.write_all(request.as_bytes()).await.map_err(said)?;
     let mut answer = Vec::new();
-    while !answer.ends_with(HELD) {
+    while !answer.ends_with(HELD_MESSAGE) {
         let arrived = stream.read_buf(&mut answer).await.map_err(said)?;
         let text = String::from_utf8_lossy(&answer);
-        let is_over = arrived == 0 || answer.len() > LONGEST;
+        let is_over = arrived == 0 || answer.len() > MAX_RESPONSE_BYTES;
         if is_over && text.starts_with("HTTP/1.1 101") {
             return Err(
                 "it did not keep the connection, as happens behind a proxy or NAT".to_owned(),

@@ -26,19 +26,19 @@ pub struct ExpectedIdentity {
 /// The identity that a member reports in its status document. Omitted fields are `None`: early Patroni releases omit the name, and a member
 /// without data omits the system identifier.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Introduction {
+pub(crate) struct ReportedIdentity {
     pub(crate) scope: Option<String>,
     pub(crate) name: Option<String>,
     pub(crate) system_id: Option<String>,
 }
 
-impl Introduction {
+impl ReportedIdentity {
     /// Returns `None` if the text is not a JSON object, and so does not come from a cluster member.
-    fn read(status: &str) -> Option<Introduction> {
+    fn read(status: &str) -> Option<ReportedIdentity> {
         let document: Map<String, Value> = serde_json::from_str(status).ok()?;
         let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
         let identity = document.get("patroni").and_then(Value::as_object);
-        Some(Introduction {
+        Some(ReportedIdentity {
             scope: text(identity.and_then(|it| it.get("scope"))),
             name: text(identity.and_then(|it| it.get("name"))),
             system_id: text(document.get("database_system_identifier")),
@@ -50,14 +50,14 @@ impl ExpectedIdentity {
     /// Describes the server that sent `status` if it is not this member. Returns `None` if nothing contradicts this identity. Omitted fields do not.
     #[must_use]
     pub fn stranger(&self, status: &str) -> Option<String> {
-        match Introduction::read(status) {
+        match ReportedIdentity::read(status) {
             Some(said) => self.other(&said),
             None => Some("what answers there is no member of a cluster".to_owned()),
         }
     }
 
     /// Describes the server that reported `said` if it is not this member. Returns `None` if nothing contradicts this identity.
-    pub(crate) fn other(&self, said: &Introduction) -> Option<String> {
+    pub(crate) fn other(&self, said: &ReportedIdentity) -> Option<String> {
         if let Some(scope) = said.scope.as_ref().filter(|said| **said != self.scope) {
             return Some(format!("a member of cluster {scope:?} has this address"));
         }
@@ -80,9 +80,9 @@ impl Client {
         &self,
         api_url: &str,
         limit: Duration,
-    ) -> Option<Introduction> {
+    ) -> Option<ReportedIdentity> {
         let answer = self.ask(Method::GET, api_url, "patroni", None, limit);
-        Introduction::read(&answer.await.ok()?.body)
+        ReportedIdentity::read(&answer.await.ok()?.body)
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::peers::kept::Kept;
+    use crate::peers::kept::MonitoredPeer;
     use crate::peers::{CallError, ClientSettings};
 
     /// Starts a server that answers with this status document and records the requests.
@@ -199,7 +199,7 @@ mod tests {
             let mut peers = members.poll([(name.clone(), url.clone())], LIMIT);
             let peer = peers.recv().await.unwrap();
             assert_eq!((peer.answer.is_some(), peer.state), (is_it, None));
-            let mut kept = Kept::new(client, &url);
+            let mut kept = MonitoredPeer::new(client, &url);
             assert_eq!((kept.answers().await, kept.is_taken()), (is_it, !is_it));
             let asked = asked.lock().unwrap().clone();
             let changing = asked

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::types::Moment;
 
 /// The longest pause. Clients must not wait for ever if a primary stops without a successor. They then get an error from the router.
-const LONGEST: Duration = Duration::from_secs(30);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// What is known of the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -44,7 +44,7 @@ impl Pause {
         let (next, order) = match (*self, primary) {
             (Pause::Off, Primary::Drains) => (Pause::Since(now), Some(AdminCommand::Pause)),
             (Pause::Since(_), Primary::Serves) => (Pause::Off, Some(AdminCommand::Resume)),
-            (Pause::Since(since), _) if now.since(since) >= LONGEST => {
+            (Pause::Since(since), _) if now.since(since) >= MAX_PAUSE => {
                 (Pause::Over, Some(AdminCommand::Resume))
             }
             (Pause::Over, Primary::Serves) => (Pause::Off, None),
@@ -57,7 +57,7 @@ impl Pause {
     /// When the current pause times out, if there is one.
     pub(super) fn ends(self) -> Option<Moment> {
         match self {
-            Pause::Since(since) => Some(since + LONGEST),
+            Pause::Since(since) => Some(since + MAX_PAUSE),
             Pause::Off | Pause::Over => None,
         }
     }

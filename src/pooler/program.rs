@@ -11,20 +11,22 @@ use crate::postgres::process::binaries::{self, ChildKind};
 
 const NAME: &str = "pgbouncer";
 /// Debian installs PgBouncer here, which is only in root's `PATH`.
-const PACKAGED: &str = "/usr/sbin";
+const DEBIAN_BIN_DIR: &str = "/usr/sbin";
 /// The oldest supported version. It is the first to keep clients' prepared statements and to look up users in one database for all.
-const OLDEST: (u32, u32) = (1, 21);
+const MIN_VERSION: (u32, u32) = (1, 21);
 
 /// The internal argument that makes `howdah router` turn into PgBouncer. It is not meant for users.
 pub const BECOME_POOLER: &str = "--become-pooler";
 
 /// Finds PgBouncer and checks its version. Returns its path and the first line of `--version`.
 pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
-    let mut places = search_path().into_iter().chain([PathBuf::from(PACKAGED)]);
+    let mut places = search_path()
+        .into_iter()
+        .chain([PathBuf::from(DEBIAN_BIN_DIR)]);
     let Some(program) = places.find_map(|place| Some(place.join(NAME)).filter(|it| it.is_file()))
     else {
         bail!(
-            "PgBouncer is not installed: there is no program {NAME} in PATH or {PACKAGED} (Debian's package is called {NAME})"
+            "PgBouncer is not installed: there is no program {NAME} in PATH or {DEBIAN_BIN_DIR} (Debian's package is called {NAME})"
         );
     };
     let mut asking = binaries::command(&program, ChildKind::Tool);
@@ -32,9 +34,9 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
     let said = binaries::run_checked(asking).await?;
     let title = said.lines().next().unwrap_or_default().trim().to_owned();
     match version(&title) {
-        Some(version) if version >= OLDEST => Ok((program, title)),
+        Some(version) if version >= MIN_VERSION => Ok((program, title)),
         _ => {
-            let (major, minor) = OLDEST;
+            let (major, minor) = MIN_VERSION;
             bail!(
                 "{} is {title:?}, and {major}.{minor} is the first that can do this: Debian 13 has a later one, as has the image with PostgreSQL 17, whose `howdah router` serves clusters of any version",
                 program.display()
@@ -88,7 +90,7 @@ pub(super) fn accepts_commands(pid: i32) -> bool {
 }
 
 /// Copies a line of PgBouncer's log to the router's log.
-pub(super) fn pass_on(line: &str) {
+pub(super) fn forward_log_line(line: &str) {
     // 2026-01-31 12:00:00.000 UTC [77] WARNING text
     let said = line.split_once("] ").map_or(line, |(_, said)| said);
     let (level, text) = said.split_once(' ').unwrap_or_default();
@@ -109,7 +111,7 @@ mod tests {
     #[test]
     fn its_version_is_read_from_its_title() {
         assert_eq!(version("PgBouncer 1.24.1"), Some((1, 24)));
-        assert!(version("PgBouncer 1.18.0").unwrap() < OLDEST);
+        assert!(version("PgBouncer 1.18.0").unwrap() < MIN_VERSION);
         assert_eq!(version("PgBouncer"), None);
     }
 }

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::config::{HostPort, Pooler, Secret};
-use crate::postgres::pooler::{LOOK_UP, ROLE};
+use crate::postgres::pooler::{AUTH_QUERY, ROLE};
 
 /// Defaults that the user's parameters override.
-const PRESETS: [(&str, &str); 7] = [
+const DEFAULT_PARAMETERS: [(&str, &str); 7] = [
     ("pool_mode", "transaction"),
     // Without this, the statements that drivers prepare fail in transaction mode.
     ("max_prepared_statements", "200"),
@@ -23,10 +23,10 @@ const PRESETS: [(&str, &str); 7] = [
 ];
 
 /// How much PgBouncer's `server_connect_timeout` exceeds the time for which the router lets a connection wait.
-const TIME_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// Settings that PgBouncer reads only at start-up.
-const FOR_LIFE: [&str; 14] = [
+const RESTART_ONLY_PARAMETERS: [&str; 14] = [
     "disable_pqexec",
     "job_name",
     "listen_addr",
@@ -66,10 +66,10 @@ impl Settings {
             "" => "*",
             host => host,
         };
-        let mut all: BTreeMap<String, String> = (PRESETS.iter())
+        let mut all: BTreeMap<String, String> = (DEFAULT_PARAMETERS.iter())
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        let time_limit = (wait + TIME_LIMIT).as_secs().to_string();
+        let time_limit = (wait + CONNECT_TIMEOUT_MARGIN).as_secs().to_string();
         all.insert("server_connect_timeout".to_owned(), time_limit);
         all.extend(pooler.parameters.clone());
         all.extend(
@@ -80,7 +80,7 @@ impl Settings {
                 ("max_client_conn", pooler.max_connections.to_string()),
                 ("auth_user", ROLE.to_owned()),
                 ("auth_dbname", ROLE.to_owned()),
-                ("auth_query", LOOK_UP.to_owned()),
+                ("auth_query", AUTH_QUERY.to_owned()),
             ]
             .map(|(name, value)| (name.to_owned(), value)),
         );
@@ -104,7 +104,7 @@ impl Settings {
 
     /// Whether PgBouncer must be restarted to change from `before` to these settings.
     pub(super) fn need_restart(&self, before: &Settings) -> bool {
-        (FOR_LIFE.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
+        (RESTART_ONLY_PARAMETERS.iter()).any(|name| self.all.get(*name) != before.all.get(*name))
     }
 
     /// The parameters for a session of the look-up role through the socket in `home`. While that session is open, PgBouncer keeps a server connection
@@ -123,7 +123,7 @@ impl Settings {
         let (home, host, port) = (home.display(), server.ip(), server.port());
         let database = self.database.replace('\'', "''");
         let mut text = format!(
-            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{USERS}\n"
+            "[databases]\n{ROLE} = host={host} port={port} dbname='{database}' min_pool_size=1\n* = host={host} port={port}\n\n[pgbouncer]\nunix_socket_dir = {home}\nauth_file = {home}/{AUTH_FILE}\n"
         );
         for (name, value) in &self.all {
             text.push_str(&format!("{name} = {value}\n"));
@@ -139,7 +139,7 @@ impl Settings {
 }
 
 /// The name of the `auth_file`.
-pub(super) const USERS: &str = "users.txt";
+pub(super) const AUTH_FILE: &str = "users.txt";
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ use super::sql::{SqlError, operating_system_user};
 use crate::config::Secret;
 use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::{self, DirectoryError, Filling, Removal, Unfinished};
+use crate::postgres::directory::{self, DirectoryError, FillMethod, IncompleteGuard, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
 use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_passwords};
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
@@ -118,9 +118,9 @@ pub async fn initdb(
         password_file = Some(file);
     }
     command.arg(&settings.data_dir);
-    let unfinished = Unfinished::begin(&settings.data_dir, Filling::Bootstrap)?;
+    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap)?;
     let output = binaries::run_until(command, cancelled).await;
-    unfinished.let_go();
+    unfinished.disarm();
     drop(password_file);
     let output = output?;
     tracing::info!(status = %output.status, stdout = in_message(&output.stdout), "initdb");
@@ -130,7 +130,7 @@ pub async fn initdb(
             output: in_message(&output.stderr),
         });
     }
-    directory::mark_incomplete(&settings.data_dir, Filling::Bootstrap)?;
+    directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
     Ok(())
 }
 
@@ -139,11 +139,11 @@ pub async fn initdb(
 pub fn names_authentication(section: &Value, words: &[String]) -> bool {
     let (mut arguments, _) = options::parse("initdb", section, &FORBIDDEN_INITDB);
     arguments.extend(words.iter().cloned());
-    mentions(&arguments, &AUTHENTICATION)
+    mentions(&arguments, &INITDB_AUTH_OPTIONS)
 }
 
 /// initdb's authentication options.
-const AUTHENTICATION: [&str; 4] = ["auth", "auth-host", "auth-local", "A"];
+const INITDB_AUTH_OPTIONS: [&str; 4] = ["auth", "auth-host", "auth-local", "A"];
 
 fn mentions(arguments: &[String], names: &[&str]) -> bool {
     let name = |argument: &str| {
@@ -225,7 +225,7 @@ fn add_defaults(arguments: &mut Vec<String>, inputs: &InitdbInputs<'_>) {
     const WITHOUT_CHECKSUMS: &str = "--no-data-checksums";
     let checksums = !mentions(arguments, &["data-checksums", "no-data-checksums", "k"]);
     let authentication =
-        inputs.superuser.password.is_some() && !mentions(arguments, &AUTHENTICATION);
+        inputs.superuser.password.is_some() && !mentions(arguments, &INITDB_AUTH_OPTIONS);
     if checksums {
         let wanted = inputs.checksums != Some(false);
         let argument = if wanted {
@@ -314,7 +314,7 @@ pub fn append_hba(settings: &Settings, lines: &[String]) -> Result<(), FileError
 }
 
 /// The keys of a custom method's section that the agent handles itself and does not pass on as they are.
-const NOT_PASSED: [&str; 6] = [
+const RESERVED_METHOD_KEYS: [&str; 6] = [
     "command",
     "no_params",
     "keep_existing_recovery_conf",
@@ -337,7 +337,7 @@ pub fn custom_arguments(
     }
     let own = section
         .iter()
-        .filter(|(key, _)| !NOT_PASSED.contains(&key.as_str()));
+        .filter(|(key, _)| !RESERVED_METHOD_KEYS.contains(&key.as_str()));
     arguments.extend(own.map(|(key, value)| format!("--{key}={}", text(value))));
     arguments
 }
@@ -359,7 +359,7 @@ pub async fn custom(
         .and_then(Value::as_str)
         .unwrap_or_default();
     let arguments = custom_arguments(section, scope, settings);
-    let unfinished = Unfinished::begin(&settings.data_dir, Filling::Bootstrap)?;
+    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap)?;
     let ended = hooks::run(
         &format!("bootstrap.{method}.command"),
         command,
@@ -369,9 +369,9 @@ pub async fn custom(
         cancelled,
     )
     .await;
-    unfinished.let_go();
+    unfinished.disarm();
     ended?;
-    directory::mark_incomplete(&settings.data_dir, Filling::Bootstrap)?;
+    directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
     Ok(())
 }
 
@@ -431,7 +431,7 @@ pub async fn create_replication_users(
 }
 
 /// Settings that keep a statement with a password out of the server's log and statistics. They also hide an error's context, which would show it too.
-const QUIET: [(&str, &str); 11] = [
+const NO_LOGGING_SETTINGS: [(&str, &str); 11] = [
     ("log_statement", "none"),
     ("log_min_duration_statement", "-1"),
     ("log_min_duration_sample", "-1"),
@@ -445,9 +445,9 @@ const QUIET: [(&str, &str); 11] = [
     ("pgaudit.log_statement", "off"),
 ];
 
-/// A statement that applies [`QUIET`] to the session, so that the server does not log or track later statements.
-pub(crate) fn keep_quiet() -> String {
-    let wanted = QUIET.map(|(name, value)| format!("('{name}', '{value}')"));
+/// A statement that applies [`NO_LOGGING_SETTINGS`] to the session, so that the server does not log or track later statements.
+pub(crate) fn suppress_logging() -> String {
+    let wanted = NO_LOGGING_SETTINGS.map(|(name, value)| format!("('{name}', '{value}')"));
     // Skip settings that this release does not have. An extension's settings can be set before the extension is loaded.
     format!(
         "SELECT pg_catalog.set_config(wanted.name, wanted.value, false) FROM (VALUES {}) AS wanted (name, value) \
@@ -456,9 +456,9 @@ pub(crate) fn keep_quiet() -> String {
     )
 }
 
-/// A statement that undoes [`keep_quiet`].
+/// A statement that undoes [`suppress_logging`].
 fn speak_again() -> String {
-    let names = QUIET.map(|(name, _)| format!("'{name}'"));
+    let names = NO_LOGGING_SETTINGS.map(|(name, _)| format!("'{name}'"));
     format!(
         "SELECT pg_catalog.set_config(name, reset_val, false) FROM pg_catalog.pg_settings WHERE name IN ({})",
         names.join(", ")
@@ -509,7 +509,7 @@ async fn write_role(
     attributes: &str,
 ) -> Result<(), tokio_postgres::Error> {
     // Send these as separate messages, because the server decides what to log of a message before it runs its first statement.
-    client.batch_execute(&keep_quiet()).await?;
+    client.batch_execute(&suppress_logging()).await?;
     let written = client
         .batch_execute(&user_statement(user, password, attributes))
         .await;
@@ -871,7 +871,7 @@ mod tests {
             }
             assert_eq!(
                 directory::contents(&settings.data_dir).unwrap(),
-                directory::Contents::Incomplete(Filling::Bootstrap)
+                directory::Contents::Incomplete(FillMethod::Bootstrap)
             );
             fs::remove_file(&begun).unwrap();
         }

@@ -1,7 +1,7 @@
 //! Sets up Citus in a new cluster: the database, the extension, and the credentials for connections between nodes (spec/ha.md §20).
 
 use super::Settings;
-use super::bootstrap::{keep_quiet, quote_literal};
+use super::bootstrap::{quote_literal, suppress_logging};
 use super::files::conninfo::Conninfo;
 use super::provision::create_database;
 use super::sql::{SqlError, Target};
@@ -27,7 +27,7 @@ pub async fn set_up(
     }
     // Logging stays suppressed until this session ends, so it need not be restored.
     let session = target.database(database).connect().await?;
-    session.execute(&keep_quiet()).await?;
+    session.execute(&suppress_logging()).await?;
     session
         .execute("SET synchronous_commit TO 'local'; CREATE EXTENSION IF NOT EXISTS citus")
         .await?;

@@ -15,7 +15,7 @@ use crate::types::PgVersion;
 
 /// Timeouts that would end a tool's session while it waits for the tool's other sessions. Each comes with the first release that has it, because a
 /// server rejects unknown settings.
-const LIMITS: [(&str, u32); 3] = [
+const SESSION_TIMEOUTS: [(&str, u32); 3] = [
     ("idle_in_transaction_session_timeout", 90_600),
     ("idle_session_timeout", 140_000),
     ("transaction_timeout", 170_000),
@@ -57,15 +57,17 @@ impl Settings {
     #[must_use]
     pub fn program_options(&self, more: &[(&str, &str)]) -> String {
         let mut all = vec![("lc_messages", "C")];
-        all.extend(self.lifted_limits());
+        all.extend(self.disabled_timeouts());
         all.extend(more);
         session_settings::options(&all)
     }
 
-    /// Settings that turn off those [`LIMITS`] that this server has, so that a tool's session is not ended for being idle.
-    pub(in crate::postgres) fn lifted_limits(&self) -> Vec<(&'static str, &'static str)> {
+    /// Settings that turn off those [`SESSION_TIMEOUTS`] that this server has, so that a tool's session is not ended for being idle.
+    pub(in crate::postgres) fn disabled_timeouts(&self) -> Vec<(&'static str, &'static str)> {
         let version = major_version(&self.data_dir).unwrap_or(PgVersion(0));
-        let limits = LIMITS.iter().filter(|(_, since)| version.0 >= *since);
+        let limits = SESSION_TIMEOUTS
+            .iter()
+            .filter(|(_, since)| version.0 >= *since);
         limits.map(|(name, _)| (*name, "0")).collect()
     }
 

@@ -17,8 +17,10 @@ use super::sql::Target;
 use super::{Settings, control};
 use crate::config::Secret;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::landing::Landing;
-use crate::postgres::directory::{self, Contents, DirectoryError, Filling, Removal, Unfinished};
+use crate::postgres::directory::landing::CloneLocations;
+use crate::postgres::directory::{
+    self, Contents, DirectoryError, FillMethod, IncompleteGuard, Removal,
+};
 use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
 use crate::postgres::files::write::{FileError, write_passwords};
 use crate::postgres::process::binaries::{CANCEL_GRACE, KillOnDrop, ToolError};
@@ -30,7 +32,7 @@ use crate::types::{PgVersion, SystemId};
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum number of attempts of pg_basebackup.
-const ATTEMPTS: u32 = 2;
+const MAX_ATTEMPTS: u32 = 2;
 
 /// The tools' message for ENOSPC, in the locale in which they are run.
 const NO_SPACE: &str = "No space left on device";
@@ -265,7 +267,7 @@ pub async fn clone(
             clear(request, removal)?;
             removal = Removal::OwnUnfinished;
         }
-        let unfinished = Unfinished::begin(&settings.data_dir, Filling::Clone)?;
+        let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone)?;
         let (name, result) = match method {
             Method::BaseBackup(options) => (
                 "basebackup",
@@ -282,9 +284,9 @@ pub async fn clone(
         };
         match result {
             Ok(()) => {
-                unfinished.let_go();
+                unfinished.disarm();
                 directory::mark_complete(&settings.data_dir)?;
-                directory::close_to_others(&settings.data_dir)?;
+                directory::restrict_permissions(&settings.data_dir)?;
                 return Ok(name.to_owned());
             }
             Err(Failure::Cancelled) => {
@@ -388,7 +390,7 @@ async fn base_backup(
     };
     let failed = |error: FileError| Failure::Failed(error.to_string());
     let given_up = request.replace == Some(Removal::Reinitialise);
-    let landing = Landing::prepare(options, source.sql.as_ref(), source.version, given_up);
+    let landing = CloneLocations::prepare(options, source.sql.as_ref(), source.version, given_up);
     let landing = landing
         .await
         .map_err(|error| Failure::Failed(error.to_string()))?;
@@ -404,7 +406,7 @@ async fn base_backup(
         );
         let is_full = match copied.await {
             Ok(()) => return landing.settle(&settings.data_dir).map_err(failed),
-            Err(Failure::Failed(text)) if attempt < ATTEMPTS => {
+            Err(Failure::Failed(text)) if attempt < MAX_ATTEMPTS => {
                 tracing::error!("pg_basebackup failed, one more attempt follows: {text}");
                 text.contains(NO_SPACE)
             }
@@ -472,7 +474,7 @@ async fn base_backup_once(
     let mut child = command.spawn().map_err(failed)?;
     let mut kill_guard = KillOnDrop::of(&child);
     let stderr = child.stderr.take();
-    let mut messages = Kept::new(Kept::MESSAGE);
+    let mut messages = Kept::new(Kept::MAX_MESSAGE_BYTES);
     let ended = {
         let run = async {
             if let Some(stderr) = stderr {
@@ -486,7 +488,7 @@ async fn base_backup_once(
             () = cancelled => None,
         };
         match ended {
-            Some(_) => kill_guard.let_go(),
+            Some(_) => kill_guard.disarm(),
             None => {
                 kill_guard.end(CANCEL_GRACE).await;
                 let _ = run.await;
@@ -523,7 +525,7 @@ async fn follow_messages(
     let mut marked = false;
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
         for byte in &buffer[..count] {
-            if !matches!(byte, b'\r' | b'\n') && line.len() < Kept::MESSAGE {
+            if !matches!(byte, b'\r' | b'\n') && line.len() < Kept::MAX_MESSAGE_BYTES {
                 line.push(*byte);
                 continue;
             }
@@ -534,8 +536,8 @@ async fn follow_messages(
                     progress.set(done, total);
                     // Only from here on is the directory certainly ours, because pg_basebackup has found it empty.
                     if !marked && done > 0 {
-                        marked =
-                            directory::mark_incomplete(&settings.data_dir, Filling::Clone).is_ok();
+                        marked = directory::mark_incomplete(&settings.data_dir, FillMethod::Clone)
+                            .is_ok();
                     }
                 }
                 None if !text.is_empty() => {
@@ -886,7 +888,7 @@ mod tests {
     /// Cancelling a job drops its future in the same way.
     #[tokio::test]
     async fn a_clone_that_is_dropped_marks_what_it_has_filled_and_nothing_else() {
-        let ours = Contents::Incomplete(Filling::Clone);
+        let ours = Contents::Incomplete(FillMethod::Clone);
         for (has_content, keep_data, left) in [
             (false, false, ours),
             (false, true, ours),

@@ -13,31 +13,31 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::types::PgVersion;
 
 /// The timeout for examining the indexes of one database, which may have very many.
-const LIMIT: Duration = Duration::from_secs(60);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Lists the databases that accept connections. A database whose removal was interrupted (`datconnlimit = -2`) does not.
-const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
+const DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
 
 /// Databases whose collation version differs from the server's, without those that the parameter names.
-const OUTDATED: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 \
+const OUTDATED_DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 \
      AND datcollversion <> pg_catalog.pg_database_collation_actual_version(oid) AND datname <> ALL ($1::text[]) ORDER BY 1";
 
 /// The versions of the default collation from PostgreSQL 15 on, where each database records its own.
-const OF_DATABASE: &str = "SELECT 100::oid AS coll, d.datcollversion AS made, \
+const DATABASE_VERSION_SQL: &str = "SELECT 100::oid AS coll, d.datcollversion AS made, \
      pg_catalog.pg_database_collation_actual_version(d.oid) AS present \
      FROM pg_catalog.pg_database d WHERE d.datname = pg_catalog.current_database()";
 /// The versions of the default collation in PostgreSQL 13 and 14. These record one for each locale of the C library, including the database's, whose
 /// name may be spelled differently.
-const OF_LOCALE: &str = "SELECT 100::oid AS coll, c.collversion AS made, pg_catalog.pg_collation_actual_version(c.oid) AS present \
+const LOCALE_VERSION_SQL: &str = "SELECT 100::oid AS coll, c.collversion AS made, pg_catalog.pg_collation_actual_version(c.oid) AS present \
      FROM pg_catalog.pg_database d JOIN pg_catalog.pg_collation c ON c.collprovider = 'c' \
      AND lower(replace(c.collcollate, '-', '')) = lower(replace(d.datcollate, '-', '')) \
      WHERE d.datname = pg_catalog.current_database()";
 /// Stands in for the default collation before PostgreSQL 13, which records versions only for ICU collations.
-const OF_NONE: &str = "SELECT 100::oid AS coll, NULL::text AS made, NULL::text AS present";
+const NO_VERSION_SQL: &str = "SELECT 100::oid AS coll, NULL::text AS made, NULL::text AS present";
 
 /// The objects in one database that depend on the sort order and were built with another collation version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stale {
+pub struct StaleObjects {
     pub database: String,
     /// The recorded collation version and the server's current one.
     pub versions: [String; 2],
@@ -59,7 +59,7 @@ pub struct Index {
 
 /// A collation that is in use in a database, with the version that the server has of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rules {
+pub struct CollationVersion {
     database: String,
     /// The collation's name, quoted for SQL, or `None` for the database's default collation.
     collation: Option<String>,
@@ -80,9 +80,9 @@ pub enum RebuildError {
 /// Common table expressions, of which `changed` lists the collations that are in use in the database and whose version has changed.
 fn changed(version: PgVersion) -> String {
     let default = match version {
-        it if it.at_least(15) => OF_DATABASE,
-        it if it.at_least(13) => OF_LOCALE,
-        _ => OF_NONE,
+        it if it.at_least(15) => DATABASE_VERSION_SQL,
+        it if it.at_least(13) => LOCALE_VERSION_SQL,
+        _ => NO_VERSION_SQL,
     };
     format!(
         "used AS (SELECT i.indexrelid AS rel, unnest(i.indcollation::oid[]) AS coll FROM pg_catalog.pg_index i WHERE i.indisvalid \
@@ -97,10 +97,10 @@ fn changed(version: PgVersion) -> String {
 ///
 /// # Errors
 /// A database could not be queried.
-pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
+pub async fn survey(settings: &Settings) -> Result<Vec<StaleObjects>, SqlError> {
     let target = Target::local(settings)
         .named("Patroni")
-        .statement_limit(Some(LIMIT));
+        .statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
     let version = session.version().await?;
     // Before PostgreSQL 10, no collation versions are recorded.
@@ -108,7 +108,7 @@ pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
         return Ok(Vec::new());
     }
     let mut found = Vec::new();
-    for row in session.query(DATABASES, &[]).await? {
+    for row in session.query(DATABASES_SQL, &[]).await? {
         let database: String = row.get(0);
         let inside = match target.clone().database(&database).connect().await {
             // The database has been dropped in the meantime.
@@ -125,13 +125,13 @@ pub async fn survey(settings: &Settings) -> Result<Vec<Stale>, SqlError> {
 ///
 /// # Errors
 /// A connection or a statement failed. Some databases may still have their old version.
-pub async fn refresh_unused(settings: &Settings, found: &[Stale]) -> Result<(), SqlError> {
+pub async fn refresh_unused(settings: &Settings, found: &[StaleObjects]) -> Result<(), SqlError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     if !session.version().await?.at_least(15) {
         return Ok(());
     }
     let used: Vec<&str> = found.iter().map(|stale| stale.database.as_str()).collect();
-    for row in session.query(OUTDATED, &[&used]).await? {
+    for row in session.query(OUTDATED_DATABASES_SQL, &[&used]).await? {
         let database: String = row.get(0);
         session.execute(&refresh(&database)).await?;
         tracing::info!(
@@ -150,10 +150,10 @@ fn refresh(database: &str) -> String {
 ///
 /// # Errors
 /// A database could not be queried.
-pub async fn rules(settings: &Settings) -> Result<Vec<Rules>, SqlError> {
+pub async fn rules(settings: &Settings) -> Result<Vec<CollationVersion>, SqlError> {
     let target = Target::local(settings)
         .named("Patroni")
-        .statement_limit(Some(LIMIT));
+        .statement_limit(Some(STATEMENT_TIMEOUT));
     let session = target.connect().await?;
     let version = session.version().await?;
     if !version.at_least(10) {
@@ -166,11 +166,11 @@ pub async fn rules(settings: &Settings) -> Result<Vec<Rules>, SqlError> {
         changed(version)
     );
     let mut rules = Vec::new();
-    for row in session.query(DATABASES, &[]).await? {
+    for row in session.query(DATABASES_SQL, &[]).await? {
         let database: String = row.get(0);
         let inside = target.clone().database(&database).connect().await?;
         let found = inside.query(&query, &[]).await?;
-        rules.extend(found.iter().map(|row| Rules {
+        rules.extend(found.iter().map(|row| CollationVersion {
             database: database.clone(),
             collation: row.get(0),
             version: row.get(1),
@@ -179,7 +179,7 @@ pub async fn rules(settings: &Settings) -> Result<Vec<Rules>, SqlError> {
     Ok(rules)
 }
 
-impl Rules {
+impl CollationVersion {
     #[must_use]
     pub fn database(&self) -> &str {
         &self.database
@@ -209,7 +209,7 @@ async fn of_database(
     session: &Session,
     version: PgVersion,
     database: String,
-) -> Result<Option<Stale>, SqlError> {
+) -> Result<Option<StaleObjects>, SqlError> {
     let query = format!(
         "WITH {} SELECT DISTINCT pg_catalog.format('%I.%I', n.nspname, r.relname), r.relkind = 'p', coalesce(i.indisexclusion, false), \
          coalesce(i.indisunique, false), max(c.made) OVER (), max(c.present) OVER () FROM changed c JOIN used u ON u.coll = c.coll \
@@ -222,7 +222,7 @@ async fn of_database(
     let Some(first) = rows.first() else {
         return Ok(None);
     };
-    let mut stale = Stale {
+    let mut stale = StaleObjects {
         database,
         versions: [first.get(4), first.get(5)],
         indexes: Vec::new(),
@@ -243,18 +243,18 @@ async fn of_database(
 }
 
 /// The maximum number of names that a message lists.
-const NAMED: usize = 20;
+const MAX_LISTED_NAMES: usize = 20;
 
 fn named<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(NAMED);
-    let mut text = names.take(NAMED).collect::<Vec<_>>().join(", ");
+    let more = names.len().saturating_sub(MAX_LISTED_NAMES);
+    let mut text = names.take(MAX_LISTED_NAMES).collect::<Vec<_>>().join(", ");
     if more > 0 {
         text += &format!(" and {more} more");
     }
     text
 }
 
-impl Stale {
+impl StaleObjects {
     /// Names the affected indexes and tables, for a message.
     #[must_use]
     pub fn names(&self) -> String {
@@ -305,7 +305,7 @@ fn statement(index: &Index, version: PgVersion) -> String {
 ///
 /// # Errors
 /// The server could not be queried, or an index could not be rebuilt. Such an index stays as it is and still counts as stale.
-pub async fn rebuild(settings: &Settings, found: &[Stale]) -> Result<(), RebuildError> {
+pub async fn rebuild(settings: &Settings, found: &[StaleObjects]) -> Result<(), RebuildError> {
     let target = Target::local(settings)
         .named("Patroni")
         .statement_limit(None);
@@ -325,7 +325,7 @@ pub async fn rebuild(settings: &Settings, found: &[Stale]) -> Result<(), Rebuild
 
 /// Rebuilds the indexes of one database and returns the reasons for any failures. Unique indexes can fail on duplicates, so they come first and the
 /// operator does not wait hours to find out.
-async fn rebuild_in(session: &Session, stale: &Stale) -> Result<Vec<String>, SqlError> {
+async fn rebuild_in(session: &Session, stale: &StaleObjects) -> Result<Vec<String>, SqlError> {
     let version = session.version().await?;
     let mut refused = Vec::new();
     let (unique, others): (Vec<_>, Vec<_>) = stale.indexes.iter().partition(|it| it.unique);

@@ -15,7 +15,7 @@ pub use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, PgVersion, Timeline};
 
 /// The first release that reports on a replication connection whether the server is in recovery.
-const REPLICATION_TELLS_RECOVERY: u32 = 14;
+const IN_HOT_STANDBY_SINCE: u32 = 14;
 
 /// Where a node's history ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -299,7 +299,7 @@ async fn local_position(
 /// The position of a running standby. Where possible this is the received position, which needs only one connection and usually settles the
 /// comparison.
 async fn running_position(settings: &Settings, version: PgVersion) -> Result<Local, SqlError> {
-    if !version.at_least(REPLICATION_TELLS_RECOVERY) {
+    if !version.at_least(IN_HOT_STANDBY_SINCE) {
         return replayed_position(settings, version).await;
     }
     let session = Target::local_replication(settings).connect().await?;
@@ -405,7 +405,7 @@ async fn leader_history(
         .of_system(Some(control.system_id.clone()))
         .connect()
         .await?;
-    if version.at_least(REPLICATION_TELLS_RECOVERY) {
+    if version.at_least(IN_HOT_STANDBY_SINCE) {
         if session.replicates_in_recovery().await? {
             return Err(SqlError::ReadOnly);
         }

@@ -15,10 +15,10 @@ use crate::postgres::promote::titled;
 use crate::types::PgVersion;
 
 /// The interval between checks. Most promotions are over before the first check.
-const PERIOD: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after ending a session that held a snapshot. Replay sleeps for up to a second before it checks snapshots again
 /// (`WaitExceedsMaxStandbyDelay` in PostgreSQL's `standby.c`). Until then, the next oldest snapshot would seem to block it.
-const SLEEP: Duration = Duration::from_millis(1100);
+const REPLAY_WAKEUP_DELAY: Duration = Duration::from_millis(1100);
 
 /// Makes every later conflict cancel the query at once.
 pub fn forbid_delay(parameters: &mut Parameters) {
@@ -37,7 +37,7 @@ pub async fn end_blockers(
     if !version.at_least(10) {
         return std::future::pending().await;
     }
-    let (mut session, mut pause) = (None, PERIOD);
+    let (mut session, mut pause) = (None, POLL_INTERVAL);
     loop {
         tokio::time::sleep(pause).await;
         // Before PostgreSQL 13 a snapshot conflict has no wait event, but the process title shows it after half a second.
@@ -47,7 +47,7 @@ pub async fn end_blockers(
             // Without hot_standby, or at the very end of recovery, the server refuses connections, and there are no sessions to end.
             tracing::debug!("cannot ask for what the replay waits: {error}");
             session = None;
-            PERIOD
+            POLL_INTERVAL
         });
     }
 }
@@ -71,7 +71,7 @@ async fn look(
             kept.insert(target.connect().await?)
         }
     };
-    let mut pause = PERIOD;
+    let mut pause = POLL_INTERVAL;
     for row in session.simple(statement).await? {
         let mut row = row.into_iter().map(Option::unwrap_or_default);
         let (pid, user, locked) = (row.next(), row.next(), row.next());
@@ -81,7 +81,7 @@ async fn look(
             user.unwrap_or_default()
         );
         if locked.as_deref() != Some("t") {
-            pause = SLEEP;
+            pause = REPLAY_WAKEUP_DELAY;
         }
     }
     Ok(pause)

@@ -14,7 +14,7 @@ pub use crate::ha::observation::ControlState;
 use crate::postgres::process::binaries::{ToolError, run_checked};
 use crate::postgres::process::watch::Watch;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
-use record::{Head, Kind};
+use record::{Kind, RecordHeader};
 
 /// The contents of the control file. A setting is `None` if this release does not record it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -393,7 +393,7 @@ async fn wal_record(
     control: &ControlData,
     lsn: Lsn,
     version: PgVersion,
-) -> Result<Option<Head>, ToolError> {
+) -> Result<Option<RecordHeader>, ToolError> {
     if let Some(head) = record::head(&settings.data_dir, control, lsn, version) {
         return Ok(Some(head));
     }
@@ -416,7 +416,7 @@ async fn wal_record(
 
 /// Parses a line of pg_waldump: `rmgr: XLOG len (rec/tot): 114/114, tx: 0, lsn: 0/01500718, prev 0/015006A0, desc: CHECKPOINT_SHUTDOWN redo …`
 /// (before 9.5 `prev 0/…, bkp: 0000, desc: checkpoint: redo …; shutdown`).
-fn parse_wal_record(line: &str) -> Option<Head> {
+fn parse_wal_record(line: &str) -> Option<RecordHeader> {
     let manager = line
         .strip_prefix("rmgr:")?
         .split_ascii_whitespace()
@@ -431,7 +431,7 @@ fn parse_wal_record(line: &str) -> Option<Head> {
         it if it.contains("checkpoint") && it.contains("shutdown") => Kind::ShutdownCheckpoint,
         _ => Kind::Other,
     };
-    Some(Head {
+    Some(RecordHeader {
         kind,
         previous: previous.parse().ok()?,
         end: None,

@@ -6,7 +6,7 @@ use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::subscriptions;
 use crate::types::PgVersion;
 
-const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
+const DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY 1";
 
 /// Checks that `cron.job` exists and belongs to the extension. A database owner may have created another table of that name.
 const HAS_JOBS: &str = "SELECT count(*) > 0 FROM pg_catalog.pg_extension AS e
@@ -22,13 +22,13 @@ const DISABLE_JOBS: &str =
 
 /// Points `pg_cron` at a database that does not exist. No setting that all its releases have stops it from running `@reboot` jobs, and the libraries
 /// that a server loads are not decided here. The database's name explains the error that `pg_cron` logs.
-const NO_JOBS: &str = "cron.database_name=no_jobs_in_a_copy";
+const NO_CRON_JOBS_SETTING: &str = "cron.database_name=no_jobs_in_a_copy";
 
 /// Command-line options that keep a server from running subscriptions and `pg_cron` jobs, until it is started without them.
 #[must_use]
 pub fn quiet(version: PgVersion) -> Vec<String> {
     let workers = subscriptions::exist(version).then_some(subscriptions::NO_WORKERS);
-    let options = workers.into_iter().chain([NO_JOBS]);
+    let options = workers.into_iter().chain([NO_CRON_JOBS_SETTING]);
     options.map(|option| format!("--{option}")).collect()
 }
 
@@ -40,7 +40,7 @@ pub async fn disable(settings: &Settings) -> Result<(), SqlError> {
     let target = Target::local(settings).named("Patroni");
     let session = target.connect().await?;
     subscriptions::disable(&session, session.version().await?).await?;
-    for row in session.query(DATABASES, &[]).await? {
+    for row in session.query(DATABASES_SQL, &[]).await? {
         let database: String = row.get(0);
         let inside = target.clone().database(&database).connect().await?;
         disable_jobs(&inside, &database).await?;

@@ -29,7 +29,7 @@ pub use removal::{Removal, remove};
 /// The marker file in a directory that we are still filling. Such a directory is incomplete and may be removed.
 ///
 /// Because of the leading dot, a directory that has only this file still counts as empty (§1.3).
-const MARKER: &str = ".howdah-incomplete";
+const INCOMPLETE_MARKER: &str = ".howdah-incomplete";
 
 /// Why this node cannot use its data directory.
 #[derive(Debug, thiserror::Error)]
@@ -156,7 +156,7 @@ pub enum Contents {
     /// Missing, or nothing but hidden files and `lost+found`.
     Empty,
     /// We began to fill the directory and did not finish, so it may be removed.
-    Incomplete(Filling),
+    Incomplete(FillMethod),
     /// A cluster of this major version.
     Cluster(PgVersion),
     /// Files that we did not create, without `PG_VERSION` or `global/pg_control`. They are never removed unless that is requested.
@@ -165,18 +165,18 @@ pub enum Contents {
 
 /// What fills a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Filling {
+pub enum FillMethod {
     /// initdb or a custom bootstrap.
     Bootstrap,
     /// A replica method.
     Clone,
 }
 
-impl Filling {
+impl FillMethod {
     fn word(self) -> &'static str {
         match self {
-            Filling::Bootstrap => "bootstrap",
-            Filling::Clone => "clone",
+            FillMethod::Bootstrap => "bootstrap",
+            FillMethod::Clone => "clone",
         }
     }
 }
@@ -265,8 +265,8 @@ pub fn is_standby(data_dir: &Path) -> bool {
 ///
 /// # Errors
 /// The marker could not be written.
-pub fn mark_incomplete(data_dir: &Path, filling: Filling) -> Result<(), FileError> {
-    let path = data_dir.join(MARKER);
+pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileError> {
+    let path = data_dir.join(INCOMPLETE_MARKER);
     fs::write(&path, filling.word()).map_err(FileError::wrap("write", &path))
 }
 
@@ -275,8 +275,8 @@ pub fn mark_incomplete(data_dir: &Path, filling: Filling) -> Result<(), FileErro
 /// # Errors
 /// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
-    mark_whole(data_dir)?;
-    let path = data_dir.join(MARKER);
+    clear_rewind_markers(data_dir)?;
+    let path = data_dir.join(INCOMPLETE_MARKER);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::wrap("remove", &path)(error))
@@ -287,24 +287,27 @@ pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
 
 /// What was filling the directory, or `None` if it does not carry our marker.
 #[must_use]
-pub fn incomplete(data_dir: &Path) -> Option<Filling> {
-    match fs::read_to_string(data_dir.join(MARKER)).ok()?.trim() {
-        "bootstrap" => Some(Filling::Bootstrap),
-        _ => Some(Filling::Clone),
+pub fn incomplete(data_dir: &Path) -> Option<FillMethod> {
+    match fs::read_to_string(data_dir.join(INCOMPLETE_MARKER))
+        .ok()?
+        .trim()
+    {
+        "bootstrap" => Some(FillMethod::Bootstrap),
+        _ => Some(FillMethod::Clone),
     }
 }
 
 /// A guard for a directory that a tool is filling for us. A cancelled job is dropped while it waits for the tool, and the partial content would then
 /// be taken for foreign files, or even for a complete cluster. So the guard marks the directory as incomplete if it is dropped before
-/// [`Unfinished::let_go`].
+/// [`IncompleteGuard::disarm`].
 #[derive(Debug)]
-pub(in crate::postgres) struct Unfinished<'a> {
+pub(in crate::postgres) struct IncompleteGuard<'a> {
     data_dir: &'a Path,
-    filling: Filling,
+    filling: FillMethod,
     is_ours: bool,
 }
 
-impl<'a> Unfinished<'a> {
+impl<'a> IncompleteGuard<'a> {
     /// Creates the guard, before the tool starts. A directory that already has content which is not ours is never marked, whatever the tool does to
     /// it.
     ///
@@ -312,10 +315,10 @@ impl<'a> Unfinished<'a> {
     /// The directory exists and cannot be read.
     pub(in crate::postgres) fn begin(
         data_dir: &'a Path,
-        filling: Filling,
+        filling: FillMethod,
     ) -> Result<Self, DirectoryError> {
         let found = contents(data_dir)?;
-        Ok(Unfinished {
+        Ok(IncompleteGuard {
             data_dir,
             filling,
             is_ours: matches!(found, Contents::Empty | Contents::Incomplete(_)),
@@ -323,12 +326,12 @@ impl<'a> Unfinished<'a> {
     }
 
     /// Disarms the guard after the tool has ended. The caller decides how to mark the directory.
-    pub(in crate::postgres) fn let_go(mut self) {
+    pub(in crate::postgres) fn disarm(mut self) {
         self.is_ours = false;
     }
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for IncompleteGuard<'_> {
     fn drop(&mut self) {
         // Do not mark an empty directory, because the marker alone would make initdb refuse it.
         if !self.is_ours || !matches!(is_empty(self.data_dir), Ok(false)) {
@@ -342,15 +345,15 @@ impl Drop for Unfinished<'_> {
 
 /// The suffix of the marker for a data directory in which pg_rewind is running or did not finish. The marker is next to the directory, because
 /// pg_rewind removes every file inside it that the source does not have.
-const REWINDING: &str = ".rewinding";
+const REWINDING_SUFFIX: &str = ".rewinding";
 
 /// Marks an unfinished rewind inside the directory, once pg_rewind has ended. The mark beside it may be lost, or may never have been written.
-const HALF_REWOUND: &str = ".howdah-half-rewound";
+const HALF_REWOUND_MARKER: &str = ".howdah-half-rewound";
 
 fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {
     [
-        with_suffix(data_dir, REWINDING),
-        data_dir.join(HALF_REWOUND),
+        with_suffix(data_dir, REWINDING_SUFFIX),
+        data_dir.join(HALF_REWOUND_MARKER),
     ]
 }
 
@@ -360,7 +363,7 @@ fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {
 /// # Errors
 /// The marker could not be written next to the directory.
 pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
-    leave_mark(&with_suffix(data_dir, REWINDING))
+    leave_mark(&with_suffix(data_dir, REWINDING_SUFFIX))
 }
 
 /// Writes a marker inside the directory, after pg_rewind has ended without finishing.
@@ -368,7 +371,7 @@ pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// The marker could not be written.
 pub fn mark_half_rewound(data_dir: &Path) -> Result<(), FileError> {
-    leave_mark(&data_dir.join(HALF_REWOUND))
+    leave_mark(&data_dir.join(HALF_REWOUND_MARKER))
 }
 
 fn leave_mark(path: &Path) -> Result<(), FileError> {
@@ -395,7 +398,7 @@ pub fn half_rewound(data_dir: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// A marker could not be removed. No server will start while it exists.
-pub fn mark_whole(data_dir: &Path) -> Result<(), FileError> {
+pub fn clear_rewind_markers(data_dir: &Path) -> Result<(), FileError> {
     // Check for existence first, because on a read-only file system removing even a missing file fails.
     for mark in rewind_marks(data_dir).iter().filter(|mark| mark.exists()) {
         fs::remove_file(mark)
@@ -440,7 +443,7 @@ pub fn check_access(data_dir: &Path, user: u32) -> Result<(), DirectoryError> {
 ///
 /// # Errors
 /// The permissions could not be read or changed.
-pub fn close_to_others(data_dir: &Path) -> Result<(), FileError> {
+pub fn restrict_permissions(data_dir: &Path) -> Result<(), FileError> {
     let metadata = fs::metadata(data_dir).map_err(FileError::wrap("read", data_dir))?;
     let mode = metadata.mode() & 0o7777;
     if mode & 0o027 == 0 {
@@ -522,10 +525,10 @@ pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
 }
 
 /// The suffix of a diverged data directory that the settings allow to be deleted. It is kept until the next one replaces it or its space is needed.
-const DIVERGED: &str = ".diverged";
+const DIVERGED_SUFFIX: &str = ".diverged";
 
 /// The suffix of a data directory that cannot be rewound and that no setting allows to be deleted. Only an operator removes it (S4).
-const UNREWINDABLE: &str = ".unrewindable";
+const UNREWINDABLE_SUFFIX: &str = ".unrewindable";
 
 /// What became of a diverged directory that is about to be replaced.
 #[derive(Debug)]
@@ -546,7 +549,11 @@ pub enum SetAside {
 /// `<data_dir>.unrewindable`, unless that exists already.
 #[must_use]
 pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAside {
-    let suffix = if given_up { DIVERGED } else { UNREWINDABLE };
+    let suffix = if given_up {
+        DIVERGED_SUFFIX
+    } else {
+        UNREWINDABLE_SUFFIX
+    };
     let done = may_stand_beside(data_dir, limit, given_up)
         .and_then(|()| rename_with_links(data_dir, suffix).map_err(|error| error.to_string()));
     match done {
@@ -565,7 +572,7 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
         let places = parts.into_iter().map(|part| part.place);
         let mut names = places
             .chain([data_dir.to_owned()])
-            .map(|place| with_suffix(&place, UNREWINDABLE));
+            .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
         if let Some(kept) = names.find(|name| name.exists()) {
             return Err(format!("{} is kept already", kept.display()));
         }
@@ -594,7 +601,7 @@ fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Optio
         };
         *used += size(&part);
         if given_up {
-            *free = free.saturating_add(size(&with_suffix(&part, DIVERGED)));
+            *free = free.saturating_add(size(&with_suffix(&part, DIVERGED_SUFFIX)));
         }
     }
     let all: u64 = volumes.values().map(|(used, _)| used).sum();
@@ -617,7 +624,7 @@ fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Optio
 /// # Errors
 /// The directory could not be removed.
 pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
-    let kept = with_suffix(data_dir, DIVERGED);
+    let kept = with_suffix(data_dir, DIVERGED_SUFFIX);
     let takes_space = kept.exists() && !kept.is_symlink();
     if takes_space {
         remove(&kept, Removal::Configured)?;
@@ -639,7 +646,7 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
     let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
     for part in parts.iter().filter(|part| part.place.exists()) {
         let new = with_suffix(&part.place, suffix);
-        if part.has_place_alone() {
+        if part.owns_location() {
             renames.push((part.place.clone(), new));
         } else {
             let name = |path: &PathBuf| new.join(path.file_name().unwrap_or_default());
@@ -697,10 +704,10 @@ mod tests {
         assert_eq!(contents(&data).unwrap(), Contents::Empty);
         fs::write(data.join("PG_VERSION"), "15").unwrap();
         assert_eq!(contents(&data).unwrap(), Contents::Unrecognised);
-        mark_incomplete(&data, Filling::Clone).unwrap();
+        mark_incomplete(&data, FillMethod::Clone).unwrap();
         assert_eq!(
             contents(&data).unwrap(),
-            Contents::Incomplete(Filling::Clone)
+            Contents::Incomplete(FillMethod::Clone)
         );
         mark_complete(&data).unwrap();
         cluster(root.path());
@@ -737,12 +744,12 @@ mod tests {
         assert_eq!(half_rewound(&data), Some(beside.clone()));
         let error = check_startable(&data).unwrap_err().to_string();
         assert!(error.contains("data.rewinding says"), "{error}");
-        mark_whole(&data).unwrap();
+        clear_rewind_markers(&data).unwrap();
         check_startable(&data).unwrap();
 
         mark_half_rewound(&data).unwrap();
         mark_rewinding(&data).unwrap();
-        mark_incomplete(&data, Filling::Clone).unwrap();
+        mark_incomplete(&data, FillMethod::Clone).unwrap();
         assert_eq!(half_rewound(&data), None);
         mark_complete(&data).unwrap();
         assert_eq!(half_rewound(&data), None);

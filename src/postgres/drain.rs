@@ -9,18 +9,18 @@ use super::sql::{Session, SqlError, Target};
 use super::{Settings, pooler};
 
 /// The interval between checks of the remaining sessions.
-const PERIOD: Duration = Duration::from_millis(5);
-/// The length of the first phase, which ends only sessions that have been idle for [`REST`]. A pool uses a connection right after checking it, so one
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The length of the first phase, which ends only sessions that have been idle for [`MIN_IDLE_TIME`]. A pool uses a connection right after checking it, so one
 /// that has only just become idle is spared. After this phase, the sessions of clients that never pause are ended too.
-const CONSIDERATE: Duration = Duration::from_millis(50);
-/// How long a session must have been idle to be ended during [`CONSIDERATE`].
-const REST: Duration = Duration::from_millis(5);
+const GRACE_PERIOD: Duration = Duration::from_millis(50);
+/// How long a session must have been idle to be ended during [`GRACE_PERIOD`].
+const MIN_IDLE_TIME: Duration = Duration::from_millis(5);
 /// How long a session is spared after a health check, or after it was opened. Its client is about to use it, and would not check it again. On a
-/// busy machine that can take much longer than [`REST`].
-pub const AFTER_CHECK: Duration = Duration::from_millis(250);
+/// busy machine that can take much longer than [`MIN_IDLE_TIME`].
+pub const HEALTH_CHECK_GRACE: Duration = Duration::from_millis(250);
 /// Matches the statements with which drivers and pools check a connection, and the empty statement of a new session.
 const HEALTH_CHECK: &str = "^ *(select 1|-- ping|/[*] *ping *[*]/.*)? *;? *$";
-/// Replaces [`CONSIDERATE`] and [`REST`] in a cluster with poolers. A paused pooler closes its own connections. One that it keeps open belongs to a
+/// Replaces [`GRACE_PERIOD`] and [`MIN_IDLE_TIME`] in a cluster with poolers. A paused pooler closes its own connections. One that it keeps open belongs to a
 /// client whose transaction is about to arrive, although the server shows it as idle.
 const POOLER_GRACE: Duration = Duration::from_millis(500);
 
@@ -38,29 +38,30 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
         let session = Target::local(settings).named("Patroni").connect().await?;
         let told = clock::now();
         while pooler::is_connected(&session).await? && clock::now().since(told) < limit {
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let (rest, considerate) = match pooler::has_role(&session).await? {
             true => (POOLER_GRACE, POOLER_GRACE.min(limit / 2)),
-            false => (REST, CONSIDERATE),
+            false => (MIN_IDLE_TIME, GRACE_PERIOD),
         };
         let began = clock::now();
         loop {
             let whom = match clock::now().since(began) < considerate {
-                true => Whom::Resting(rest),
-                false => Whom::Unbound,
+                true => SessionFilter::Resting(rest),
+                false => SessionFilter::Unbound,
             };
             let is_over = clock::now().since(began) >= limit;
             // A client that does nothing but check its connection must not hold the stop up.
-            let spares_checked = clock::now().since(began) < (AFTER_CHECK * 2).min(limit / 2);
+            let spares_checked =
+                clock::now().since(began) < (HEALTH_CHECK_GRACE * 2).min(limit / 2);
             if is_over || look(&session, whom, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
-                let left = look(&session, Whom::Everybody, spares_checked).await?;
+                let left = look(&session, SessionFilter::Everybody, spares_checked).await?;
                 if is_over || left == 0 {
                     return Ok(left);
                 }
             }
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     // Limit the total time, so that a hanging server does not get much longer than a responsive one.
@@ -71,7 +72,7 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
 
 /// Which idle sessions a pass ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Whom {
+enum SessionFilter {
     /// Sessions that have been idle for this long, and neither hold an advisory lock nor listen.
     Resting(Duration),
     /// Sessions that neither hold an advisory lock nor listen.
@@ -80,7 +81,11 @@ enum Whom {
 }
 
 /// Ends idle sessions. Returns how many sessions are in a transaction, run a statement, or have not been idle for long enough.
-async fn look(session: &Session, whom: Whom, spares_checked: bool) -> Result<usize, SqlError> {
+async fn look(
+    session: &Session,
+    whom: SessionFilter,
+    spares_checked: bool,
+) -> Result<usize, SqlError> {
     let rows = session.simple(&statement(whom, spares_checked)).await?;
     let is_busy = |row: &&Vec<Option<String>>| row.first() == Some(&Some("busy".to_owned()));
     Ok(rows.iter().filter(is_busy).count())
@@ -92,7 +97,7 @@ async fn look(session: &Session, whom: Whom, spares_checked: bool) -> Result<usi
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
 /// while the sessions before it are being ended.
-fn statement(whom: Whom, spares_checked: bool) -> String {
+fn statement(whom: SessionFilter, spares_checked: bool) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
     let recent = |rest: Duration| {
         format!(
@@ -101,12 +106,15 @@ fn statement(whom: Whom, spares_checked: bool) -> String {
         )
     };
     let (is_busy, is_bound) = match whom {
-        Whom::Resting(rest) => (recent(rest), bound),
-        Whom::Unbound => ("false".to_owned(), bound),
-        Whom::Everybody => ("false".to_owned(), "false"),
+        SessionFilter::Resting(rest) => (recent(rest), bound),
+        SessionFilter::Unbound => ("false".to_owned(), bound),
+        SessionFilter::Everybody => ("false".to_owned(), "false"),
     };
     let is_checked = match spares_checked {
-        true => format!("(query ~* '{HEALTH_CHECK}' AND {})", recent(AFTER_CHECK)),
+        true => format!(
+            "(query ~* '{HEALTH_CHECK}' AND {})",
+            recent(HEALTH_CHECK_GRACE)
+        ),
         false => "false".to_owned(),
     };
     format!(

@@ -7,11 +7,11 @@ use super::provision::session;
 use super::sql::SqlError;
 
 /// The template from which every database of a dump is created.
-const ORIGIN: &str = "template0";
+const TEMPLATE_DATABASE: &str = "template0";
 
 /// Installs an event trigger that makes the functions of ordinary roles `SECURITY DEFINER`. It also fires on `ALTER`, because `pg_restore` creates
 /// each function as a superuser and then changes its owner. An owner can also create and alter functions from within a called function.
-const WATCH: &str = "CREATE SCHEMA howdah_import; \
+const INSTALL_TRIGGER_SQL: &str = "CREATE SCHEMA howdah_import; \
     CREATE TABLE howdah_import.changed (routine oid); \
     CREATE FUNCTION howdah_import.watch() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog AS $$ \
     DECLARE made oid; \
@@ -28,7 +28,7 @@ const WATCH: &str = "CREATE SCHEMA howdah_import; \
         WHEN TAG IN ('CREATE FUNCTION', 'CREATE PROCEDURE', 'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE') \
         EXECUTE FUNCTION howdah_import.watch()";
 
-const RELEASE: &str = "DROP EVENT TRIGGER howdah_import; \
+const REMOVE_TRIGGER_SQL: &str = "DROP EVENT TRIGGER howdah_import; \
     DO $$ \
     DECLARE made oid; \
     BEGIN \
@@ -44,7 +44,7 @@ const RELEASE: &str = "DROP EVENT TRIGGER howdah_import; \
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn watch(inside: &Settings) -> Result<(), SqlError> {
-    in_origin(inside, WATCH).await
+    in_origin(inside, INSTALL_TRIGGER_SQL).await
 }
 
 /// Removes the event trigger from the template, so that databases created later are ordinary ones.
@@ -52,7 +52,7 @@ pub async fn watch(inside: &Settings) -> Result<(), SqlError> {
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn end(inside: &Settings) -> Result<(), SqlError> {
-    in_origin(inside, RELEASE).await
+    in_origin(inside, REMOVE_TRIGGER_SQL).await
 }
 
 /// Removes the event trigger from a completely restored database, and makes the changed functions `SECURITY INVOKER` again.
@@ -60,13 +60,19 @@ pub async fn end(inside: &Settings) -> Result<(), SqlError> {
 /// # Errors
 /// The server cannot be reached or rejects a statement.
 pub async fn release(inside: &Settings, database: &str) -> Result<(), SqlError> {
-    session(inside, database).await?.execute(RELEASE).await
+    session(inside, database)
+        .await?
+        .execute(REMOVE_TRIGGER_SQL)
+        .await
 }
 
 async fn in_origin(inside: &Settings, statements: &str) -> Result<(), SqlError> {
     let first = session(inside, &inside.database).await?;
-    let allow = |allowed| format!("ALTER DATABASE {ORIGIN} ALLOW_CONNECTIONS {allowed}");
+    let allow = |allowed| format!("ALTER DATABASE {TEMPLATE_DATABASE} ALLOW_CONNECTIONS {allowed}");
     first.execute(&allow(true)).await?;
-    session(inside, ORIGIN).await?.execute(statements).await?;
+    session(inside, TEMPLATE_DATABASE)
+        .await?
+        .execute(statements)
+        .await?;
     first.execute(&allow(false)).await
 }

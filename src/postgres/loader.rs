@@ -10,7 +10,7 @@ use super::{Credentials, Settings};
 const NAME: &str = "howdah_import";
 
 /// Lists the grants that are needed to write an owner's tables but that the owner lacks, having revoked them. The statements have no `TO` clause yet.
-const LACKING: &str = "WITH own AS (SELECT c.oid, c.relname, n.oid AS schema, n.nspname FROM pg_catalog.pg_class c \
+const MISSING_GRANTS_SQL: &str = "WITH own AS (SELECT c.oid, c.relname, n.oid AS schema, n.nspname FROM pg_catalog.pg_class c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
          WHERE c.relkind IN ('r', 'p') AND pg_catalog.pg_get_userbyid(c.relowner) = $1::text::name) \
      SELECT DISTINCT pg_catalog.format('GRANT USAGE ON SCHEMA %I', nspname) FROM own \
@@ -51,7 +51,7 @@ impl<'a> Loader<'a> {
             superuser,
             ..self.inside.clone()
         };
-        let mut options = self.inside.lifted_limits();
+        let mut options = self.inside.disabled_timeouts();
         options.push(("synchronous_commit", "local"));
         (settings, session_settings::options(&options))
     }
@@ -74,7 +74,7 @@ impl<'a> Loader<'a> {
         ] {
             session.execute(&format!("{right} TO {NAME}")).await?;
         }
-        for row in session.query(LACKING, &[&owner]).await? {
+        for row in session.query(MISSING_GRANTS_SQL, &[&owner]).await? {
             let right: String = row.get(0);
             session.execute(&format!("{right} TO {NAME}")).await?;
         }

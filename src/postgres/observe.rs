@@ -15,7 +15,7 @@ use crate::types::{Lsn, Moment, PgVersion, ReplicationState, Timeline};
 
 /// The optional parts of a sample, beyond the positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Wants {
+pub struct SampleOptions {
     pub slots: bool,
     /// What the checkpointer is doing.
     pub checkpointer: bool,
@@ -103,7 +103,7 @@ pub struct Sender {
 impl Sender {
     /// Whether `later`, a later row of the same WAL sender, shows that the standby has sent a message in between.
     #[must_use]
-    pub fn has_spoken_since(&self, later: &Sender) -> bool {
+    pub fn has_replied_since(&self, later: &Sender) -> bool {
         let said = |sender: &Sender| {
             (
                 sender.written,
@@ -214,7 +214,7 @@ impl Sample {
 struct Connection {
     session: Session,
     version: PgVersion,
-    prepared: BTreeSet<Wants>,
+    prepared: BTreeSet<SampleOptions>,
 }
 
 /// Samples the server, and keeps the connection between turns.
@@ -249,8 +249,12 @@ impl Observer {
     /// one replication connection during its lifetime.
     ///
     /// # Errors
-    /// The connection or the query failed. [`SqlError::is_not_yet`] and [`SqlError::is_cancelled`] identify the cases that the loop distinguishes.
-    pub async fn observe(&mut self, settings: &Settings, wants: Wants) -> Result<Sample, SqlError> {
+    /// The connection or the query failed. [`SqlError::is_not_accepting_connections`] and [`SqlError::is_cancelled`] identify the cases that the loop distinguishes.
+    pub async fn observe(
+        &mut self,
+        settings: &Settings,
+        wants: SampleOptions,
+    ) -> Result<Sample, SqlError> {
         let mut sample = self.ask(settings, wants).await?;
         if sample.in_recovery {
             sample.known_timeline = self.standby_timeline(settings, &sample).await;
@@ -314,7 +318,7 @@ impl Observer {
     }
 
     /// Runs the monitoring query. If the persistent connection turns out to be broken, a new one is tried once.
-    async fn ask(&mut self, settings: &Settings, wants: Wants) -> Result<Sample, SqlError> {
+    async fn ask(&mut self, settings: &Settings, wants: SampleOptions) -> Result<Sample, SqlError> {
         if let Some(mut connection) = self.connection.take() {
             match connection.sample(wants).await {
                 Ok(sample) => {
@@ -347,7 +351,7 @@ impl Observer {
 }
 
 /// The statement for one release. Every column is text; JSON where there are several values.
-fn statement(version: PgVersion, wants: Wants) -> String {
+fn statement(version: PgVersion, wants: SampleOptions) -> String {
     let ten = version.at_least(10);
     let nine_six = version >= PgVersion(90_600);
     let (flush, receive, replay, paused, file) = match (ten, nine_six) {
@@ -441,7 +445,7 @@ fn statement(version: PgVersion, wants: Wants) -> String {
 }
 
 impl Connection {
-    async fn sample(&mut self, wants: Wants) -> Result<Sample, SqlError> {
+    async fn sample(&mut self, wants: SampleOptions) -> Result<Sample, SqlError> {
         let version = self.version;
         let name = format!("observe_{}_{}", wants.slots, wants.checkpointer);
         if !self.prepared.contains(&wants) {
@@ -696,9 +700,9 @@ mod tests {
     fn old_releases_are_asked_in_their_own_words() {
         let old = statement(
             PgVersion(90_500),
-            Wants {
+            SampleOptions {
                 slots: true,
-                ..Wants::default()
+                ..SampleOptions::default()
             },
         );
         assert!(
@@ -707,13 +711,13 @@ mod tests {
                 && old.contains("pg_replication_slots")
         );
         assert!(!old.contains("wal_receiver") && !old.contains("restore_command"));
-        let wants = Wants {
+        let wants = SampleOptions {
             checkpointer: true,
-            ..Wants::default()
+            ..SampleOptions::default()
         };
         assert!(!statement(PgVersion(90_600), wants).contains("backend_type"));
         assert!(statement(PgVersion(100_000), wants).contains("CheckpointerMain"));
-        let new = statement(PgVersion(180_000), Wants::default());
+        let new = statement(PgVersion(180_000), SampleOptions::default());
         assert!(
             new.contains("pg_current_wal_flush_lsn()")
                 && !new.contains("xlog")

@@ -11,9 +11,9 @@ use crate::config::superusers::is_password;
 pub const ROLE: &str = "howdah_pooler";
 
 /// PgBouncer's `auth_query`, which returns the name and password of a role that may log in.
-pub const LOOK_UP: &str = "SELECT rolname, CASE WHEN rolvaliduntil < pg_catalog.now() THEN NULL ELSE rolpassword END FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin";
+pub const AUTH_QUERY: &str = "SELECT rolname, CASE WHEN rolvaliduntil < pg_catalog.now() THEN NULL ELSE rolpassword END FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin";
 
-/// The columns that [`LOOK_UP`] reads.
+/// The columns that [`AUTH_QUERY`] reads.
 const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";
 
 /// The role's attributes, which deny it these privileges even if it was given them in another way.

@@ -335,7 +335,7 @@ pub async fn kill_tree(process: &Process) {
 #[must_use]
 pub fn kill_without_waiting(server: &Postmaster) -> bool {
     let _ = server.signal(Signal::STOP);
-    let until = clock::now() + STANDS;
+    let until = clock::now() + SIGSTOP_TIMEOUT;
     let state = loop {
         let state = Stat::read(server.pid()).map(|stat| stat.state);
         if !matches!(state, Some('R' | 'S')) || clock::now() >= until {
@@ -356,7 +356,7 @@ pub fn kill_without_waiting(server: &Postmaster) -> bool {
 }
 
 /// How long to wait for SIGSTOP to take effect on a postmaster that is not waiting for a disk.
-const STANDS: Duration = Duration::from_millis(100);
+const SIGSTOP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Like [`kill_without_waiting`], for what is left of a server whose postmaster has ended.
 #[must_use]
@@ -400,11 +400,11 @@ pub async fn kill_all(processes: &[Process]) {
 /// run the configured server program or one called `postgres`.
 #[must_use]
 pub fn survivors(settings: &Settings) -> Vec<Process> {
-    let home = Identity::of(&settings.data_dir);
+    let home = DirectoryId::of(&settings.data_dir);
     let removed = name_when_removed(&settings.data_dir);
     let lives_here = |pid: i32| {
         let cwd = PathBuf::from(format!("/proc/{pid}/cwd"));
-        (home.is_some() && Identity::of(&cwd) == home)
+        (home.is_some() && DirectoryId::of(&cwd) == home)
             || (removed.is_some() && fs::read_link(&cwd).ok() == removed && sees_our_files(pid))
     };
     scan()
@@ -436,17 +436,17 @@ fn sees_our_files(pid: i32) -> bool {
 
 /// The device and inode of a directory, which identify it however its path is spelled or mounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Identity(u64, u64);
+pub(super) struct DirectoryId(u64, u64);
 
-impl Identity {
-    pub(super) fn of(path: &Path) -> Option<Identity> {
+impl DirectoryId {
+    pub(super) fn of(path: &Path) -> Option<DirectoryId> {
         let metadata = fs::metadata(path).ok()?;
-        Some(Identity(metadata.dev(), metadata.ino()))
+        Some(DirectoryId(metadata.dev(), metadata.ino()))
     }
 
-    pub(super) fn of_open(file: &fs::File) -> io::Result<Identity> {
+    pub(super) fn of_open(file: &fs::File) -> io::Result<DirectoryId> {
         let metadata = file.metadata()?;
-        Ok(Identity(metadata.dev(), metadata.ino()))
+        Ok(DirectoryId(metadata.dev(), metadata.ino()))
     }
 }
 

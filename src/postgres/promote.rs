@@ -17,13 +17,13 @@ use crate::postgres::files::write::FileError;
 use crate::postgres::process::{self, Postmaster, Process};
 
 /// How long [`cut_receiver`] waits for the WAL receiver to exit.
-pub const CUT_LIMIT: Duration = Duration::from_millis(500);
+pub const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before the startup process is first woken. It doubles each time, up to a second.
-const NUDGE: Duration = Duration::from_millis(20);
+const FIRST_WAKEUP_DELAY: Duration = Duration::from_millis(20);
 
 /// The file that tells a signalled postmaster to promote.
-const TRIGGER: &str = "promote";
+const PROMOTE_SIGNAL_FILE: &str = "promote";
 
 /// Why a promotion did not start.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
     if !before {
         promotion::write(&settings.data_dir)?;
     }
-    let trigger = settings.data_dir.join(TRIGGER);
+    let trigger = settings.data_dir.join(PROMOTE_SIGNAL_FILE);
     let told = fs::write(&trigger, "").and_then(|()| postmaster.signal(Signal::USR1));
     if !matches!(told, Ok(true)) {
         // If the trigger file stayed, it would promote the standby at its next start.
@@ -88,7 +88,7 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
 /// not stop the promotion.
 pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted {
     let mut watch = control::watch(settings);
-    let mut pause = NUDGE;
+    let mut pause = FIRST_WAKEUP_DELAY;
     let mut nudge = std::pin::pin!(tokio::time::sleep(pause));
     loop {
         let alive = postmaster.is_alive();
@@ -123,7 +123,7 @@ pub fn wake_startup(postmaster: &Postmaster) {
 }
 
 /// Stops a standby's WAL receiver for good. `rewrite` removes `primary_conninfo` from the configuration, the server reloads it, and the receiver
-/// exits. Returns whether it has exited within [`CUT_LIMIT`].
+/// exits. Returns whether it has exited within [`RECEIVER_EXIT_TIMEOUT`].
 ///
 /// From 13 on; older servers need a restart for this setting.
 ///
@@ -152,7 +152,9 @@ pub async fn cut_receiver(
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    Ok(tokio::time::timeout(CUT_LIMIT, gone).await.is_ok())
+    Ok(tokio::time::timeout(RECEIVER_EXIT_TIMEOUT, gone)
+        .await
+        .is_ok())
 }
 
 /// The WAL receiver processes. There is more than one only for an instant.

@@ -16,11 +16,11 @@ use crate::postgres::files::write::FileError;
 const DUPLICATE_DATABASE: &str = "42P04";
 
 /// The name of the closed server's own access file.
-const ACCESS: &str = "pg_hba.conf";
+const HBA_FILE: &str = "pg_hba.conf";
 
 /// A server that only the agent and the init scripts can reach while they set it up.
 #[derive(Debug)]
-pub struct Closed {
+pub struct PrivateServer {
     /// The settings for connecting to this server.
     pub settings: Settings,
     /// Additional command-line arguments for starting the server.
@@ -28,12 +28,12 @@ pub struct Closed {
     directory: PathBuf,
 }
 
-impl Closed {
+impl PrivateServer {
     /// Prepares a server that listens only on a socket in a private directory, so that not even `pg_isready` in the container reports it as ready.
     ///
     /// # Errors
     /// The directory or the access file in it cannot be created.
-    pub fn prepare(settings: &Settings) -> Result<Closed, FileError> {
+    pub fn prepare(settings: &Settings) -> Result<PrivateServer, FileError> {
         let configured = settings.unix_socket_directories.iter().flatten();
         let sockets = configured
             .map(PathBuf::from)
@@ -47,9 +47,9 @@ impl Closed {
         }
         let shown = directory.display().to_string();
         // A client that can reach this socket may connect as any role, whatever the cluster's own rules will be.
-        let access = directory.join(ACCESS);
+        let access = directory.join(HBA_FILE);
         fs::write(&access, "local all all trust\n").map_err(FileError::wrap("write", &access))?;
-        Ok(Closed {
+        Ok(PrivateServer {
             settings: Settings {
                 use_unix_socket: true,
                 unix_socket_directories: Some(vec![shown.clone()]),
@@ -65,9 +65,9 @@ impl Closed {
     }
 }
 
-impl Drop for Closed {
+impl Drop for PrivateServer {
     fn drop(&mut self) {
-        let _ = fs::remove_file(self.directory.join(ACCESS));
+        let _ = fs::remove_file(self.directory.join(HBA_FILE));
         // If the directory is not empty, it stays and is reused next time.
         let _ = fs::remove_dir(&self.directory);
     }

@@ -130,7 +130,7 @@ pub async fn run(
         );
     }
     // If the future is dropped, pg_rewind is killed first and this guard is dropped after it.
-    let mut unfinished = HalfDone(Some(&settings.data_dir));
+    let mut unfinished = UnfinishedRewindGuard(Some(&settings.data_dir));
     let result = rewind(request, cancelled).await;
     let half_done = match &result {
         Err(RewindError::Failed { half_done, .. }) => *half_done,
@@ -145,16 +145,16 @@ pub async fn run(
     };
     if !half_done {
         unfinished.0 = None;
-        directory::mark_whole(&settings.data_dir)?;
+        directory::clear_rewind_markers(&settings.data_dir)?;
     }
     result
 }
 
 /// A guard that also writes a marker inside the directory if a rewind does not finish, even if its job is dropped. The marker next to the directory
 /// may be lost, as it is with a container in which only the data directory is a volume.
-struct HalfDone<'a>(Option<&'a Path>);
+struct UnfinishedRewindGuard<'a>(Option<&'a Path>);
 
-impl Drop for HalfDone<'_> {
+impl Drop for UnfinishedRewindGuard<'_> {
     fn drop(&mut self) {
         if let Some(data_dir) = self.0
             && let Err(error) = directory::mark_half_rewound(data_dir)
@@ -257,9 +257,9 @@ fn command(request: &RewindRequest<'_>) -> Command {
 }
 
 /// With this much free space, the dry run is skipped.
-const PLENTY_MB: u64 = 1024;
+const SKIP_DRY_RUN_FREE_MB: u64 = 1024;
 /// The margin for the server's start after the rewind, which writes WAL before anything else.
-const SLACK_MB: u64 = 64;
+const FREE_SPACE_MARGIN_MB: u64 = 64;
 
 /// Checks with a dry run that the rewind fits, if little space is free. A rewind that runs out of space leaves a directory that can be neither
 /// started nor rewound.
@@ -272,10 +272,10 @@ async fn look_for_room(
         return Ok(());
     };
     let free_mb = free / (1024 * 1024);
-    if free_mb >= PLENTY_MB {
+    if free_mb >= SKIP_DRY_RUN_FREE_MB {
         return Ok(());
     }
-    match room_needed(request, cancelled).await? {
+    match space_needed(request, cancelled).await? {
         Some(needed_mb) if needed_mb > free_mb => Err(RewindError::NoRoom {
             data_dir: data_dir.clone(),
             needed_mb,
@@ -290,7 +290,7 @@ async fn look_for_room(
 ///
 /// # Errors
 /// pg_rewind could not be started, or was cancelled.
-pub async fn room_needed(
+pub async fn space_needed(
     request: &RewindRequest<'_>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<Option<u64>, ToolError> {
@@ -300,7 +300,7 @@ pub async fn room_needed(
     let growth = [output.stderr, output.stdout]
         .iter()
         .find_map(|said| growth(said, &request.settings.data_dir));
-    Ok(growth.map(|bytes| bytes.div_ceil(1024 * 1024) + SLACK_MB))
+    Ok(growth.map(|bytes| bytes.div_ceil(1024 * 1024) + FREE_SPACE_MARGIN_MB))
 }
 
 /// The growth of the directory in bytes, from the output of a dry run. It is the amount in
@@ -446,7 +446,7 @@ mod tests {
             assert_eq!(result.is_ok(), ends == "exit 0", "{result:?}");
             let found = directory::half_rewound(&settings.data_dir);
             assert_eq!(found.is_some(), half_done, "{ends}: {result:?}");
-            directory::mark_whole(&settings.data_dir).unwrap();
+            directory::clear_rewind_markers(&settings.data_dir).unwrap();
         }
     }
 

@@ -17,7 +17,7 @@ use crate::postgres::{LocalHost, Settings};
 /// The bash program that runs all scripts in one shell, with the helpers that the `postgres` image provides. What a sourced script sets is visible to
 /// later ones. The first argument is the locale for sorting the scripts, or empty to keep their order. If a sourced script exits the shell with
 /// success, the remaining scripts still run.
-const RUN: &str = r#"
+const RUNNER_SCRIPT: &str = r#"
 set -Eeo pipefail
 docker_process_sql() {
     psql -v ON_ERROR_STOP=1 --no-psqlrc --no-password --username "$POSTGRES_USER" --dbname "$POSTGRES_DB" "$@"
@@ -62,10 +62,10 @@ done
 "#;
 
 /// The locale by which the `postgres` image sorts scripts. In it, `1-x` comes after `10-x`.
-const LOCALE: &str = "en_US.UTF-8";
+const SORT_LOCALE: &str = "en_US.UTF-8";
 
 /// The file name endings of scripts that can be run.
-const ENDINGS: [&str; 5] = [".sh", ".sql", ".sql.gz", ".sql.xz", ".sql.zst"];
+const EXTENSIONS: [&str; 5] = [".sh", ".sql", ".sql.gz", ".sql.xz", ".sql.zst"];
 
 /// Why the init scripts did not all run successfully.
 #[derive(Debug, thiserror::Error)]
@@ -125,8 +125,9 @@ pub async fn run(
     scripts: &[PathBuf],
     official: bool,
 ) -> Result<(), ScriptError> {
-    let is_script =
-        |path: &&PathBuf| path.is_file() && ENDINGS.iter().any(|end| name_of(path).ends_with(end));
+    let is_script = |path: &&PathBuf| {
+        path.is_file() && EXTENSIONS.iter().any(|end| name_of(path).ends_with(end))
+    };
     for other in scripts.iter().filter(|path| !is_script(path)) {
         tracing::warn!("ignoring {}: it is no script", other.display());
     }
@@ -136,7 +137,7 @@ pub async fn run(
     }
     let mut command = command(settings, database);
     command
-        .arg(if official { LOCALE } else { "" })
+        .arg(if official { SORT_LOCALE } else { "" })
         .args(scripts);
     if official {
         command.current_dir("/");
@@ -145,7 +146,7 @@ pub async fn run(
     // Declared last, so dropped first: see `binaries::run_until`.
     let mut kill_guard = KillOnDrop::of(&child);
     let status = child.wait().await.map_err(ScriptError::Unstartable)?;
-    kill_guard.let_go();
+    kill_guard.disarm();
     match status.success() {
         true => Ok(()),
         false => Err(ScriptError::Failed(status)),
@@ -158,7 +159,7 @@ fn command(settings: &Settings, database: &str) -> Command {
     let mut command = binaries::command("bash", ChildKind::User);
     binaries::forget_server(&mut command);
     command
-        .args(["-c", RUN, "docker-entrypoint.sh"])
+        .args(["-c", RUNNER_SCRIPT, "docker-entrypoint.sh"])
         .env("PGDATA", &settings.data_dir)
         .env("PGPORT", settings.port.to_string())
         // There is no standby yet to wait for.

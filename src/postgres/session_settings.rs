@@ -5,7 +5,7 @@
 
 /// Fixed values for the settings that a database owner may set and that change what a statement does, or whether it is accepted at all. All supported
 /// releases have them and let any role set them.
-const FIXED: [(&str, &str); 10] = [
+const FIXED_SETTINGS: [(&str, &str); 10] = [
     ("search_path", "pg_catalog"),
     ("role", "none"),
     ("local_preload_libraries", ""),
@@ -23,7 +23,7 @@ const FIXED: [(&str, &str); 10] = [
 /// role. `more` are further settings, which override the fixed ones.
 #[must_use]
 pub fn options(more: &[(&str, &str)]) -> String {
-    let all = FIXED.iter().chain(more);
+    let all = FIXED_SETTINGS.iter().chain(more);
     let all = all.map(|(name, value)| format!("-c {name}={}", escaped(value)));
     all.collect::<Vec<_>>().join(" ")
 }
@@ -34,7 +34,7 @@ fn escaped(value: &str) -> String {
 
 /// Applies, in an open session, the settings that only some releases have or that only a superuser may set. It returns no row if all have their
 /// values already. A persistent session may be idle for long, and the users' triggers and statistics should not apply to it.
-pub const REST: &str = "SELECT pg_catalog.set_config(s.name, w.value, false) FROM (VALUES ('idle_session_timeout', '0'), \
+pub const REMAINING_SETTINGS_SQL: &str = "SELECT pg_catalog.set_config(s.name, w.value, false) FROM (VALUES ('idle_session_timeout', '0'), \
      ('idle_in_transaction_session_timeout', '0'), ('transaction_timeout', '0'), ('event_triggers', 'off'), \
      ('session_replication_role', 'origin'), ('pg_stat_statements.track', 'none')) w (name, value) \
      JOIN pg_catalog.pg_settings s ON s.name = w.name \
@@ -46,7 +46,7 @@ pub const REST: &str = "SELECT pg_catalog.set_config(s.name, w.value, false) FRO
 #[must_use]
 pub fn in_transaction(query: &str) -> String {
     let counts_later = |name: &str| !name.starts_with("default_") && !name.ends_with("_libraries");
-    let sets: String = FIXED
+    let sets: String = FIXED_SETTINGS
         .iter()
         .chain(&[("client_encoding", "UTF8")])
         .filter(|(name, _)| counts_later(name))

@@ -19,13 +19,13 @@ use crate::postgres::{Credentials, LocalHost, Settings};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
 
 /// How long a connection may take to be established (spec §2).
-pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a statement may take in the server (spec §2).
-pub const STATEMENT_LIMIT: Duration = Duration::from_secs(2);
+pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much longer than the server's `statement_timeout` the client waits for an answer.
-const ANSWER_MARGIN: Duration = Duration::from_secs(1);
+const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Where and as whom to connect, and what the session is for.
 #[derive(Clone)]
@@ -109,7 +109,7 @@ impl Target {
             database: database.to_owned(),
             credentials: credentials.clone(),
             application_name: "Patroni".to_owned(),
-            statement_limit: Some(STATEMENT_LIMIT),
+            statement_limit: Some(STATEMENT_TIMEOUT),
             replication: false,
             writable: false,
             system_id: None,
@@ -174,7 +174,7 @@ impl Target {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
             let attempt = self.connect_to(address);
-            match tokio::time::timeout(CONNECT_LIMIT, attempt).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
                 Ok(Ok(session)) => return Ok(session),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = SqlError::Timeout("connecting"),
@@ -182,7 +182,7 @@ impl Target {
         }
         if let Some(address) = self.detour.as_ref().filter(|_| last.is_refusal())
             && let Ok(Ok(mut session)) =
-                tokio::time::timeout(CONNECT_LIMIT, self.connect_to(address)).await
+                tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(address)).await
         {
             session.refused = Some(last);
             return Ok(session);
@@ -227,7 +227,10 @@ impl Target {
             }
         };
         if !self.replication && !self.personal {
-            match session.simple(session_settings::REST).await {
+            match session
+                .simple(session_settings::REMAINING_SETTINGS_SQL)
+                .await
+            {
                 Err(error) if error.is_connection() => return Err(error),
                 Err(error) => tracing::debug!("some settings stay as they are: {error}"),
                 Ok(_) => {}
@@ -389,7 +392,7 @@ impl SqlError {
 
     /// Whether the server runs but refuses all connections, because it is starting, stopping, or in recovery without hot standby.
     #[must_use]
-    pub fn is_not_yet(&self) -> bool {
+    pub fn is_not_accepting_connections(&self) -> bool {
         self.code() == Some("57P03")
     }
 
@@ -402,7 +405,7 @@ impl SqlError {
     /// Whether the server did not answer, or answered only that it cannot serve at present. Any other error counts as an answer: a server that
     /// rejects a password is responsive.
     #[must_use]
-    pub fn is_silence(&self) -> bool {
+    pub fn is_unresponsive(&self) -> bool {
         match self {
             SqlError::Connect(_) | SqlError::Timeout(_) => true,
             SqlError::Postgres(error) => match self.code() {
@@ -506,7 +509,7 @@ impl Session {
             refused: None,
             client,
             driver,
-            limit: statement_limit.map(|limit| limit + ANSWER_MARGIN),
+            limit: statement_limit.map(|limit| limit + CLIENT_TIMEOUT_MARGIN),
         }
     }
 

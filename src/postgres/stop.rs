@@ -60,7 +60,7 @@ pub trait Hooks: Send {
 
     /// How long clients may take to leave in a fast stop.
     fn clients_limit(&self) -> Duration {
-        CLIENTS_LIMIT
+        CLIENT_EXIT_TIMEOUT
     }
 
     /// Called when every client backend has ended and none can start, so no more commits are acknowledged. It is called once, even if there was
@@ -109,16 +109,16 @@ pub struct StopError {
 
 /// The default timeout of an immediate stop. PostgreSQL needs only milliseconds for it. But a postmaster that hangs, or has not finished starting,
 /// does not react to the signal, and its clients keep working meanwhile.
-const IMMEDIATE_LIMIT: Duration = Duration::from_secs(1);
+const IMMEDIATE_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The default time that clients have to exit in a fast stop, which tells them all to do so at once. A backend that hangs (on a file system, or in an
 /// extension that never checks for interrupts) would otherwise leave the other clients without a server for ever. The checkpoint that follows is not
 /// subject to this limit.
-const CLIENTS_LIMIT: Duration = Duration::from_secs(60);
+const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A shutdown counts as stalled when this many consecutive checks, [`STALLED_INTERVAL`] apart, find no activity.
-const STALLED_LOOKS: u32 = 10;
-const STALLED_INTERVAL: Duration = Duration::from_millis(250);
+/// A shutdown counts as stalled when this many consecutive checks, [`STALL_CHECK_INTERVAL`] apart, find no activity.
+const STALL_CHECKS: u32 = 10;
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Stops a postmaster. `rung` is the timeout for the requested mode. After it, an immediate stop gets a second, or `rung` if that is less, and what
 /// is left is killed. With `None`, a smart stop has no timeout, a fast stop has none unless a client hangs, and an immediate stop gets a second.
@@ -135,7 +135,7 @@ pub async fn stop(
     rung: Option<Duration>,
     hooks: &mut dyn Hooks,
 ) -> Result<Stopped, StopError> {
-    let rung = rung.or((mode == Mode::Immediate).then_some(IMMEDIATE_LIMIT));
+    let rung = rung.or((mode == Mode::Immediate).then_some(IMMEDIATE_STOP_TIMEOUT));
     let signal = |signal| {
         postmaster.signal(signal).map_err(|source| StopError {
             pid: postmaster.pid(),
@@ -176,7 +176,9 @@ pub async fn stop(
             signal(Signal::QUIT)?;
             how = Stopped::Immediate;
         }
-        let limit = rung.map_or(IMMEDIATE_LIMIT, |rung| rung.min(IMMEDIATE_LIMIT));
+        let limit = rung.map_or(IMMEDIATE_STOP_TIMEOUT, |rung| {
+            rung.min(IMMEDIATE_STOP_TIMEOUT)
+        });
         let exited = mode != Mode::Immediate
             && tokio::time::timeout(limit, postmaster.exited())
                 .await
@@ -290,8 +292,8 @@ async fn step(
 /// crash can wait for a checkpointer that it never tells to exit. The checkpoint before a stop causes such a crash on a full disk.
 async fn stalled(settings: &Settings, postmaster: &Postmaster) {
     let mut looks = 0;
-    while looks < STALLED_LOOKS {
-        tokio::time::sleep(STALLED_INTERVAL).await;
+    while looks < STALL_CHECKS {
+        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
         let is_writing = async || {
             let state = control::read(settings).await.map(|control| control.state);
             matches!(state, Ok(ControlState::ShuttingDown) | Err(_))

@@ -11,7 +11,7 @@ use crate::types::PgVersion;
 pub const NO_WORKERS: &str = "max_logical_replication_workers=0";
 
 /// Updates the catalogue directly, because `ALTER SUBSCRIPTION` works only in the subscription's own database and fires event triggers there.
-const DISABLE: &str =
+const DISABLE_SQL: &str =
     "UPDATE pg_catalog.pg_subscription AS s SET subenabled = false FROM pg_catalog.pg_database AS d
     WHERE s.subenabled AND d.oid = s.subdbid RETURNING s.subname::text, d.datname::text";
 
@@ -21,7 +21,7 @@ pub fn exist(version: PgVersion) -> bool {
     version.at_least(10)
 }
 
-const ENABLED: &str =
+const ENABLED_SQL: &str =
     "SELECT s.subname::text, d.datname::text FROM pg_catalog.pg_subscription AS s JOIN pg_catalog.pg_database AS d ON d.oid = s.subdbid
     WHERE s.subenabled ORDER BY 2, 1";
 
@@ -31,7 +31,7 @@ const ENABLED: &str =
 /// The query fails.
 pub async fn enabled(session: &Session, version: PgVersion) -> Result<Vec<String>, SqlError> {
     match exist(version) {
-        true => Ok(names(&session.query(ENABLED, &[]).await?)),
+        true => Ok(names(&session.query(ENABLED_SQL, &[]).await?)),
         false => Ok(Vec::new()),
     }
 }
@@ -50,7 +50,7 @@ pub async fn disable(session: &Session, version: PgVersion) -> Result<Vec<String
     if !exist(version) {
         return Ok(Vec::new());
     }
-    let mut names = names(&session.query(DISABLE, &[]).await?);
+    let mut names = names(&session.query(DISABLE_SQL, &[]).await?);
     names.sort();
     if !names.is_empty() {
         tracing::warn!(

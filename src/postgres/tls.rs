@@ -21,7 +21,7 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use super::Credentials;
 use super::wire::Replication;
 use crate::config::Secret;
-use crate::tls::check::Check;
+use crate::tls::check::RelaxedVerifier;
 use crate::tls::pem::{self, Pem};
 use crate::tls::self_signed::server_verifier;
 
@@ -174,11 +174,11 @@ fn verifier(
             SslMode::VerifyCa | SslMode::VerifyFull => Err(TlsError::Unsupported(
                 "sslmode verify-ca and verify-full need sslrootcert",
             )),
-            _ => Ok(Check::nothing(Arc::clone(provider))),
+            _ => Ok(RelaxedVerifier::nothing(Arc::clone(provider))),
         };
     };
     if mode < SslMode::Require {
-        return Ok(Check::nothing(Arc::clone(provider)));
+        return Ok(RelaxedVerifier::nothing(Arc::clone(provider)));
     }
     let roots = Pem::from(path)
         .roots()
@@ -196,7 +196,7 @@ fn verifier(
     };
     Ok(match mode {
         SslMode::VerifyFull => chain,
-        _ => Check::any_name(chain, Arc::clone(provider)),
+        _ => RelaxedVerifier::any_name(chain, Arc::clone(provider)),
     })
 }
 

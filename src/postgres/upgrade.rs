@@ -21,7 +21,7 @@ use tokio::process::Command;
 
 use crate::config::Secret;
 use crate::postgres::Settings;
-use crate::postgres::collations::Stale;
+use crate::postgres::collations::StaleObjects;
 use crate::postgres::control::{self, ControlData, ControlError};
 use crate::postgres::directory::exchange::{ExchangeError, Replacement};
 use crate::postgres::directory::{Removal, remove, with_suffix};
@@ -38,32 +38,33 @@ use crate::types::PgVersion;
 
 use sorting::CollationReindex;
 
-/// The configuration file of both servers during the upgrade. Like the access file [`ACCESS`], it is in the working directory.
-const CONFIGURATION: &str = "upgrade.conf";
-const ACCESS: &str = "access.conf";
+/// The configuration file of both servers during the upgrade. Like the access file [`HBA_FILE`], it is in the working directory.
+const CONFIG_FILE: &str = "upgrade.conf";
+const HBA_FILE: &str = "access.conf";
 /// The file that passes [`Prepared`] to the job that stops the server.
-const PREPARED: &str = "prepared.json";
+const PREPARED_FILE: &str = "prepared.json";
 /// The file that holds the reason why the upgrade failed.
-const FAILURE: &str = "failure";
+const FAILURE_FILE: &str = "failure";
 /// The options that point both servers to their configuration. The paths are relative to the working directory, because the options go through a
 /// shell and an absolute path may contain any character.
-const OPTIONS: &str = "-c config_file=upgrade.conf -c hba_file=access.conf";
+const SERVER_OPTIONS: &str = "-c config_file=upgrade.conf -c hba_file=access.conf";
 
 /// Reads the settings that both servers take from the running one. Extensions may need to be preloaded, and a large schema needs as many locks as it
 /// has tables.
-const SHARED: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
+const SHARED_SETTINGS_SQL: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
     'shared_preload_libraries', 'max_connections', 'max_locks_per_transaction', 'max_worker_processes', 'max_wal_senders',
     'max_replication_slots', 'max_prepared_transactions', 'wal_level')";
 
 /// Finds the bootstrap superuser, as which `pg_upgrade` must connect.
-const FOUNDER: &str = "SELECT rolname::text FROM pg_catalog.pg_roles WHERE oid = 10";
+const BOOTSTRAP_SUPERUSER_SQL: &str =
+    "SELECT rolname::text FROM pg_catalog.pg_roles WHERE oid = 10";
 /// Reads the row of `template0`, which is never changed and so shows the cluster's initdb options. The columns differ between major versions.
-const TEMPLATE: &str =
+const TEMPLATE0_SQL: &str =
     "SELECT pg_catalog.to_jsonb(d)::text, pg_catalog.pg_encoding_to_char(d.encoding)::text
     FROM pg_catalog.pg_database AS d WHERE datname = 'template0'";
 
 /// How many lines of a report of `pg_upgrade` are shown.
-const LINES: usize = 20;
+const MAX_REPORT_LINES: usize = 20;
 
 /// Why the data cannot be upgraded.
 #[derive(Debug, thiserror::Error)]
@@ -114,13 +115,13 @@ pub struct Preparation {
 
 /// The problems that the preparation has found, which do not prevent the upgrade from being tried.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Predicted {
+pub struct PredictedProblems {
     /// Settings that the new major version does not have.
     pub gone: Vec<String>,
     /// The new version's errors when it restored the schema. `pg_upgrade` will most likely fail because of them.
     pub refused: Vec<String>,
     /// What the new version sorts differently. These indexes are rebuilt while no client can write.
-    pub resorted: Vec<Stale>,
+    pub resorted: Vec<StaleObjects>,
 }
 
 /// A prepared upgrade, whose new data directory lacks only the data.
@@ -182,7 +183,7 @@ async fn end(data_dir: &Path) {
             let is_told = || {
                 process
                     .command_line()
-                    .is_some_and(|line| line.contains(CONFIGURATION))
+                    .is_some_and(|line| line.contains(CONFIG_FILE))
             };
             place == work || place == new || (place == old && is_told())
         })
@@ -212,7 +213,7 @@ impl Preparation {
     ///
     /// # Errors
     /// A step fails, or `pg_upgrade` refuses the upgrade. Call [`abandon`] to remove what is left.
-    pub async fn prepare(&self) -> Result<Predicted, UpgradeError> {
+    pub async fn prepare(&self) -> Result<PredictedProblems, UpgradeError> {
         let data_dir = &self.settings.data_dir;
         abandon(data_dir).await?;
         tidy(data_dir)?;
@@ -226,7 +227,10 @@ impl Preparation {
             .named("Patroni")
             .connect()
             .await?;
-        let founder: String = session.query_one(FOUNDER, &[]).await?.get(0);
+        let founder: String = session
+            .query_one(BOOTSTRAP_SUPERUSER_SQL, &[])
+            .await?
+            .get(0);
         let version = session.version().await?;
         let control = control::read(&self.settings).await?;
         self.configure(&session, &work).await?;
@@ -247,9 +251,9 @@ impl Preparation {
         };
         prepared.run(&self.settings, "--check").await?;
         let text = serde_json::to_vec(&prepared).map_err(io::Error::other)?;
-        let path = work.join(PREPARED);
+        let path = work.join(PREPARED_FILE);
         fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
-        Ok(Predicted {
+        Ok(PredictedProblems {
             gone,
             refused: rehearsed.refused,
             resorted,
@@ -264,7 +268,7 @@ impl Preparation {
         control: &ControlData,
         new: &Path,
     ) -> Result<(), UpgradeError> {
-        let row = session.query_one(TEMPLATE, &[]).await?;
+        let row = session.query_one(TEMPLATE0_SQL, &[]).await?;
         let (template, encoding): (String, String) = (row.get(0), row.get(1));
         let template: Value = serde_json::from_str(&template).map_err(io::Error::other)?;
         let mut command = self.new_settings(new.to_owned()).tool("initdb");
@@ -290,7 +294,7 @@ impl Preparation {
 
     /// Writes the configuration and access files that both servers use during the upgrade.
     async fn configure(&self, session: &Session, work: &Path) -> Result<(), UpgradeError> {
-        let shared = session.query(SHARED, &[]).await?;
+        let shared = session.query(SHARED_SETTINGS_SQL, &[]).await?;
         let mut shared: Parameters = shared
             .iter()
             .map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)))
@@ -303,8 +307,8 @@ impl Preparation {
             shared.set(name, value);
         }
         for (name, text) in [
-            (CONFIGURATION, render::settings(&shared).as_str()),
-            (ACCESS, "local all all trust\n"),
+            (CONFIG_FILE, render::settings(&shared).as_str()),
+            (HBA_FILE, "local all all trust\n"),
         ] {
             let path = work.join(name);
             fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
@@ -369,7 +373,7 @@ impl Prepared {
     /// # Errors
     /// No upgrade was prepared, or its file cannot be read.
     pub fn read(data_dir: &Path) -> Result<Prepared, FileError> {
-        let path = workplace(data_dir).join(PREPARED);
+        let path = workplace(data_dir).join(PREPARED_FILE);
         let text = fs::read(&path);
         text.and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other))
             .map_err(FileError::wrap("read", &path))
@@ -377,7 +381,7 @@ impl Prepared {
 
     /// Records why the upgrade failed, for the task that prepared it ([`Prepared::failure`]).
     pub fn give_up(data_dir: &Path, reason: &str) {
-        let path = workplace(data_dir).join(FAILURE);
+        let path = workplace(data_dir).join(FAILURE_FILE);
         if let Err(error) = fs::write(&path, reason) {
             tracing::warn!("cannot write {}: {error}", path.display());
         }
@@ -386,7 +390,7 @@ impl Prepared {
     /// Why the upgrade failed, or `None` if no reason was recorded.
     #[must_use]
     pub fn failure(data_dir: &Path) -> Option<String> {
-        fs::read_to_string(workplace(data_dir).join(FAILURE)).ok()
+        fs::read_to_string(workplace(data_dir).join(FAILURE_FILE)).ok()
     }
 
     /// Runs `pg_upgrade --link` and copies the configuration files to the new directory. The server must be stopped. Returns the settings that were
@@ -468,8 +472,8 @@ impl Prepared {
                 &Replacement::Upgrade.staging_path(&settings.data_dir),
             ))
             .arg(format!("--username={}", self.founder))
-            .arg(format!("--old-options={OPTIONS}"))
-            .arg(format!("--new-options={OPTIONS}"))
+            .arg(format!("--old-options={SERVER_OPTIONS}"))
+            .arg(format!("--new-options={SERVER_OPTIONS}"))
             .arg(format!(
                 "--jobs={}",
                 std::thread::available_parallelism().map_or(1, NonZero::get)
@@ -529,7 +533,7 @@ fn report_of(text: &str) -> String {
         true => lines().filter(is_error).collect(),
         false => lines().collect(),
     };
-    let end = lines.split_off(lines.len().saturating_sub(LINES));
+    let end = lines.split_off(lines.len().saturating_sub(MAX_REPORT_LINES));
     end.join("; ")
 }
 

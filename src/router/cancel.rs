@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The limit on requests in flight to one server. Further requests are dropped, as a network might drop them.
-const AT_ONCE: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 /// The timeout for a server to accept the connection, and again for it to handle the request.
-const TIME_LIMIT: Duration = Duration::from_secs(3);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The stack size of a delivery thread, which needs little.
-const STACK: usize = 128 << 10;
+const THREAD_STACK_SIZE: usize = 128 << 10;
 
 /// Delivers cancel requests, each on a short-lived thread, so that a hung server does not delay the requests for another.
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl CancelRequests {
                 continue;
             };
             let place = self.busy.entry(first).or_default().clone();
-            if Arc::strong_count(&place) > AT_ONCE + 1 {
+            if Arc::strong_count(&place) > MAX_IN_FLIGHT + 1 {
                 tracing::debug!("a request to cancel is dropped: {first} has too many already");
                 continue;
             }
@@ -50,7 +50,7 @@ impl CancelRequests {
             };
             let started = std::thread::Builder::new()
                 .name("cancel".to_owned())
-                .stack_size(STACK)
+                .stack_size(THREAD_STACK_SIZE)
                 .spawn(delivery);
             if let Err(error) = started {
                 tracing::warn!("a request to cancel is dropped: {error}");
@@ -63,9 +63,9 @@ impl CancelRequests {
 fn deliver(addresses: &[SocketAddr], request: &[u8]) -> io::Result<()> {
     let mut failure = io::Error::from(ErrorKind::AddrNotAvailable);
     for address in addresses {
-        match TcpStream::connect_timeout(address, TIME_LIMIT) {
+        match TcpStream::connect_timeout(address, CANCEL_TIMEOUT) {
             Ok(mut server) => {
-                server.set_read_timeout(Some(TIME_LIMIT))?;
+                server.set_read_timeout(Some(CANCEL_TIMEOUT))?;
                 server.write_all(request)?;
                 // The server closes the connection when it has handled the request.
                 return server.read(&mut [0]).map(drop);

@@ -10,7 +10,7 @@ use super::routing::Port;
 
 /// Why a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum CloseReason {
     /// The client left.
     Client,
     /// The server closed the connection.
@@ -24,14 +24,14 @@ pub(super) enum Ending {
     Broken,
 }
 
-impl Ending {
-    const ALL: [(Ending, &'static str); 6] = [
-        (Ending::Client, "client"),
-        (Ending::Server, "server"),
-        (Ending::Deposed, "deposed"),
-        (Ending::NoServer, "no_server"),
-        (Ending::TooMany, "too_many"),
-        (Ending::Broken, "broken"),
+impl CloseReason {
+    const ALL: [(CloseReason, &'static str); 6] = [
+        (CloseReason::Client, "client"),
+        (CloseReason::Server, "server"),
+        (CloseReason::Deposed, "deposed"),
+        (CloseReason::NoServer, "no_server"),
+        (CloseReason::TooMany, "too_many"),
+        (CloseReason::Broken, "broken"),
     ];
 }
 
@@ -45,17 +45,17 @@ pub(super) struct Counts {
     pub(super) waited: AtomicU64,
     /// The total time that connections have waited.
     pub(super) waited_micros: AtomicU64,
-    ended: [AtomicU64; Ending::ALL.len()],
+    ended: [AtomicU64; CloseReason::ALL.len()],
 }
 
 impl Counts {
-    pub(super) fn end(&self, ending: Ending) {
+    pub(super) fn end(&self, ending: CloseReason) {
         add(&self.ended[ending as usize], 1);
     }
 
     fn counters(&self) -> PortCounters {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let ended = Ending::ALL.iter().map(|(ending, name)| {
+        let ended = CloseReason::ALL.iter().map(|(ending, name)| {
             let count = read(&self.ended[*ending as usize]);
             ((*name).to_owned(), count)
         });
@@ -152,7 +152,7 @@ impl RouterCounters {
         let help = "Connections that ended, by reason.";
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter");
         for (port, counters) in ports {
-            let is_known = |reason: &str| Ending::ALL.iter().any(|(_, name)| *name == reason);
+            let is_known = |reason: &str| CloseReason::ALL.iter().any(|(_, name)| *name == reason);
             for (reason, count) in counters.ended.iter().filter(|(reason, _)| is_known(reason)) {
                 let labels = format!("{labels}port=\"{port}\",reason=\"{reason}\"");
                 let _ = writeln!(text, "{name}{{{labels}}} {count}");

@@ -13,36 +13,36 @@ use tokio::task::AbortHandle;
 
 use crate::clock;
 use crate::dcs::{Freshness, Store};
-use crate::peers::{Client, Introduction};
+use crate::peers::{Client, ReportedIdentity};
 use crate::pooler::Primary;
 
 use super::forward::{ForwarderRequest, RouteSender};
-use super::report::{self, Report, Seen};
-use super::routing::{Backend, Routes, RoutingState, Rules, STORE};
-use super::status::Known;
+use super::report::{self, ClusterSnapshot, Report};
+use super::routing::{Backend, Routes, RoutingState, Rules, STORE_KEY};
+use super::status::RoutingSummary;
 
 /// The pause before an unreachable member is tried again.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The store is read again after this time even without a notification, because a hung watch looks the same as a quiet one.
-const READ_AGAIN: Duration = Duration::from_secs(10);
+const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to ask which member answers at an address that streams no reports.
-const WHOSE: Duration = Duration::from_secs(2);
+const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The timeout for a member to end idle sessions. The sessions that remain are named again in a later round.
-const END: Duration = Duration::from_secs(2);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for resolving a host name, or for asking which member answers at an address.
-const LOOK_UP: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event for the follower's loop.
-enum News {
+enum FollowerEvent {
     /// A member's stream has connected. The member may have been restarted with another IP address.
     Voice,
     Report(String, Report),
     /// A snapshot of the store, or `None` if the store does not answer.
-    Store(Option<Seen>),
+    Store(Option<ClusterSnapshot>),
     /// The stream from this URL has ended or cannot be opened.
     Silence(String),
     /// The identity of the member at a URL that streams no reports.
-    Owner(String, Introduction),
+    Owner(String, ReportedIdentity),
     /// The addresses of a host name. Empty if the lookup failed.
     Address((String, u16), Vec<SocketAddr>),
 }
@@ -60,7 +60,7 @@ pub(super) struct Follower {
     pub(super) client: Client,
     pub(super) rules: Rules,
     pub(super) route_sender: RouteSender,
-    pub(super) known: watch::Sender<Known>,
+    pub(super) known: watch::Sender<RoutingSummary>,
     /// Tells the pooler about the state of the primary.
     pub(super) primary: watch::Sender<Primary>,
 }
@@ -69,11 +69,12 @@ impl Follower {
     /// Follows the members for ever, and serves the requests of the forwarding thread.
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
         let (sender, mut news) = mpsc::unbounded_channel();
-        let judge = (self.store.is_some().then(|| STORE.to_owned())).or_else(|| self.agent.clone());
+        let judge =
+            (self.store.is_some().then(|| STORE_KEY.to_owned())).or_else(|| self.agent.clone());
         let mut routing = RoutingState::new(&self.scope, judge, &self.seeds);
         let mut strangers = BTreeMap::new();
         let mut listeners: BTreeMap<String, AbortHandle> = BTreeMap::new();
-        let mut names = Names::new(sender.clone());
+        let mut names = DnsCache::new(sender.clone());
         let mut told = Routes::default();
         if let Some(store) = self.store.take() {
             tokio::spawn(watch(store, sender.clone()));
@@ -102,7 +103,7 @@ impl Follower {
             routes
                 .backends_mut()
                 .for_each(|backend| names.fill_in(backend));
-            let known = Known {
+            let known = RoutingSummary {
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
                 speakers: routing.speakers(),
             };
@@ -140,7 +141,7 @@ impl Follower {
                         }
                     }
                     Some(ForwarderRequest::EndIdle(member, sessions)) => {
-                        if let Some((url, sought)) = routing.whom_to_ask(&member) {
+                        if let Some((url, sought)) = routing.api_endpoint(&member) {
                             tokio::spawn(end_idle(self.client.only(sought), url, sessions));
                         }
                     }
@@ -150,21 +151,27 @@ impl Follower {
     }
 }
 
-fn take(news: News, routing: &mut RoutingState, names: &mut Names) {
+fn take(news: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
     match news {
-        News::Report(url, report) => routing.hear(&url, report),
-        News::Voice => names.look_up_all(),
-        News::Store(seen) => routing.hear_store(seen),
-        News::Silence(url) => routing.lose(&url),
-        News::Owner(url, owner) => routing.hear_owner(&url, owner),
-        News::Address(name, addresses) => names.learn(name, addresses),
+        FollowerEvent::Report(url, report) => routing.hear(&url, report),
+        FollowerEvent::Voice => names.look_up_all(),
+        FollowerEvent::Store(seen) => routing.record_store_snapshot(seen),
+        FollowerEvent::Silence(url) => routing.lose(&url),
+        FollowerEvent::Owner(url, owner) => routing.record_identity(&url, owner),
+        FollowerEvent::Address(name, addresses) => names.learn(name, addresses),
     }
 }
 
 /// Asks a member to end those of `sessions` that are idle. A member that runs Patroni, or does not know this router, leaves them open.
 async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
     let body = report::readers_text(&sessions);
-    let call = member.call(Method::DELETE, &url, "router", Some(&body), END);
+    let call = member.call(
+        Method::DELETE,
+        &url,
+        "router",
+        Some(&body),
+        TERMINATE_TIMEOUT,
+    );
     match call.await {
         Ok(answer) => tracing::debug!("readers at {url}: {}", answer.body),
         Err(error) => tracing::debug!("readers stay where they are: {error}"),
@@ -197,7 +204,7 @@ fn log_change(before: &Routes, after: &Routes) {
 }
 
 /// Reads the store whenever it reports a change.
-async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
+async fn watch(store: Store, news: mpsc::UnboundedSender<FollowerEvent>) {
     let mut changes = store.changes();
     let mut complaint = None;
     let mut freshness = Freshness::Latest;
@@ -206,7 +213,7 @@ async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
         let seen = match store.load(freshness).await {
             Ok(cluster) => {
                 complaint = None;
-                Some(Seen::of(&cluster))
+                Some(ClusterSnapshot::of(&cluster))
             }
             Err(error) => {
                 let error = error.to_string();
@@ -218,14 +225,14 @@ async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
             }
         };
         let answers = seen.is_some();
-        if news.send(News::Store(seen)).is_err() {
+        if news.send(FollowerEvent::Store(seen)).is_err() {
             return;
         }
         if !answers {
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
-        freshness = match tokio::time::timeout(READ_AGAIN, changes.changed()).await {
+        freshness = match tokio::time::timeout(STORE_REFRESH_INTERVAL, changes.changed()).await {
             Ok(Ok(())) => Freshness::Recent,
             Ok(Err(_)) => return,
             Err(_) => Freshness::Latest,
@@ -234,53 +241,55 @@ async fn watch(store: Store, news: mpsc::UnboundedSender<News>) {
 }
 
 /// Receives one member's reports for ever. If the member streams none, as with Patroni, asks it for its identity now and then.
-async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<News>) {
+async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<FollowerEvent>) {
     let (mut complaint, mut asked) = (None, None);
     loop {
         match client.events(&url, "router").await {
             Ok(mut events) => {
                 complaint = None;
-                let _ = news.send(News::Voice);
+                let _ = news.send(FollowerEvent::Voice);
                 while let Some(event) = events.next().await {
                     if let Some(report) = Report::parse(&event)
-                        && news.send(News::Report(url.clone(), report)).is_err()
+                        && news
+                            .send(FollowerEvent::Report(url.clone(), report))
+                            .is_err()
                     {
                         return;
                     }
                 }
-                let _ = news.send(News::Silence(url.clone()));
+                let _ = news.send(FollowerEvent::Silence(url.clone()));
             }
             Err(error) => {
                 if complaint.as_ref() != Some(&error) {
                     tracing::debug!("{error}");
                     complaint = Some(error);
-                    let _ = news.send(News::Silence(url.clone()));
+                    let _ = news.send(FollowerEvent::Silence(url.clone()));
                 }
                 let now = clock::now();
-                if asked.is_none_or(|at| now.since(at) >= WHOSE) {
+                if asked.is_none_or(|at| now.since(at) >= IDENTITY_CHECK_INTERVAL) {
                     asked = Some(now);
-                    if let Some(owner) = client.introduction(&url, LOOK_UP).await
-                        && news.send(News::Owner(url.clone(), owner)).is_err()
+                    if let Some(owner) = client.introduction(&url, LOOKUP_TIMEOUT).await
+                        && news.send(FollowerEvent::Owner(url.clone(), owner)).is_err()
                     {
                         return;
                     }
                 }
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// A cache of resolved host names. Names are resolved in advance, so that a failover does not wait for a name server.
-struct Names {
+struct DnsCache {
     known: BTreeMap<(String, u16), Vec<SocketAddr>>,
     asked: BTreeSet<(String, u16)>,
-    news: mpsc::UnboundedSender<News>,
+    news: mpsc::UnboundedSender<FollowerEvent>,
 }
 
-impl Names {
-    fn new(news: mpsc::UnboundedSender<News>) -> Names {
-        Names {
+impl DnsCache {
+    fn new(news: mpsc::UnboundedSender<FollowerEvent>) -> DnsCache {
+        DnsCache {
             known: BTreeMap::new(),
             asked: BTreeSet::new(),
             news,
@@ -306,7 +315,7 @@ impl Names {
         let news = self.news.clone();
         tokio::spawn(async move {
             let looking = tokio::net::lookup_host((name.0.as_str(), name.1));
-            let found = match tokio::time::timeout(LOOK_UP, looking).await {
+            let found = match tokio::time::timeout(LOOKUP_TIMEOUT, looking).await {
                 Ok(Ok(found)) => found.collect(),
                 Ok(Err(error)) => {
                     tracing::debug!("{}: {error}", name.0);
@@ -316,9 +325,9 @@ impl Names {
             };
             if found.is_empty() {
                 // Delay the empty result, because the name is looked up again as soon as it arrives.
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            let _ = news.send(News::Address(name, found));
+            let _ = news.send(FollowerEvent::Address(name, found));
         });
     }
 

@@ -23,23 +23,23 @@ use crate::clock;
 use crate::types::{MemberName, Moment};
 
 use super::cancel::CancelRequests;
-use super::figures::{Ending, LiveCounters, add, take};
-use super::protocol::{self, Dialogue, Opening, Refusal};
+use super::figures::{CloseReason, LiveCounters, add, take};
+use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::routing::{Backend, Port, Routes};
-use super::session::{Carried, End, Session, Stage};
+use super::session::{End, ForwardOutcome, Session, Stage};
 use super::table::{Key, Table};
-use rounds::ROUND;
+use rounds::ROUND_TIMER_KEY;
 
 /// The size of one read, and so the most that is kept for a slow reader.
-const BUFFER: usize = 64 << 10;
+const BUFFER_SIZE: usize = 64 << 10;
 /// Time for a server to accept a connection, before another of its addresses or another server is tried.
-const CONNECTING: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a server that refused is tried again.
 const AGAIN: Duration = Duration::from_millis(50);
 /// Once this many connections to servers have closed without an answer, the time spent on them counts as the client's waiting time.
-const LOST: u8 = 3;
+const MAX_LOST_CONNECTIONS: u8 = 3;
 /// A host that answers nothing for this long counts as gone, unless the cluster reports that earlier.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(super) const DEAD_HOST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limits of the forwarding thread.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +77,7 @@ pub(super) enum ForwarderRequest {
 }
 
 /// The key number that marks a timer of a listener instead of a session. The listener at index `place` failed to accept and is tried again.
-const LISTENER: u32 = 0;
+const LISTENER_KEY_NUMBER: u32 = 0;
 
 /// Whose socket an event is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,7 +198,7 @@ impl Forwarder {
             given: 0,
             cancel_requests: CancelRequests::default(),
             speaks_tls: None,
-            buffer: vec![0; BUFFER],
+            buffer: vec![0; BUFFER_SIZE],
         };
         Ok((forwarder, route_sender))
     }
@@ -273,7 +273,7 @@ impl Forwarder {
                         continue;
                     }
                     if session.unanswered.is_empty() {
-                        self.depose(key, &member);
+                        self.close_unrouted(key, &member);
                     } else {
                         session.reset_for_retry();
                         self.find_server(key);
@@ -336,7 +336,7 @@ impl Forwarder {
             (Stage::Greeting | Stage::Refused(_), Side::Client) => self.listen(key),
             (Stage::Parting(ending), Side::Client) => self.finish_forwarding(key, ending),
             (Stage::Waiting | Stage::Connecting, Side::Client) if hung_up => {
-                self.end(key, Ending::Client);
+                self.end(key, CloseReason::Client);
             }
             _ => {}
         }
@@ -345,7 +345,7 @@ impl Forwarder {
     /// Sends a cancel request to every server that may have the session. The session may go through another router, and only its server knows its
     /// key.
     fn cancel(&mut self, key: Key) {
-        let Some(asking) = self.take_out(key, Ending::Client) else {
+        let Some(asking) = self.take_out(key, CloseReason::Client) else {
             return;
         };
         let named = self.routes.in_use(asking.port).iter();
@@ -430,7 +430,7 @@ impl Forwarder {
             session.server = Some(End::new(server));
             session.stage = Stage::Connecting;
             if self.watch(key, Side::Server).is_ok() {
-                return self.set_due(key, Some(clock::now() + CONNECTING));
+                return self.set_due(key, Some(clock::now() + CONNECT_TIMEOUT));
             }
         }
     }
@@ -462,7 +462,7 @@ impl Forwarder {
             return;
         }
         session.stage = Stage::Open;
-        session.dialogue = Dialogue::Opening;
+        session.dialogue = ProtocolState::Opening;
         session.dialogue.on_client_bytes(&session.unanswered);
         let sent = server.send(&session.unanswered);
         let can_be_repeated = protocol::opening(&session.unanswered) != Opening::Other;
@@ -470,7 +470,7 @@ impl Forwarder {
             session.unanswered = Vec::new();
         }
         self.set_due(key, None);
-        self.expect_round();
+        self.schedule_round();
         if sent.is_err() {
             return self.unreached(key);
         }
@@ -508,22 +508,22 @@ impl Forwarder {
             return self.release(key);
         }
         match carried {
-            Ok(Carried::All) => {}
-            Ok(Carried::Some) => self.busy.push((key, from)),
-            Ok(Carried::Finished) => {
+            Ok(ForwardOutcome::All) => {}
+            Ok(ForwardOutcome::Some) => self.busy.push((key, from)),
+            Ok(ForwardOutcome::Finished) => {
                 let client_left = session.client.has_finished;
                 if from == Side::Server {
                     self.end(
                         key,
                         if client_left {
-                            Ending::Client
+                            CloseReason::Client
                         } else {
-                            Ending::Server
+                            CloseReason::Server
                         },
                     );
                 }
             }
-            Err(_) => self.end(key, Ending::Broken),
+            Err(_) => self.end(key, CloseReason::Broken),
         }
     }
 
@@ -549,13 +549,14 @@ impl Forwarder {
         if count == 0 {
             // A proxy in front of a server that is down accepts the connection and closes it, where the server's host would refuse it.
             session.lost = session.lost.saturating_add(1);
-            if session.lost < LOST {
+            if session.lost < MAX_LOST_CONNECTIONS {
                 session.reset_for_retry();
             }
             self.unreached(key);
             return false;
         }
-        if matches!(session.dialogue, Dialogue::Clear(_)) && protocol::is_temporary_refusal(answer)
+        if matches!(session.dialogue, ProtocolState::Clear(_))
+            && protocol::is_temporary_refusal(answer)
         {
             self.unreached(key);
             return false;
@@ -567,7 +568,7 @@ impl Forwarder {
         session.answered = Some(clock::now());
         session.dialogue.on_server_bytes(answer);
         if session.client.send(answer).is_err() {
-            self.end(key, Ending::Broken);
+            self.end(key, CloseReason::Broken);
             return false;
         }
         self.stop_waiting(key);
@@ -621,10 +622,10 @@ impl Forwarder {
         while let Some((at, key)) = self.due.first().copied()
             && at <= now
         {
-            if key.number == LISTENER {
+            if key.number == LISTENER_KEY_NUMBER {
                 self.due.remove(&(at, key));
                 match key {
-                    ROUND => self.make_round(),
+                    ROUND_TIMER_KEY => self.make_round(),
                     listener => self.accept(listener.place as usize),
                 }
                 continue;
@@ -654,11 +655,11 @@ impl Forwarder {
         }
     }
 
-    fn take_out(&mut self, key: Key, ending: Ending) -> Option<Box<Session>> {
+    fn take_out(&mut self, key: Key, ending: CloseReason) -> Option<Box<Session>> {
         self.stop_waiting(key);
         self.set_due(key, None);
         self.leave_server(key);
-        self.is_no_client(key);
+        self.release_client_slot(key);
         let session = self.sessions.remove(key)?;
         let counts = self.figures.of(session.port);
         take(&counts.open, 1);
@@ -666,7 +667,7 @@ impl Forwarder {
         Some(session)
     }
 
-    fn end(&mut self, key: Key, ending: Ending) {
+    fn end(&mut self, key: Key, ending: CloseReason) {
         let Some(session) = self.take_out(key, ending) else {
             return;
         };

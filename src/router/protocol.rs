@@ -2,13 +2,13 @@
 //! pure.
 
 /// The request codes that a first packet has in place of the protocol version.
-const CANCEL: u32 = 80_877_102;
-const TLS: u32 = 80_877_103;
-const GSSAPI: u32 = 80_877_104;
+const CANCEL_REQUEST_CODE: u32 = 80_877_102;
+const SSL_REQUEST_CODE: u32 = 80_877_103;
+const GSSENC_REQUEST_CODE: u32 = 80_877_104;
 /// The longest first packet that PostgreSQL accepts.
-const PACKET_LIMIT: usize = 10_000;
+const MAX_STARTUP_PACKET_LENGTH: usize = 10_000;
 /// The first byte of a direct TLS handshake, which has no request before it.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// The kind of a client's first packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,19 +30,19 @@ pub(super) enum Opening {
 pub(super) fn opening(bytes: &[u8]) -> Opening {
     match bytes {
         [] => Opening::Unfinished,
-        [HANDSHAKE, ..] => Opening::Other,
+        [TLS_HANDSHAKE_BYTE, ..] => Opening::Other,
         [a, b, c, d, e, f, g, h, ..] => {
             let length = u32::from_be_bytes([*a, *b, *c, *d]) as usize;
-            if !(8..=PACKET_LIMIT).contains(&length) {
+            if !(8..=MAX_STARTUP_PACKET_LENGTH).contains(&length) {
                 return Opening::Other;
             }
             if bytes.len() < length {
                 return Opening::Unfinished;
             }
             match u32::from_be_bytes([*e, *f, *g, *h]) {
-                CANCEL => Opening::Cancel,
-                TLS => Opening::AsksTls,
-                GSSAPI => Opening::AsksGssapi,
+                CANCEL_REQUEST_CODE => Opening::Cancel,
+                SSL_REQUEST_CODE => Opening::AsksTls,
+                GSSENC_REQUEST_CODE => Opening::AsksGssapi,
                 _ => Opening::Startup,
             }
         }
@@ -94,7 +94,7 @@ pub(super) fn is_temporary_refusal(answer: &[u8]) -> bool {
 
 /// The protocol state of a session, as inferred from the forwarded bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Dialogue {
+pub(super) enum ProtocolState {
     /// The client's first packet is expected.
     Opening,
     /// The server will answer with one byte whether it encrypts.
@@ -126,18 +126,20 @@ struct Message {
     left: usize,
 }
 
-impl Dialogue {
+impl ProtocolState {
     /// Updates the state with bytes from the client.
     pub(super) fn on_client_bytes(&mut self, bytes: &[u8]) {
         match self {
-            Dialogue::Opening => {
+            ProtocolState::Opening => {
                 *self = match opening(bytes) {
-                    Opening::AsksTls | Opening::AsksGssapi if bytes.len() == 8 => Dialogue::Asked,
-                    Opening::Startup => Dialogue::Clear(Clear::default()),
-                    _ => Dialogue::Opaque,
+                    Opening::AsksTls | Opening::AsksGssapi if bytes.len() == 8 => {
+                        ProtocolState::Asked
+                    }
+                    Opening::Startup => ProtocolState::Clear(Clear::default()),
+                    _ => ProtocolState::Opaque,
                 };
             }
-            Dialogue::Clear(Clear {
+            ProtocolState::Clear(Clear {
                 client,
                 owed,
                 awaits_sync,
@@ -152,14 +154,14 @@ impl Dialogue {
                 b'P' | b'B' | b'D' | b'E' | b'C' => *awaits_sync = true,
                 _ => {}
             }),
-            Dialogue::Asked | Dialogue::Opaque => {}
+            ProtocolState::Asked | ProtocolState::Opaque => {}
         }
     }
 
     /// Updates the state with bytes from the server.
     pub(super) fn on_server_bytes(&mut self, bytes: &[u8]) {
         match self {
-            Dialogue::Clear(Clear {
+            ProtocolState::Clear(Clear {
                 server,
                 owed,
                 status,
@@ -170,35 +172,35 @@ impl Dialogue {
                     *status = last;
                 }
             }),
-            Dialogue::Asked => {
+            ProtocolState::Asked => {
                 *self = match bytes {
-                    b"N" => Dialogue::Opening,
-                    _ => Dialogue::Opaque,
+                    b"N" => ProtocolState::Opening,
+                    _ => ProtocolState::Opaque,
                 };
             }
-            Dialogue::Opening => *self = Dialogue::Opaque,
-            Dialogue::Opaque => {}
+            ProtocolState::Opening => *self = ProtocolState::Opaque,
+            ProtocolState::Opaque => {}
         }
     }
 
     /// Whether the router can insert its own message: the session is unencrypted, and the server is between two messages.
-    pub(super) fn takes_a_message(&self) -> bool {
-        matches!(self, Dialogue::Clear(clear) if clear.server.seen == 0)
+    pub(super) fn can_insert_message(&self) -> bool {
+        matches!(self, ProtocolState::Clear(clear) if clear.server.seen == 0)
     }
 
     /// Whether the session is unencrypted, so that its messages can be followed.
     pub(super) fn is_in_clear(&self) -> bool {
-        matches!(self, Dialogue::Clear(_))
+        matches!(self, ProtocolState::Clear(_))
     }
 
     /// Whether the server has sent its first ReadyForQuery.
     pub(super) fn has_begun(&self) -> bool {
-        matches!(self, Dialogue::Clear(clear) if clear.status != 0)
+        matches!(self, ProtocolState::Clear(clear) if clear.status != 0)
     }
 
     /// Whether the session is known to be idle and outside a transaction.
     pub(super) fn is_idle(&self) -> bool {
-        let Dialogue::Clear(clear) = self else {
+        let ProtocolState::Clear(clear) = self else {
             return false;
         };
         let is_whole = clear.client.seen == 0 && clear.server.seen == 0;
@@ -247,15 +249,21 @@ mod tests {
 
     #[test]
     fn a_first_packet_says_what_it_is() {
-        assert_eq!(opening(&packet(CANCEL, &[0; 8])), Opening::Cancel);
-        assert_eq!(opening(&packet(TLS, b"")), Opening::AsksTls);
-        assert_eq!(opening(&packet(GSSAPI, b"")), Opening::AsksGssapi);
+        assert_eq!(
+            opening(&packet(CANCEL_REQUEST_CODE, &[0; 8])),
+            Opening::Cancel
+        );
+        assert_eq!(opening(&packet(SSL_REQUEST_CODE, b"")), Opening::AsksTls);
+        assert_eq!(
+            opening(&packet(GSSENC_REQUEST_CODE, b"")),
+            Opening::AsksGssapi
+        );
         let startup = packet(3 << 16, b"user\0me\0\0");
         assert_eq!(opening(&startup), Opening::Startup);
         for end in 0..startup.len() {
             assert_eq!(opening(&startup[..end]), Opening::Unfinished, "{end}");
         }
-        assert_eq!(opening(&[HANDSHAKE, 3, 1]), Opening::Other);
+        assert_eq!(opening(&[TLS_HANDSHAKE_BYTE, 3, 1]), Opening::Other);
         assert_eq!(opening(b"GET / HTTP/1.1\r\n"), Opening::Other);
         assert_eq!(opening(&[0; 8]), Opening::Other);
     }
@@ -266,13 +274,13 @@ mod tests {
         let stream = [Refusal::NoServer.message("x"), ready.to_vec()].concat();
         let ends = [stream.len() - ready.len(), stream.len()];
         for piece in 1..=stream.len() {
-            let mut dialogue = Dialogue::Opening;
+            let mut dialogue = ProtocolState::Opening;
             dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
             let mut passed = 0;
             for part in stream.chunks(piece) {
                 dialogue.on_server_bytes(part);
                 passed += part.len();
-                assert_eq!(dialogue.takes_a_message(), ends.contains(&passed));
+                assert_eq!(dialogue.can_insert_message(), ends.contains(&passed));
             }
         }
     }
@@ -284,7 +292,7 @@ mod tests {
             [&[kind], &length[..], body].concat()
         };
         let ready = |status: u8| say(b'Z', &[status]);
-        let mut dialogue = Dialogue::Opening;
+        let mut dialogue = ProtocolState::Opening;
         dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
         dialogue.on_server_bytes(&say(b'R', &[0; 4]));
         assert!(!dialogue.is_idle(), "it has not said so");
@@ -323,16 +331,16 @@ mod tests {
 
     #[test]
     fn nothing_is_said_into_an_encrypted_conversation() {
-        let mut dialogue = Dialogue::Opening;
-        dialogue.on_client_bytes(&packet(TLS, b""));
+        let mut dialogue = ProtocolState::Opening;
+        dialogue.on_client_bytes(&packet(SSL_REQUEST_CODE, b""));
         let mut encrypted = dialogue;
         encrypted.on_server_bytes(b"S");
         encrypted.on_client_bytes(&packet(3 << 16, b"\0"));
-        assert_eq!(encrypted, Dialogue::Opaque);
+        assert_eq!(encrypted, ProtocolState::Opaque);
         dialogue.on_server_bytes(b"N");
-        assert!(!dialogue.takes_a_message(), "the client speaks first");
+        assert!(!dialogue.can_insert_message(), "the client speaks first");
         dialogue.on_client_bytes(&packet(3 << 16, b"\0"));
-        assert!(dialogue.takes_a_message());
+        assert!(dialogue.can_insert_message());
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub struct Report {
     /// The member's own availability, which is more reliable than its document in the store.
     pub itself: Availability,
     /// The member's last snapshot of the store, or `None` if the store does not answer.
-    pub cluster: Option<Seen>,
+    pub cluster: Option<ClusterSnapshot>,
 }
 
 /// Which connections a member can take.
@@ -40,17 +40,17 @@ pub struct Availability {
 
 /// The part of a snapshot of the store that routers need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Seen {
+pub struct ClusterSnapshot {
     /// The holder of the leader key, and the key's revision. A higher revision is more recent.
     pub leader: Option<(MemberName, Revision)>,
     /// The system identifiers that the members' data may have. Empty before the cluster is initialised, and `None` if unknown.
     pub system_ids: Option<Vec<SystemId>>,
-    pub members: Vec<Listed>,
+    pub members: Vec<ListedMember>,
 }
 
 /// One member, as its document in the store describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedMember {
     pub name: MemberName,
     /// The host and port of the member's PostgreSQL.
     pub address: Option<(String, u16)>,
@@ -60,12 +60,12 @@ pub struct Listed {
     pub availability: Availability,
 }
 
-impl Seen {
+impl ClusterSnapshot {
     /// Extracts what routers need from a snapshot of the store.
     #[must_use]
-    pub fn of(cluster: &Cluster) -> Seen {
+    pub fn of(cluster: &Cluster) -> ClusterSnapshot {
         let leader = cluster.leader.as_ref();
-        Seen {
+        ClusterSnapshot {
             leader: leader.map(|leader| (leader.name.clone(), leader.revision)),
             system_ids: match cluster.initialize {
                 Initialize::Absent | Initialize::InProgress => Some(Vec::new()),
@@ -81,11 +81,11 @@ impl Seen {
 }
 
 /// Describes a member from its document. Routers use this while they get no report from the member itself.
-fn listed(cluster: &Cluster, member: &Member) -> Listed {
+fn listed(cluster: &Cluster, member: &Member) -> ListedMember {
     let runs = member.state == Some(PgState::Running);
     let leads = cluster.is_led_by(&member.name);
     let replayed = member.replay_lsn.or(member.xlog_location);
-    Listed {
+    ListedMember {
         name: member.name.clone(),
         address: (member.conn_url.as_deref()).and_then(topology::postgres_address),
         api_url: member.api_url.clone(),
@@ -184,7 +184,7 @@ impl Report {
     /// Serialises the report as one line of JSON.
     #[must_use]
     pub fn text(&self) -> String {
-        let listed = |member: &Listed| ListedDocument {
+        let listed = |member: &ListedMember| ListedDocument {
             name: member.name.to_string(),
             host: member.address.as_ref().map(|(host, _)| host.clone()),
             port: member.address.as_ref().map(|(_, port)| *port),
@@ -212,7 +212,7 @@ impl Report {
     pub fn parse(text: &str) -> Option<Report> {
         let document: Document = serde_json::from_str(text).ok()?;
         let listed = |member: ListedDocument| {
-            Some(Listed {
+            Some(ListedMember {
                 name: MemberName::new(member.name).ok()?,
                 address: member.host.zip(member.port),
                 api_url: member.api_url,
@@ -224,7 +224,7 @@ impl Report {
             member: MemberName::new(document.member).ok()?,
             system_id: document.system_id.and_then(|id| id.parse().ok()),
             itself: document.itself.into(),
-            cluster: document.cluster.map(|seen| Seen {
+            cluster: document.cluster.map(|seen| ClusterSnapshot {
                 leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))
                     .map(|name| (name, Revision(seen.revision))),
                 system_ids: (seen.system_ids)
@@ -266,10 +266,10 @@ mod tests {
             member: name("a"),
             system_id: "7000000000000000001".parse().ok(),
             itself: availability,
-            cluster: Some(Seen {
+            cluster: Some(ClusterSnapshot {
                 leader: Some((name("a"), Revision(77))),
                 system_ids: Some(vec!["7000000000000000001".parse().unwrap()]),
-                members: vec![Listed {
+                members: vec![ListedMember {
                     name: name("b"),
                     address: Some(("db2".to_owned(), 5432)),
                     api_url: Some("http://db2:8008/patroni".to_owned()),

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use crate::peers::{ExpectedIdentity, Introduction};
+use crate::peers::{ExpectedIdentity, ReportedIdentity};
 use crate::pooler::Primary;
 use crate::types::{MemberName, Revision, SystemId};
 
-use super::report::{Availability, Listed, Report, Seen};
+use super::report::{Availability, ClusterSnapshot, ListedMember, Report};
 
 /// Which of the two ports a connection came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,13 +99,13 @@ impl Routes {
 }
 
 /// The key under which the store's own snapshots are kept, in place of a member's URL.
-pub(super) const STORE: &str = "";
+pub(super) const STORE_KEY: &str = "";
 
 /// Identifies the cluster that a report describes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ClusterIdentity {
     scope: String,
-    /// See [`Seen::system_ids`].
+    /// See [`ClusterSnapshot::system_ids`].
     system_ids: Option<Vec<SystemId>>,
 }
 
@@ -133,7 +133,7 @@ pub(super) struct RoutingState {
     ours: ClusterIdentity,
     told: BTreeMap<String, ReceivedReport>,
     /// The identity of the member at each URL that streams no reports.
-    owners: BTreeMap<String, Introduction>,
+    owners: BTreeMap<String, ReportedIdentity>,
     count: u64,
 }
 
@@ -143,7 +143,7 @@ struct ReceivedReport {
     itself: Option<(MemberName, Availability)>,
     whose: ClusterIdentity,
     /// The source's last snapshot of the store.
-    seen: Option<Seen>,
+    seen: Option<ClusterSnapshot>,
     /// How recent `seen` is: the leader key's revision, and whether the key was seen to vanish after it.
     rank: (Revision, bool),
     is_heard: bool,
@@ -184,7 +184,7 @@ impl RoutingState {
     }
 
     /// Records a snapshot that the router has read from the store itself.
-    pub(super) fn hear_store(&mut self, seen: Option<Seen>) {
+    pub(super) fn record_store_snapshot(&mut self, seen: Option<ClusterSnapshot>) {
         let whose = ClusterIdentity {
             scope: self.scope.clone(),
             system_ids: match &seen {
@@ -192,7 +192,7 @@ impl RoutingState {
                 None => self.ours.system_ids.clone(),
             },
         };
-        self.take(STORE, None, whose, seen);
+        self.take(STORE_KEY, None, whose, seen);
     }
 
     fn take(
@@ -200,7 +200,7 @@ impl RoutingState {
         url: &str,
         itself: Option<(MemberName, Availability)>,
         whose: ClusterIdentity,
-        cluster: Option<Seen>,
+        cluster: Option<ClusterSnapshot>,
     ) {
         self.count += 1;
         // Revisions of different clusters cannot be compared.
@@ -208,11 +208,11 @@ impl RoutingState {
         let rank = before.as_ref().map_or((Revision(0), true), |it| it.rank);
         let rank = match &cluster {
             None => rank,
-            Some(Seen {
+            Some(ClusterSnapshot {
                 leader: Some((_, revision)),
                 ..
             }) => (*revision, false),
-            Some(Seen { leader: None, .. }) => (rank.0, true),
+            Some(ClusterSnapshot { leader: None, .. }) => (rank.0, true),
         };
         let told = ReceivedReport {
             itself,
@@ -277,7 +277,7 @@ impl RoutingState {
     }
 
     /// Records which member answers at this URL.
-    pub(super) fn hear_owner(&mut self, url: &str, owner: Introduction) {
+    pub(super) fn record_identity(&mut self, url: &str, owner: ReportedIdentity) {
         self.owners.insert(url.to_owned(), owner);
     }
 
@@ -291,14 +291,14 @@ impl RoutingState {
     }
 
     /// Returns the URL of a member's REST API, and the identity that must answer there.
-    pub(super) fn whom_to_ask(&self, name: &MemberName) -> Option<(String, ExpectedIdentity)> {
+    pub(super) fn api_endpoint(&self, name: &MemberName) -> Option<(String, ExpectedIdentity)> {
         let members = &self.latest()?.members;
         let member = members.iter().find(|member| member.name == *name)?;
         Some((member.api_url.clone()?, self.sought(name)))
     }
 
     /// Describes who answers at this member's URL, if it is not the member itself.
-    fn stranger(&self, member: &Listed) -> Option<String> {
+    fn stranger(&self, member: &ListedMember) -> Option<String> {
         let url = member.api_url.as_ref()?;
         if self.own_word(&member.name).is_some() {
             return None;
@@ -307,7 +307,7 @@ impl RoutingState {
         let told = self.told.get(url).filter(|told| told.is_heard);
         match told.and_then(|told| Some((&told.whose, told.itself.as_ref()?))) {
             Some((whose, (name, _))) => {
-                let said = Introduction {
+                let said = ReportedIdentity {
                     scope: Some(whose.scope.clone()),
                     name: Some(name.to_string()),
                     system_id: whose
@@ -329,7 +329,7 @@ impl RoutingState {
     pub(super) fn strangers(&self) -> BTreeMap<MemberName, String> {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
         // The members of a new cluster learn its system identifier one after the other. That does not make them members of another cluster.
-        let is_being_created = |member: &&Listed| {
+        let is_being_created = |member: &&ListedMember| {
             let told = member.api_url.as_ref().and_then(|url| self.told.get(url));
             told.is_some_and(|told| {
                 let mut ids = [&told.whose.system_ids, &self.ours.system_ids]
@@ -364,7 +364,7 @@ impl RoutingState {
     }
 
     /// The most recent snapshot of the store. Sources that can currently read the store take precedence, because a new store restarts revisions.
-    fn latest(&self) -> Option<&Seen> {
+    fn latest(&self) -> Option<&ClusterSnapshot> {
         // Configured members that have not reported yet could say that this is another cluster.
         if self.judge.is_none() && self.ours().count() <= self.unheard.len() {
             return None;
@@ -406,7 +406,7 @@ impl RoutingState {
         let Some(seen) = self.latest() else {
             return Routes::default();
         };
-        let availability = |member: &Listed| match self.own_word(&member.name) {
+        let availability = |member: &ListedMember| match self.own_word(&member.name) {
             Some(own) => own,
             None if self.stranger(member).is_some() => Availability::default(),
             None => member.availability,
@@ -452,7 +452,7 @@ impl RoutingState {
     }
 }
 
-fn backend(member: &Listed) -> Option<Backend> {
+fn backend(member: &ListedMember) -> Option<Backend> {
     let (host, port) = member.address.clone()?;
     Some(Backend {
         name: member.name.clone(),

@@ -6,12 +6,12 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use crate::clock;
 use crate::types::{MemberName, Moment};
 
-use super::figures::Ending;
-use super::protocol::{self, Dialogue, Opening, Refusal};
+use super::figures::CloseReason;
+use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::routing::Port;
 
 /// The most reads from one side before other sessions get their turn. Each read takes up to one buffer.
-const READS: usize = 8;
+const MAX_READS_PER_TURN: usize = 8;
 
 /// One side's socket.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(super) struct End {
 
 /// The result of an attempt to forward all available data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Carried {
+pub(super) enum ForwardOutcome {
     /// Nothing is left, or the other side accepts no more. An event will report when to continue.
     All,
     /// More data is available.
@@ -73,36 +73,38 @@ impl End {
     }
 
     /// Forwards data from this side to `other`, and calls `watch` with each chunk.
-    pub(super) fn carry_to(
+    pub(super) fn forward_to(
         &mut self,
         other: &mut End,
         buffer: &mut [u8],
         mut watch: impl FnMut(&[u8]),
-    ) -> io::Result<Carried> {
+    ) -> io::Result<ForwardOutcome> {
         other.catch_up()?;
-        for _ in 0..READS {
+        for _ in 0..MAX_READS_PER_TURN {
             if other.is_behind() || self.has_finished {
-                return Ok(Carried::All);
+                return Ok(ForwardOutcome::All);
             }
             match (&self.stream).read(buffer) {
                 Ok(0) => {
                     self.has_finished = true;
                     let _ = other.stream.shutdown(Shutdown::Write);
-                    return Ok(Carried::Finished);
+                    return Ok(ForwardOutcome::Finished);
                 }
                 Ok(count) => {
                     watch(&buffer[..count]);
                     other.send(&buffer[..count])?;
                     if count < buffer.len() && !self.has_hung_up {
-                        return Ok(Carried::All);
+                        return Ok(ForwardOutcome::All);
                     }
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Carried::All),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return Ok(ForwardOutcome::All);
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Carried::Some)
+        Ok(ForwardOutcome::Some)
     }
 }
 
@@ -129,7 +131,7 @@ pub(super) enum Stage {
     /// The session is refused. The client gets the error as soon as the protocol allows it.
     Refused(Refusal),
     /// The client has been sent the reason why the session ends.
-    Parting(Ending),
+    Parting(CloseReason),
 }
 
 /// A client, and its server as soon as there is one.
@@ -153,7 +155,7 @@ pub(super) struct Session {
     pub(super) lost: u8,
     /// When the server gave its first answer. Cleared when the client sends more.
     pub(super) answered: Option<Moment>,
-    pub(super) dialogue: Dialogue,
+    pub(super) dialogue: ProtocolState,
     /// When the session began to need a server.
     pub(super) since: Option<Moment>,
     /// Whether the session counts as waiting, because no server was available at first.
@@ -182,7 +184,7 @@ impl Session {
             unanswered: Vec::new(),
             lost: 0,
             answered: None,
-            dialogue: Dialogue::Opening,
+            dialogue: ProtocolState::Opening,
             since: None,
             has_to_wait: false,
             rounds_at_rest: 0,
@@ -205,20 +207,20 @@ impl Session {
     }
 
     /// Forwards data from the client to its server.
-    pub(super) fn ask(&mut self, buffer: &mut [u8]) -> io::Result<Carried> {
+    pub(super) fn ask(&mut self, buffer: &mut [u8]) -> io::Result<ForwardOutcome> {
         let Some(server) = &mut self.server else {
-            return Ok(Carried::All);
+            return Ok(ForwardOutcome::All);
         };
         let (dialogue, unanswered) = (&mut self.dialogue, &mut self.unanswered);
         let answered = &mut self.answered;
         self.rounds_at_rest = 0;
-        self.client.carry_to(server, buffer, |said| {
+        self.client.forward_to(server, buffer, |said| {
             *answered = None;
-            let begins = *dialogue == Dialogue::Opening;
+            let begins = *dialogue == ProtocolState::Opening;
             dialogue.on_client_bytes(said);
             if begins {
                 let is_for_any = protocol::opening(said) == Opening::Cancel;
-                if is_for_any || *dialogue != Dialogue::Opaque {
+                if is_for_any || *dialogue != ProtocolState::Opaque {
                     *unanswered = said.to_vec();
                 }
             } else if !unanswered.is_empty() {
@@ -229,12 +231,12 @@ impl Session {
     }
 
     /// Forwards data from the server to its client.
-    pub(super) fn answer(&mut self, buffer: &mut [u8]) -> io::Result<Carried> {
+    pub(super) fn answer(&mut self, buffer: &mut [u8]) -> io::Result<ForwardOutcome> {
         let Some(server) = &mut self.server else {
-            return Ok(Carried::All);
+            return Ok(ForwardOutcome::All);
         };
         let dialogue = &mut self.dialogue;
-        server.carry_to(&mut self.client, buffer, |said| {
+        server.forward_to(&mut self.client, buffer, |said| {
             dialogue.on_server_bytes(said)
         })
     }
@@ -265,7 +267,7 @@ mod tests {
         let mut was_behind = false;
         // The reader starts only once the socket is full.
         while !was_behind {
-            from.carry_to(&mut to, &mut buffer, |_| {}).unwrap();
+            from.forward_to(&mut to, &mut buffer, |_| {}).unwrap();
             was_behind = to.is_behind();
             assert!(to.backlog.len() <= buffer.len());
         }
@@ -274,7 +276,7 @@ mod tests {
             reader.read_to_end(&mut heard).unwrap();
             heard
         });
-        while from.carry_to(&mut to, &mut buffer, |_| {}).unwrap() != Carried::Finished {
+        while from.forward_to(&mut to, &mut buffer, |_| {}).unwrap() != ForwardOutcome::Finished {
             std::thread::yield_now();
         }
         speaking.join().unwrap();

@@ -26,19 +26,19 @@ use crate::peers::Client;
 use super::figures::LiveCounters;
 
 /// The limit on connections, including open pages. One more replaces the oldest.
-const CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 /// Time for a request to arrive.
-const ARRIVAL: Duration = Duration::from_secs(5);
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a member to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before retrying when no member has answered, or when accepting a connection has failed.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often an open page gets the router's new counters. This also detects a reader that has gone.
-const LOOK: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the status endpoint needs to know of the routing state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Known {
+pub(super) struct RoutingSummary {
     /// Whether at least one port leads to a server.
     pub(super) is_ready: bool,
     /// The REST URLs of the members that currently stream reports.
@@ -48,7 +48,7 @@ pub(super) struct Known {
 pub(super) struct Status {
     pub(super) scope: String,
     pub(super) client: Client,
-    pub(super) known: watch::Receiver<Known>,
+    pub(super) known: watch::Receiver<RoutingSummary>,
     pub(super) figures: Arc<LiveCounters>,
 }
 
@@ -60,7 +60,7 @@ impl Status {
         loop {
             let accepted = listener.accept().await;
             open.retain(|connection| !connection.is_finished());
-            if (open.len() >= CONNECTIONS || accepted.is_err())
+            if (open.len() >= MAX_CONNECTIONS || accepted.is_err())
                 && let Some(first) = open.pop_front()
             {
                 first.abort();
@@ -72,7 +72,7 @@ impl Status {
                 }
                 Err(error) => {
                     tracing::debug!("cannot accept a connection to the status page: {error}");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -110,7 +110,9 @@ impl Status {
     async fn pass_on(&self, what: &str) -> Response<Body> {
         let speakers = self.known.borrow().speakers.clone();
         for url in speakers {
-            let call = self.client.call(Method::GET, &url, what, None, ANSWER);
+            let call = self
+                .client
+                .call(Method::GET, &url, what, None, MEMBER_TIMEOUT);
             if let Ok(answer) = call.await
                 && answer.status == 200
             {
@@ -166,7 +168,7 @@ async fn exchange(status: Arc<Status>, stream: TcpStream) {
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(ARRIVAL)
+        .header_read_timeout(REQUEST_READ_TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = served.await {
@@ -187,7 +189,7 @@ struct Feed {
 impl Feed {
     /// Returns the next event, or a keepalive comment if nothing has changed.
     async fn next(&mut self) -> Option<String> {
-        match tokio::time::timeout(LOOK, self.told.recv()).await {
+        match tokio::time::timeout(REFRESH_INTERVAL, self.told.recv()).await {
             Ok(Some(Some(contents))) => self.contents = contents,
             Ok(Some(None)) => {
                 self.contents.insert("cluster".to_owned(), Value::Null);
@@ -225,7 +227,7 @@ fn nothing(scope: &str) -> Map<String, Value> {
 /// Relays the page's contents from one member after another, until the page is closed.
 async fn listen(
     client: Client,
-    known: watch::Receiver<Known>,
+    known: watch::Receiver<RoutingSummary>,
     page_sender: mpsc::Sender<Option<Map<String, Value>>>,
 ) {
     let hearing = async {
@@ -246,7 +248,7 @@ async fn listen(
             if page_sender.send(None).await.is_err() {
                 return;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     };
     tokio::select! {

@@ -11,7 +11,7 @@ use nix::sys::socket::getsockopt;
 use nix::{getsockopt_impl, libc, sockopt_impl};
 
 /// The number of unanswered retransmissions or probes that indicate a dead host. A single one may still be in flight.
-const IN_VAIN: u8 = 2;
+const MAX_UNANSWERED_PROBES: u8 = 2;
 
 /// The state of a TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl TcpHealth {
 
     /// Whether the host has ignored repeated retransmissions or probes, and has been silent for at least `time_limit`.
     pub(super) fn is_lost(self, time_limit: Duration) -> bool {
-        self.in_vain >= IN_VAIN && self.silence >= time_limit
+        self.in_vain >= MAX_UNANSWERED_PROBES && self.silence >= time_limit
     }
 }
 

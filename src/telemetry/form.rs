@@ -11,7 +11,7 @@ use crate::config::{LogFormat, LogLevel};
 use crate::printable::in_log;
 
 /// Python's default, `2026-03-01 12:00:00,250`.
-const DEFAULT_DATE: &str = "%Y-%m-%d %H:%M:%S,%3f";
+const DEFAULT_DATE_FORMAT: &str = "%Y-%m-%d %H:%M:%S,%3f";
 
 /// Everything a line can show.
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ pub(super) struct Record {
 
 /// How records are shown.
 #[derive(Debug)]
-pub(super) struct Form {
+pub(super) struct LineFormat {
     layout: Layout,
     date: String,
     static_fields: Map<String, Value>,
@@ -51,21 +51,21 @@ enum Piece {
     },
 }
 
-impl Form {
+impl LineFormat {
     /// Builds the format from the settings. Also returns a warning for each part of them that is invalid.
     pub(super) fn new(
         format: &LogFormat,
         dateformat: Option<&str>,
         static_fields: &Map<String, Value>,
-    ) -> (Form, Vec<String>) {
+    ) -> (LineFormat, Vec<String>) {
         let mut warnings = Vec::new();
         let date = match dateformat {
-            None | Some("") => DEFAULT_DATE.to_owned(),
+            None | Some("") => DEFAULT_DATE_FORMAT.to_owned(),
             Some(date) if StrftimeItems::new(date).any(|item| item == Item::Error) => {
                 warnings.push(format!(
                     "log.dateformat {date:?} is no strftime format; the default is used"
                 ));
-                DEFAULT_DATE.to_owned()
+                DEFAULT_DATE_FORMAT.to_owned()
             }
             Some(date) => date.to_owned(),
         };
@@ -82,7 +82,7 @@ impl Form {
                 warnings.push(format!("log.format: there is no field {name:?}"));
             }
         }
-        let form = Form {
+        let form = LineFormat {
             layout,
             date,
             static_fields: static_fields.clone(),
@@ -287,7 +287,7 @@ mod tests {
 
     fn plain(template: &str) -> (String, Vec<String>) {
         let format = LogFormat::Plain(template.to_owned());
-        let (form, warnings) = Form::new(&format, Some("%Y"), &Map::new());
+        let (form, warnings) = LineFormat::new(&format, Some("%Y"), &Map::new());
         (form.render(&record()), warnings)
     }
 
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_message_is_one_line_whatever_others_have_put_into_it() {
-        let form = |format| Form::new(&format, Some("%Y"), &Map::new()).0;
+        let form = |format| LineFormat::new(&format, Some("%Y"), &Map::new()).0;
         let record = Record {
             message: "member \"\x1b[2Ja\n2023 ERROR: forged\u{202e}\"\n".to_owned(),
             ..record()
@@ -358,7 +358,7 @@ mod tests {
             pair("lineno", "lineno"),
         ]);
         let fixed = json!({"app": "db", "n": 1}).as_object().unwrap().clone();
-        let (form, warnings) = Form::new(&format, None, &fixed);
+        let (form, warnings) = LineFormat::new(&format, None, &fixed);
         assert_eq!(
             form.render(&record()),
             "{\"level\":\"WARNING\",\"message\":\"a \\\"b\\\"\",\"lineno\":7,\"app\":\"db\",\"n\":1}\n"
@@ -369,10 +369,10 @@ mod tests {
     #[test]
     fn dates_have_milliseconds_unless_a_format_is_given() {
         let format = LogFormat::Plain("%(asctime)s".to_owned());
-        let (form, _) = Form::new(&format, None, &Map::new());
+        let (form, _) = LineFormat::new(&format, None, &Map::new());
         let line = form.render(&record());
         assert!(line.ends_with(":20,250\n") && line.len() == 24, "{line}");
-        let (form, warnings) = Form::new(&format, Some("%Q"), &Map::new());
+        let (form, warnings) = LineFormat::new(&format, Some("%Q"), &Map::new());
         assert_eq!(form.render(&record()), line);
         assert!(
             warnings[0].contains("log.dateformat \"%Q\""),

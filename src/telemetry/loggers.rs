@@ -3,7 +3,7 @@
 //! A logger is named after its module, except where it was released under another name.
 
 /// Released names and their modules, both without the leading `howdah::`.
-const RELEASED: &[(&str, &str)] = &[
+const RELEASED_NAMES: &[(&str, &str)] = &[
     ("agent::backups", "agent::tasks::backups"),
     ("agent::callbacks", "agent::instance::callbacks"),
     ("agent::citus", "agent::tasks::citus"),
@@ -41,14 +41,14 @@ const RELEASED: &[(&str, &str)] = &[
 
 /// The module that a configured logger name stands for.
 pub(super) fn module_path(name: &str) -> String {
-    translate(name, RELEASED.iter().copied())
+    translate(name, RELEASED_NAMES.iter().copied())
 }
 
 /// The logger name that the lines of a module show.
 pub(super) fn name(module_path: &str) -> String {
     translate(
         module_path,
-        RELEASED.iter().map(|&(name, module)| (module, name)),
+        RELEASED_NAMES.iter().map(|&(name, module)| (module, name)),
     )
 }
 
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn every_released_name_leads_to_a_module() {
-        for (_, module) in RELEASED {
+        for (_, module) in RELEASED_NAMES {
             let file = format!("src/{}.rs", module.replace("::", "/"));
             assert!(std::path::Path::new(&file).exists(), "{file}");
         }

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::rotated::Rotated;
+use super::rotated::RotatingFile;
 
 /// Where lines go.
 pub(super) enum Sink {
     Stderr,
-    File(Rotated),
+    File(RotatingFile),
     #[cfg(test)]
     Writer(Box<dyn std::io::Write + Send>),
 }

@@ -11,46 +11,46 @@ use crate::config::LogLevel;
 use crate::types::Moment;
 
 /// A topic that has not occurred for this long has ended, and counts as new the next time.
-const QUIET: Duration = Duration::from_secs(300);
+const TOPIC_TTL: Duration = Duration::from_secs(300);
 /// How many warnings one place in the code may have, however different they are.
-const OF_ONE_PLACE: Allowance = Allowance {
+const CALL_SITE_LIMIT: RateLimit = RateLimit {
     most: 30,
     every: Duration::from_secs(120),
 };
 /// How often the number of suppressed warnings from one place is reported.
-const REMINDER: Duration = Duration::from_secs(600);
+const SUPPRESSED_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A token bucket: up to `most` lines at once, refilled by one line per `every`.
 #[derive(Debug, Clone, Copy)]
-struct Allowance {
+struct RateLimit {
     most: u32,
     every: Duration,
 }
 
 /// Returns the allowance of one topic. Changes of state (info) get a larger one than lasting problems (warnings and errors).
-fn allowance(level: LogLevel) -> Allowance {
+fn allowance(level: LogLevel) -> RateLimit {
     let (most, minutes) = match level {
         LogLevel::Debug | LogLevel::Info => (10, 5),
         LogLevel::Warning | LogLevel::Error | LogLevel::Critical => (5, 10),
     };
     let every = Duration::from_secs(minutes * 60);
-    Allowance { most, every }
+    RateLimit { most, every }
 }
 
-/// What is left of an [`Allowance`].
+/// What is left of an [`RateLimit`].
 #[derive(Debug)]
-struct Left {
+struct TokenBucket {
     lines: u32,
     since: Moment,
 }
 
-impl Left {
-    fn of(allowance: Allowance, now: Moment) -> Left {
+impl TokenBucket {
+    fn of(allowance: RateLimit, now: Moment) -> TokenBucket {
         let lines = allowance.most;
-        Left { lines, since: now }
+        TokenBucket { lines, since: now }
     }
 
-    fn take(&mut self, allowance: Allowance, now: Moment) -> bool {
+    fn take(&mut self, allowance: RateLimit, now: Moment) -> bool {
         while self.lines < allowance.most && now.since(self.since) >= allowance.every {
             self.lines += 1;
             self.since = self.since + allowance.every;
@@ -67,7 +67,7 @@ impl Left {
 /// A recent message, together with all that differ from it only in numbers.
 #[derive(Debug)]
 struct Topic {
-    left: Left,
+    left: TokenBucket,
     /// Messages that were not written since the last one that was.
     held: u64,
     last: Moment,
@@ -77,7 +77,7 @@ struct Topic {
 /// The warnings of one place in the code.
 #[derive(Debug)]
 struct CallSite {
-    left: Left,
+    left: TokenBucket,
     /// The number of messages on new topics that were suppressed since `since`.
     held: u64,
     since: Moment,
@@ -95,7 +95,7 @@ pub(super) enum Verdict {
 }
 
 /// The limit on topics for one place in the code, because a program's output may differ in every line.
-const MATTERS_MAX: usize = 1000;
+const MAX_TOPICS_PER_CALL_SITE: usize = 1000;
 
 /// The recently logged messages, by their place in the code.
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ pub(super) struct Repeats(BTreeMap<String, CallSite>);
 
 impl Repeats {
     /// Decides whether a message is written. `place` identifies where in the code it comes from.
-    pub(super) fn weigh(
+    pub(super) fn decide(
         &mut self,
         place: &str,
         level: LogLevel,
@@ -112,7 +112,7 @@ impl Repeats {
     ) -> Verdict {
         if !self.0.contains_key(place) {
             let new = CallSite {
-                left: Left::of(OF_ONE_PLACE, now),
+                left: TokenBucket::of(CALL_SITE_LIMIT, now),
                 held: 0,
                 since: now,
                 text: String::new(),
@@ -130,14 +130,14 @@ impl Repeats {
             matter.last = now;
             text.clone_into(&mut matter.text);
             if matter.left.take(allowance, now)
-                && (!is_trouble || place.left.take(OF_ONE_PLACE, now))
+                && (!is_trouble || place.left.take(CALL_SITE_LIMIT, now))
             {
                 return Verdict::Write(std::mem::take(&mut matter.held));
             }
             matter.held += 1;
             return Verdict::Hold;
         }
-        if is_trouble && !place.left.take(OF_ONE_PLACE, now) {
+        if is_trouble && !place.left.take(CALL_SITE_LIMIT, now) {
             if place.held == 0 {
                 place.since = now;
             }
@@ -145,10 +145,10 @@ impl Repeats {
             text.clone_into(&mut place.text);
             return Verdict::Hold;
         }
-        if place.matters.len() >= MATTERS_MAX {
+        if place.matters.len() >= MAX_TOPICS_PER_CALL_SITE {
             place.matters.clear();
         }
-        let mut left = Left::of(allowance, now);
+        let mut left = TokenBucket::of(allowance, now);
         left.take(allowance, now);
         let matter = Topic {
             left,
@@ -165,7 +165,7 @@ impl Repeats {
         let mut lines = Vec::new();
         self.0.retain(|_, place| {
             place.matters.retain(|_, matter| {
-                let goes_on = now.since(matter.last) < QUIET;
+                let goes_on = now.since(matter.last) < TOPIC_TTL;
                 if !goes_on && matter.held > 0 {
                     let (text, held) = (&matter.text, matter.held);
                     let line = format!(
@@ -175,7 +175,7 @@ impl Repeats {
                 }
                 goes_on
             });
-            if place.held > 0 && now.since(place.since) >= REMINDER {
+            if place.held > 0 && now.since(place.since) >= SUPPRESSED_REPORT_INTERVAL {
                 let (text, held) = (&place.text, std::mem::take(&mut place.held));
                 let line = format!(
                     "{held} more messages of this kind were left out, the last of them: {text}"
@@ -235,7 +235,7 @@ mod tests {
         let mut lines = Vec::new();
         for now in (0..hours * 3600).step_by(usize::try_from(every).unwrap()) {
             for text in say(now) {
-                if let Verdict::Write(held) = repeats.weigh("a", level, &text, at(now)) {
+                if let Verdict::Write(held) = repeats.decide("a", level, &text, at(now)) {
                     lines.push(format!("{text}+{held}"));
                 }
             }
@@ -293,7 +293,7 @@ mod tests {
     fn what_is_new_is_said_at_once_and_what_ends_too() {
         let mut repeats = Repeats::default();
         let mut said = |text: &str, now: u64| {
-            let verdict = repeats.weigh("a", LogLevel::Error, text, at(now));
+            let verdict = repeats.decide("a", LogLevel::Error, text, at(now));
             (verdict, repeats.settle(at(now)))
         };
         for now in 0..5 {

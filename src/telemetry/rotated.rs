@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-const NAME: &str = "patroni.log";
+const FILE_NAME: &str = "patroni.log";
 
 /// Checks that the log file could be opened, without creating it.
 ///
@@ -15,7 +15,7 @@ const NAME: &str = "patroni.log";
 /// Fails if the directory is missing, or if it or the file is not writable.
 pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
     use rustix::fs::Access;
-    let path = dir.join(NAME);
+    let path = dir.join(FILE_NAME);
     let looked = match path.exists() {
         true => rustix::fs::access(&path, Access::WRITE_OK),
         false => rustix::fs::access(dir.join("."), Access::WRITE_OK | Access::EXEC_OK),
@@ -24,13 +24,13 @@ pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn unusable(dir: &Path) -> String {
-    let path = dir.join(NAME);
+    let path = dir.join(FILE_NAME);
     let path = path.display();
     format!("cannot open {path}: log.dir must be an existing, writable directory")
 }
 
 /// `patroni.log`, `patroni.log.1`, … in one directory.
-pub(super) struct Rotated {
+pub(super) struct RotatingFile {
     path: PathBuf,
     file: File,
     size: u64,
@@ -39,7 +39,7 @@ pub(super) struct Rotated {
     mode: Option<u32>,
 }
 
-impl Rotated {
+impl RotatingFile {
     /// # Errors
     /// Fails if the directory is missing, or if it or the file is not writable.
     pub(super) fn open(
@@ -48,10 +48,10 @@ impl Rotated {
         limit: u64,
         mode: Option<u32>,
     ) -> anyhow::Result<Self> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let file = create(&path, mode).with_context(|| unusable(dir))?;
         let size = file.metadata().map(|meta| meta.len()).unwrap_or(0);
-        Ok(Rotated {
+        Ok(RotatingFile {
             path,
             file,
             size,
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_full_file_is_rotated_and_only_so_many_are_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let mut log = Rotated::open(dir.path(), 2, 10, Some(0o640)).unwrap();
+        let mut log = RotatingFile::open(dir.path(), 2, 10, Some(0o640)).unwrap();
         for line in ["11111111\n", "22222222\n", "33333333\n", "44444444\n"] {
             log.write_line(line.as_bytes()).unwrap();
         }
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_named() {
-        let error = Rotated::open(Path::new("/nonexistent/logs"), 2, 10, None)
+        let error = RotatingFile::open(Path::new("/nonexistent/logs"), 2, 10, None)
             .err()
             .unwrap();
         assert!(

@@ -17,7 +17,7 @@ use super::ports::Reservation;
 
 const LAYOUT_FILE: &str = "cluster.json";
 /// The members' Unix sockets lie in the directory, and the path of a socket has at most 107 bytes.
-const LONGEST_PATH: usize = 80;
+const MAX_PATH_LENGTH: usize = 80;
 
 /// One service of a member on the loopback address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,10 +157,10 @@ fn make_private(path: &Path) -> std::io::Result<()> {
 
 /// Makes the directory if need be, and keeps other test clusters out of it.
 fn lock(path: &Path) -> anyhow::Result<File> {
-    let fits = |text: &str| text.len() <= LONGEST_PATH && !text.contains([',', '"']);
+    let fits = |text: &str| text.len() <= MAX_PATH_LENGTH && !text.contains([',', '"']);
     ensure!(
         path.to_str().is_some_and(fits),
-        "PostgreSQL's sockets need a path of at most {LONGEST_PATH} bytes of UTF-8, without commas and quotes"
+        "PostgreSQL's sockets need a path of at most {MAX_PATH_LENGTH} bytes of UTF-8, without commas and quotes"
     );
     make_private(path)?;
     let opened = File::open(path)?;

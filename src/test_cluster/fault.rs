@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::config::value;
 
-const DEFAULT_LENGTH: Duration = Duration::from_secs(30);
+const DEFAULT_DURATION: Duration = Duration::from_secs(30);
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(3600);
+const MAX_DURATION: Duration = Duration::from_secs(3600);
 
 /// A condition that lasts until its time is over or it is healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Action {
                 .map_err(|reason| format!("{key}: {reason}"))
         };
         let lasting =
-            |fault, length: Option<_>| Action::Inject(fault, length.unwrap_or(DEFAULT_LENGTH));
+            |fault, length: Option<_>| Action::Inject(fault, length.unwrap_or(DEFAULT_DURATION));
         let action = match name {
             "kill" => lasting(Fault::Kill, take("for")?),
             "pause" => lasting(Fault::Pause, take("for")?),
@@ -89,7 +89,7 @@ impl Action {
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     value::parse_real(&text.into(), Some("s"))
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-        .filter(|time| (Duration::from_millis(1)..=LONGEST).contains(time))
+        .filter(|time| (Duration::from_millis(1)..=MAX_DURATION).contains(time))
         .ok_or_else(|| format!("{text:?} is not a time from 1ms to 1h, such as 500ms, 5s or 2min"))
 }
 

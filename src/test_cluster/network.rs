@@ -23,7 +23,7 @@ use super::ports::{self, Ends};
 use super::process;
 
 /// The address from which members see all clients come. PostgreSQL may trust 127.0.0.1, and clients of the router must give their password.
-const SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const CLIENT_SOURCE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 /// How long a listener waits after it has run out of descriptors.
 pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -225,7 +225,7 @@ impl Connection {
             () = abandoned(&client) => return Ok(()),
         }
         let socket = TcpSocket::new_v4()?;
-        socket.bind((SOURCE, 0).into())?;
+        socket.bind((CLIENT_SOURCE_ADDRESS, 0).into())?;
         let mut server = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;

@@ -15,7 +15,7 @@ use rustix::process::{self as system, Pid, Resource, Rlimit, Signal};
 use crate::init::ProcessId;
 
 /// A longer line is split, so that a script cannot fill this process's memory.
-const LONGEST_LINE: u64 = 64 << 10;
+const MAX_LINE_BYTES: u64 = 64 << 10;
 
 /// The destination of the members' output. Each line is prefixed with its member's name.
 pub(super) enum Log {
@@ -58,7 +58,10 @@ impl Log {
         let mut line = format!("{name:7} | ").into_bytes();
         let (prefix, mut pipe) = (line.len(), BufReader::new(pipe));
         std::thread::Builder::new().spawn(move || {
-            while let Ok(1..) = (&mut pipe).take(LONGEST_LINE).read_until(b'\n', &mut line) {
+            while let Ok(1..) = (&mut pipe)
+                .take(MAX_LINE_BYTES)
+                .read_until(b'\n', &mut line)
+            {
                 if !line.ends_with(b"\n") {
                     line.push(b'\n');
                 }
@@ -120,7 +123,7 @@ impl Program {
 }
 
 /// Replaces this process with `howdah WORDS`, which gets SIGTERM when `parent` dies. Returns only if that fails.
-pub(super) fn run_below(parent: i32, words: &[OsString]) -> anyhow::Error {
+pub(super) fn exec_tied_to_parent(parent: i32, words: &[OsString]) -> anyhow::Error {
     let tied = system::set_parent_process_death_signal(Some(Signal::TERM));
     if tied.is_err() || Pid::as_raw(system::getppid()) != parent {
         return anyhow!("the test cluster that started this process is gone");

@@ -23,7 +23,7 @@ use super::survey::{Api, Role, Survey};
 use super::variables::Variables;
 
 /// The interval between two polls of a condition.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A program that has ended by itself is started again after this time.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
 /// Servers that have not stopped after this time are killed, before `docker stop` would do it.
@@ -256,7 +256,7 @@ impl Supervisor {
                 return;
             }
             was_healthy = is_healthy;
-            tokio::time::sleep(POLL * 2).await;
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
         }
     }
 
@@ -299,7 +299,7 @@ impl Supervisor {
                 sound > count / 2,
                 "there is no {target} to harm while most members have a fault; `heal` ends them"
             );
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -385,6 +385,6 @@ impl Supervisor {
 async fn wait_until(limit: Duration, condition: impl Fn() -> bool) {
     let end = clock::now() + limit;
     while !condition() && clock::now() < end {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

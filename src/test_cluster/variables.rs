@@ -15,13 +15,13 @@ use super::fault::Member;
 use super::ports::Reservation;
 
 pub(super) const API_USER: &str = "howdah";
-const CONTROL: &str = "PATRONI_RESTAPI_LISTEN";
-const CLIENT_PORTS: [&str; 2] = ["PATRONI_ROUTER_LISTEN", "PATRONI_ROUTER_REPLICA_LISTEN"];
-const PARAMETERS: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
-const THROWAWAY: &str = "PATRONI_THROWAWAY";
+const CONTROL_VARIABLE: &str = "PATRONI_RESTAPI_LISTEN";
+const CLIENT_PORT_VARIABLES: [&str; 2] = ["PATRONI_ROUTER_LISTEN", "PATRONI_ROUTER_REPLICA_LISTEN"];
+const PARAMETERS_VARIABLE: &str = "PATRONI_POSTGRESQL_LOCAL_PARAMETERS";
+const THROWAWAY_VARIABLE: &str = "PATRONI_THROWAWAY";
 
 /// Prefixes that are refused, besides those of the stores: they differ between members, or would tie the cluster to a real one's backups or device.
-const RESERVED: [&str; 19] = [
+const RESERVED_PREFIXES: [&str; 19] = [
     "PATRONI_BACKUP_REPOSITORY",
     "PATRONI_CITUS_",
     "PATRONI_CONFIGURATION",
@@ -58,7 +58,9 @@ pub(super) struct Variables {
 }
 
 fn is_reserved(name: &str) -> bool {
-    RESERVED.iter().any(|prefix| name.starts_with(prefix))
+    RESERVED_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
         || STORES
             .iter()
             .any(|store| name.starts_with(&store.variable_prefix()))
@@ -86,7 +88,7 @@ fn address(given: &Texts, name: &str, port: u16, is_in_image: bool) -> Result<Ho
 }
 
 pub(super) fn control_address(given: &Texts, is_in_image: bool) -> Result<HostPort, Faults> {
-    address(given, CONTROL, 8008, is_in_image)
+    address(given, CONTROL_VARIABLE, 8008, is_in_image)
 }
 
 /// The address under which this machine reaches a listener of its own.
@@ -108,9 +110,16 @@ fn loopback(port: u16) -> String {
 impl Variables {
     pub(super) fn read(mut given: Texts, is_in_image: bool) -> Result<Variables, Faults> {
         let control = control_address(&given, is_in_image)?;
-        let is_throwaway = text(&given, THROWAWAY).map_or(Some(false), value::parse_bool_text);
-        let is_throwaway = is_throwaway.ok_or_else(|| fault(THROWAWAY, "must be on or off"))?;
-        for name in [CONTROL, THROWAWAY, TEST_CLUSTER_MEMBERS, "NOTIFY_SOCKET"] {
+        let is_throwaway =
+            text(&given, THROWAWAY_VARIABLE).map_or(Some(false), value::parse_bool_text);
+        let is_throwaway =
+            is_throwaway.ok_or_else(|| fault(THROWAWAY_VARIABLE, "must be on or off"))?;
+        for name in [
+            CONTROL_VARIABLE,
+            THROWAWAY_VARIABLE,
+            TEST_CLUSTER_MEMBERS,
+            "NOTIFY_SOCKET",
+        ] {
             given.remove(name);
         }
         let reason = "cannot be set for `howdah cluster`, which arranges its members, their addresses and their store itself; unset it";
@@ -122,10 +131,15 @@ impl Variables {
         if !reserved.is_empty() {
             return Err(Faults(reserved));
         }
-        let parameters = match text(&given, PARAMETERS).map(env::dict) {
+        let parameters = match text(&given, PARAMETERS_VARIABLE).map(env::dict) {
             None => Map::new(),
             Some(Ok(Value::Object(parameters))) => parameters,
-            Some(_) => return Err(fault(PARAMETERS, "must be a map, such as {work_mem: 8MB}")),
+            Some(_) => {
+                return Err(fault(
+                    PARAMETERS_VARIABLE,
+                    "must be a map, such as {work_mem: 8MB}",
+                ));
+            }
         };
         if parameters.contains_key("unix_socket_directories") {
             return Err(fault("unix_socket_directories", reason));
@@ -140,8 +154,8 @@ impl Variables {
             Some(_) => return Err(fault("PGPORT", "must be a number from 1 to 65534")),
         };
         let client_ports = [
-            address(&given, CLIENT_PORTS[0], port, is_in_image)?,
-            address(&given, CLIENT_PORTS[1], port + 1, is_in_image)?,
+            address(&given, CLIENT_PORT_VARIABLES[0], port, is_in_image)?,
+            address(&given, CLIENT_PORT_VARIABLES[1], port + 1, is_in_image)?,
         ];
         Ok(Variables {
             given,
@@ -164,7 +178,7 @@ impl Variables {
     /// Moves to free ports where the usual ones are taken and the user has named none: a host with PostgreSQL often runs a server on 5432.
     pub(super) fn reserve_client_ports(&mut self) -> std::io::Result<Vec<Reservation>> {
         let mut reservations = Vec::new();
-        for (name, address) in CLIENT_PORTS.iter().zip(&mut self.client_ports) {
+        for (name, address) in CLIENT_PORT_VARIABLES.iter().zip(&mut self.client_ports) {
             if let Some(usual) = address.port
                 && !self.is_in_image
                 && text(&self.given, name).is_none()
@@ -300,7 +314,7 @@ impl Variables {
             ("PATRONI_POSTGRESQL_DATA_DIR", format!("{home}/data")),
             ("PGDATA", format!("{home}/data")),
             ("PATRONI_POSTGRESQL_PGPASS", format!("{home}/pgpass")),
-            (PARAMETERS, Value::Object(parameters).to_string()),
+            (PARAMETERS_VARIABLE, Value::Object(parameters).to_string()),
             ("PATRONI_POSTGRESQL_LISTEN", loopback(ports.postgres.own)),
             (
                 "PATRONI_POSTGRESQL_CONNECT_ADDRESS",
@@ -331,8 +345,8 @@ impl Variables {
         let own = [
             ("PATRONI_ROUTER_MEMBERS", members.join(",")),
             ("PATRONI_ROUTER_STATUS_LISTEN", loopback(layout.page)),
-            (CLIENT_PORTS[0], self.client_ports[0].to_string()),
-            (CLIENT_PORTS[1], self.client_ports[1].to_string()),
+            (CLIENT_PORT_VARIABLES[0], self.client_ports[0].to_string()),
+            (CLIENT_PORT_VARIABLES[1], self.client_ports[1].to_string()),
         ];
         all.extend(own.map(|(name, text)| (name.to_owned(), text)));
         all

@@ -9,29 +9,29 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
 /// Checks less than rustls does by itself: the chain without the host name, or nothing, which is encryption without authentication.
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct RelaxedVerifier {
     chain: Option<Arc<dyn ServerCertVerifier>>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Check {
+impl RelaxedVerifier {
     /// Accepts every certificate.
-    pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<Check> {
+    pub(crate) fn nothing(provider: Arc<CryptoProvider>) -> Arc<RelaxedVerifier> {
         let chain = None;
-        Arc::new(Check { chain, provider })
+        Arc::new(RelaxedVerifier { chain, provider })
     }
 
     /// Verifies a certificate with `chain`, but ignores the server's name.
     pub(crate) fn any_name(
         chain: Arc<dyn ServerCertVerifier>,
         provider: Arc<CryptoProvider>,
-    ) -> Arc<Check> {
+    ) -> Arc<RelaxedVerifier> {
         let chain = Some(chain);
-        Arc::new(Check { chain, provider })
+        Arc::new(RelaxedVerifier { chain, provider })
     }
 }
 
-impl ServerCertVerifier for Check {
+impl ServerCertVerifier for RelaxedVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

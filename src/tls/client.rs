@@ -9,7 +9,7 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::alert::Alert;
-use super::check::Check;
+use super::check::RelaxedVerifier;
 use super::pem::{Fingerprint, Pem, TlsError};
 use super::self_signed::server_verifier;
 use super::system::{BUNDLES, SystemAuthorities};
@@ -48,9 +48,9 @@ impl Trust {
             Trust::Authorities(pem) => believing(pem.roots()?, provider)
                 .map_err(|detail| TlsError::of(pem.name(), detail))?,
             Trust::System => Arc::new(SystemAuthorities::new(Arc::clone(provider))),
-            Trust::Anybody => Check::nothing(Arc::clone(provider)),
+            Trust::Anybody => RelaxedVerifier::nothing(Arc::clone(provider)),
             Trust::AnyName(trust) => {
-                Check::any_name(trust.verifier(provider)?, Arc::clone(provider))
+                RelaxedVerifier::any_name(trust.verifier(provider)?, Arc::clone(provider))
             }
         })
     }

@@ -13,9 +13,9 @@ use super::{Device, Driver, Kind, testing};
 
 /// The driver for this host: it opens a device such as `/dev/watchdog`, or the pipe or file that replaces it in tests.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Host;
+pub struct HostDriver;
 
-impl Driver for Host {
+impl Driver for HostDriver {
     fn open(&self, kind: Kind, path: &Path) -> io::Result<Box<dyn Device>> {
         match kind {
             Kind::Linux => Ok(Box::new(OpenDevice(open_without_waiting(path, false)?))),

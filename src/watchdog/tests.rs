@@ -216,15 +216,15 @@ fn what_a_dead_agent_left_counting_is_disarmed_or_taken_over() {
 fn a_file_that_is_no_device_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("watchdog");
-    assert!(!Host.is_there(Kind::Linux, &path));
+    assert!(!HostDriver.is_there(Kind::Linux, &path));
     std::fs::write(&path, "").unwrap();
-    assert!(Host.is_there(Kind::Linux, &path));
+    assert!(HostDriver.is_there(Kind::Linux, &path));
     let arm = |required| {
         let rules = rules(required, 25).map(|rules| Rules {
             device: path.clone(),
             ..rules
         });
-        let mut watchdog = Watchdog::new(Box::new(Host), rules, None);
+        let mut watchdog = Watchdog::new(Box::new(HostDriver), rules, None);
         watchdog.arm();
         watchdog
     };
@@ -243,14 +243,14 @@ fn a_pipe_shows_what_is_written_to_a_device() {
     let status = std::process::Command::new("mkfifo").arg(&path).status();
     assert!(status.unwrap().success());
     // Opening a pipe without a reader fails instead of blocking.
-    assert!(Host.open(Kind::Linux, &path).is_err());
+    assert!(HostDriver.open(Kind::Linux, &path).is_err());
     let nonblock = rustix::fs::OFlags::NONBLOCK.bits() as i32;
     let mut reader = std::fs::OpenOptions::new()
         .read(true)
         .custom_flags(nonblock)
         .open(&path)
         .unwrap();
-    let mut device = Host.open(Kind::Linux, &path).unwrap();
+    let mut device = HostDriver.open(Kind::Linux, &path).unwrap();
     assert!(device.set_timeout(Duration::from_secs(25)).is_err());
     assert!(device.timeout().is_err() && device.can_be_disarmed().is_err());
     device.keep_alive().unwrap();
@@ -272,7 +272,7 @@ fn the_testing_driver_writes_down_what_a_device_is_told() {
             ..rules
         })
     };
-    let mut watchdog = Watchdog::new(Box::new(Host), rules(Kind::Testing, 16), None);
+    let mut watchdog = Watchdog::new(Box::new(HostDriver), rules(Kind::Testing, 16), None);
     assert!(!watchdog.is_usable(), "there is no such file");
     std::fs::write(&path, "").unwrap();
     watchdog.arm();
@@ -296,7 +296,7 @@ fn a_pipe_that_nobody_reads_is_worth_another_try() {
         device: path.clone(),
         ..rules
     });
-    let mut watchdog = Watchdog::new(Box::new(Host), rules, None);
+    let mut watchdog = Watchdog::new(Box::new(HostDriver), rules, None);
     assert!(!watchdog.arm_if_read() && watchdog.is_usable());
     // Opening a pipe for both reading and writing does not wait for a writer.
     let both = std::fs::OpenOptions::new()

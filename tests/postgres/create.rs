@@ -19,7 +19,7 @@ use howdah::postgres::files::params::{
     server_settings,
 };
 use howdah::postgres::files::render;
-use howdah::postgres::files::write::{self, Recovery, Wanted};
+use howdah::postgres::files::write::{self, DesiredFiles, Recovery};
 use howdah::postgres::process::start::{self, Output};
 use howdah::postgres::process::{self, Postmaster};
 use howdah::postgres::ready::{self, Readiness};
@@ -118,7 +118,7 @@ fn configure(node: &Cluster, follow: Option<&Cluster>) -> Vec<String> {
         });
         recovery = Recovery::Set(recovered);
     }
-    let wanted = Wanted {
+    let wanted = DesiredFiles {
         major: version,
         parameters: server.parameters,
         custom_conf: None,
@@ -167,7 +167,7 @@ fn configure_for_bootstrap(node: &Cluster, recovery_conf: &Parameters) -> Vec<St
         citus_local_host: None,
     });
     let local = "127.0.0.1".parse().unwrap();
-    let wanted = Wanted {
+    let wanted = DesiredFiles {
         major: version,
         parameters: server.parameters,
         custom_conf: None,
@@ -555,7 +555,7 @@ async fn a_custom_bootstrap_recovers_to_its_target() {
     let contents = directory::contents(&settings.data_dir).unwrap();
     assert_eq!(
         contents,
-        Contents::Incomplete(directory::Filling::Bootstrap)
+        Contents::Incomplete(directory::FillMethod::Bootstrap)
     );
 
     let version = major(&node);
@@ -802,7 +802,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         matches!(cancelled, Err(rewind::RewindError::NotRun(_))),
         "{cancelled:?}"
     );
-    let needed = rewind::room_needed(&request, std::future::pending())
+    let needed = rewind::space_needed(&request, std::future::pending())
         .await
         .unwrap()
         .expect("the dry run tells");

@@ -515,7 +515,7 @@ async fn a_session_that_was_just_checked_is_given_time_to_begin() {
         let left = drain::drain(&cluster.settings, Duration::from_secs(20)).await;
         assert_eq!(left.unwrap(), 0);
         let spared = clock::now().since(checked);
-        assert!(spared >= drain::AFTER_CHECK, "{check:?}: {spared:?}");
+        assert!(spared >= drain::HEALTH_CHECK_GRACE, "{check:?}: {spared:?}");
         eventually("it is ended", async || session.is_closed()).await;
     }
 }
@@ -590,7 +590,7 @@ async fn a_consumer_that_never_confirms_does_not_keep_the_server_from_stopping()
 async fn a_consumer_catches_up_before_an_upgrade() {
     drop_root();
     let (cluster, postmaster, process, consumer) = with_a_consumer_that_stands_still().await;
-    let mut hooks = Asks(&cluster, consumers::BEFORE_UPGRADE);
+    let mut hooks = Asks(&cluster, consumers::UPGRADE_CATCH_UP_TIMEOUT);
     let more_than_a_moment = clock::now() + consumers::STOP_GRACE * 2;
     let stopping = async {
         let how = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks);

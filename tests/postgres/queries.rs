@@ -9,7 +9,7 @@ use howdah::postgres::directory::roles;
 use howdah::postgres::files::conninfo::Upstream;
 use howdah::postgres::files::params::Parameters;
 use howdah::postgres::files::vet;
-use howdah::postgres::observe::{Observer, Wants};
+use howdah::postgres::observe::{Observer, SampleOptions};
 use howdah::postgres::process::single_user;
 use howdah::postgres::process::{Process, reload};
 use howdah::postgres::promote;
@@ -99,7 +99,9 @@ async fn a_standby_knows_the_timeline_that_it_received_last() {
     third.start().await;
     let mut observer = Observer::new();
     eventually("it streams", async || {
-        let sample = observer.observe(&third.settings, Wants::default()).await;
+        let sample = observer
+            .observe(&third.settings, SampleOptions::default())
+            .await;
         sample.unwrap().replication_state() == Some(ReplicationState::Streaming)
     })
     .await;
@@ -114,7 +116,9 @@ async fn a_standby_knows_the_timeline_that_it_received_last() {
     leader.signal(Signal::KILL).unwrap();
     stop::kill_leftovers(&second.settings).await;
     eventually("it receives nothing", async || {
-        let sample = observer.observe(&third.settings, Wants::default()).await;
+        let sample = observer
+            .observe(&third.settings, SampleOptions::default())
+            .await;
         let sample = sample.unwrap();
         let alone = sample.replication_state() != Some(ReplicationState::Streaming);
         if alone {
@@ -138,9 +142,9 @@ async fn a_primary_and_its_standby_are_observed() {
     ));
     standby.start().await;
     let (mut here, mut there) = (Observer::new(), Observer::new());
-    let wants = Wants {
+    let wants = SampleOptions {
         slots: true,
-        ..Wants::default()
+        ..SampleOptions::default()
     };
     eventually("the standby streams", async || {
         let sample = there.observe(&standby.settings, wants).await.unwrap();
@@ -185,7 +189,9 @@ async fn the_monitoring_query_is_planned_once_on_each_connection() {
     cluster.start().await;
     let mut observer = Observer::new();
     for _ in 0..3 {
-        let sample = observer.observe(&cluster.settings, Wants::default()).await;
+        let sample = observer
+            .observe(&cluster.settings, SampleOptions::default())
+            .await;
         assert!(!sample.unwrap().in_recovery);
     }
     let session = observer.session().unwrap();
@@ -202,7 +208,9 @@ async fn a_slots_snapshot_is_named_by_the_number_of_its_position() {
     let cluster = Cluster::create();
     cluster.start().await;
     let mut observer = Observer::new();
-    let sample = observer.observe(&cluster.settings, Wants::default()).await;
+    let sample = observer
+        .observe(&cluster.settings, SampleOptions::default())
+        .await;
     assert!(sample.is_ok());
     for (position, name) in [
         ("0/30026F8", "0-30026F8"),
@@ -223,17 +231,23 @@ async fn a_restart_costs_the_observer_one_connection() {
     let first = cluster.start().await;
     let settings = over_tcp(&cluster);
     let mut observer = Observer::new();
-    let before = observer.observe(&settings, Wants::default()).await.unwrap();
+    let before = observer
+        .observe(&settings, SampleOptions::default())
+        .await
+        .unwrap();
     stop::stop(&cluster.settings, &first, Mode::Fast, None, &mut ())
         .await
         .unwrap();
     let error = observer
-        .observe(&settings, Wants::default())
+        .observe(&settings, SampleOptions::default())
         .await
         .unwrap_err();
     assert!(error.is_connection(), "{error}");
     cluster.start().await;
-    let after = observer.observe(&settings, Wants::default()).await.unwrap();
+    let after = observer
+        .observe(&settings, SampleOptions::default())
+        .await
+        .unwrap();
     assert!(after.postmaster_start_time > before.postmaster_start_time);
     assert_eq!(
         cluster.psql(
@@ -250,7 +264,7 @@ async fn a_server_that_does_not_answer_costs_a_bounded_time() {
     let postmaster = cluster.start().await;
     let mut observer = Observer::new();
     observer
-        .observe(&cluster.settings, Wants::default())
+        .observe(&cluster.settings, SampleOptions::default())
         .await
         .unwrap();
     for child in postmaster.children() {
@@ -258,7 +272,7 @@ async fn a_server_that_does_not_answer_costs_a_bounded_time() {
     }
     let asked = tokio::time::timeout(
         Duration::from_secs(10),
-        observer.observe(&cluster.settings, Wants::default()),
+        observer.observe(&cluster.settings, SampleOptions::default()),
     );
     assert!(asked.await.expect("within its limits").is_err());
 }
@@ -400,12 +414,14 @@ async fn what_is_set_for_a_database_does_not_reach_our_sessions() {
     // A standby rejects serializable transactions, so the observer fails unless it overrides that default.
     let mut observer = Observer::new();
     eventually("the standby has the settings", async || {
-        let sample = observer.observe(&standby.settings, Wants::default()).await;
+        let sample = observer
+            .observe(&standby.settings, SampleOptions::default())
+            .await;
         sample.unwrap().replayed >= end.parse().unwrap()
     })
     .await;
     let fresh = Observer::new()
-        .observe(&standby.settings, Wants::default())
+        .observe(&standby.settings, SampleOptions::default())
         .await;
     assert!(fresh.unwrap().in_recovery);
 
@@ -541,9 +557,9 @@ async fn commits_wait_for_nobody_new_until_the_checkpointer_rests() {
     let children = postmaster.children();
     let checkpointer = children.iter().find(|it| is_checkpointer(it)).unwrap();
     let mut observer = Observer::new();
-    let wants = Wants {
+    let wants = SampleOptions {
         checkpointer: true,
-        ..Wants::default()
+        ..SampleOptions::default()
     };
     let mut look = async || observer.observe(&cluster.settings, wants).await.unwrap();
     eventually("it rests", async || !look().await.checkpointing).await;
@@ -596,7 +612,7 @@ async fn clients_are_terminated_and_the_observer_stays() {
     .await;
     let mut observer = Observer::new();
     observer
-        .observe(&cluster.settings, Wants::default())
+        .observe(&cluster.settings, SampleOptions::default())
         .await
         .unwrap();
     let session = observer.session().unwrap();

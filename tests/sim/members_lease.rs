@@ -3,7 +3,7 @@
 mod protocol;
 
 use howdah::ha::{Decision, Memory, Observation, decide};
-use howdah::lease::SHORTEST_MEMBERS_TIMEOUT;
+use howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT;
 
 use crate::faults::{Fault, Pick};
 use crate::is_found_as;
@@ -15,7 +15,7 @@ const SEEDS: u64 = 20;
 
 fn switch_on(world: &mut World) {
     world.allowed.fast = true;
-    world.allowed.members_timeout = Some(SHORTEST_MEMBERS_TIMEOUT);
+    world.allowed.members_timeout = Some(MIN_SILENCE_FAILOVER_TIMEOUT);
     world.store.dynamic = Dynamic::PLAIN;
 }
 

@@ -210,7 +210,7 @@ impl World {
         let upgrades = plan.upgrade(&mut Rng::new(seed ^ (12 * STREAM)));
         allowed.fast = Rng::new(seed ^ (10 * STREAM)).per_mille(800);
         let has_lease = Rng::new(seed ^ (13 * STREAM)).per_mille(500);
-        allowed.members_timeout = has_lease.then_some(howdah::lease::SHORTEST_MEMBERS_TIMEOUT);
+        allowed.members_timeout = has_lease.then_some(howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT);
         let mut chance = Rng::new(seed ^ (6 * STREAM));
         if chance.per_mille(300) {
             // With a timeout of zero, a crashed primary gives up the leader key at once.

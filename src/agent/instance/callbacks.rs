@@ -11,11 +11,11 @@ use crate::types::Role;
 use super::plan::Plan;
 
 /// The callback that is due, if any: the event and the role to pass to it.
-pub(in crate::agent) type Due = Option<(Event, Role)>;
+pub(in crate::agent) type DueCallback = Option<(Event, Role)>;
 
 /// What has been reported to the callbacks so far.
 #[derive(Debug)]
-pub(in crate::agent) struct Known {
+pub(in crate::agent) struct CallbackState {
     /// A callback other than `on_reload` has been due. From then on, a change of role triggers `on_role_change`.
     called: bool,
     /// The role that the callbacks know. Before the first call, it is the observed role.
@@ -26,9 +26,9 @@ pub(in crate::agent) struct Known {
     is_new: bool,
 }
 
-impl Known {
+impl CallbackState {
     fn new() -> Self {
-        Known {
+        CallbackState {
             called: false,
             role: Role::Uninitialized,
             pending: Some(Event::OnStart),
@@ -36,7 +36,7 @@ impl Known {
         }
     }
 
-    fn call(&mut self, event: Event, role: Role) -> Due {
+    fn call(&mut self, event: Event, role: Role) -> DueCallback {
         self.role = match role {
             Role::Promoted => Role::Primary,
             Role::Primary
@@ -69,20 +69,25 @@ impl Known {
     }
 
     /// Records that a job has started the server as a primary.
-    pub(in crate::agent) fn started_primary(&mut self) -> Due {
+    pub(in crate::agent) fn started_primary(&mut self) -> DueCallback {
         self.pending = None;
         self.call(Event::OnStart, Role::Primary)
     }
 
     /// Records that a restart is done. The role is unchanged.
-    pub(in crate::agent) fn restarted(&mut self) -> Due {
+    pub(in crate::agent) fn restarted(&mut self) -> DueCallback {
         self.pending = None;
         self.call(Event::OnRestart, self.role)
     }
 
     /// Records that the server was given an upstream, in `role`. A changed role triggers `on_role_change`, even if the start did not complete.
     /// Otherwise `event` is due if `done` is set.
-    pub(in crate::agent) fn followed(&mut self, role: Role, event: Event, done: bool) -> Due {
+    pub(in crate::agent) fn followed(
+        &mut self,
+        role: Role,
+        event: Event,
+        done: bool,
+    ) -> DueCallback {
         if self.called && self.changes_to(role) {
             self.pending = None;
             return self.call(Event::OnRoleChange, role);
@@ -106,26 +111,26 @@ impl Known {
     }
 
     /// Records that the server was told to leave recovery.
-    pub(in crate::agent) fn promoted(&mut self) -> Due {
+    pub(in crate::agent) fn promoted(&mut self) -> DueCallback {
         self.pending = None;
         self.call(Event::OnRoleChange, Role::Primary)
     }
 
     /// Records that the agent has stopped the server.
-    pub(in crate::agent) fn stopped(&mut self) -> Due {
+    pub(in crate::agent) fn stopped(&mut self) -> DueCallback {
         self.pending = None;
         self.call(Event::OnStop, self.role)
     }
 
     /// Records that the leader key was given up while the server was shutting down (spec/postgres-management.md §4.2).
-    pub(in crate::agent) fn gave_key_away(&mut self) {
+    pub(in crate::agent) fn released_leader_key(&mut self) {
         if self.role == Role::Primary {
             self.role = Role::Demoted;
         }
     }
 
     /// Records that the leader's server could not be started and the key is given up (spec/ha.md §5.5).
-    pub(in crate::agent) fn failed_to_lead(&mut self) -> Due {
+    pub(in crate::agent) fn failed_to_lead(&mut self) -> DueCallback {
         let led = matches!(self.role, Role::Primary | Role::StandbyLeader);
         (self.called && led).then_some(())?;
         self.call(Event::OnRoleChange, Role::Demoted)
@@ -138,13 +143,13 @@ impl Known {
     }
 
     /// Records that the configuration was reloaded.
-    pub(in crate::agent) fn reloaded(&mut self, observed: Role) -> Due {
+    pub(in crate::agent) fn reloaded(&mut self, observed: Role) -> DueCallback {
         self.taken(observed);
         self.call(Event::OnReload, self.role)
     }
 
     /// Records that the server runs in the `observed` role and no job is running.
-    pub(in crate::agent) fn runs_as(&mut self, observed: Role, leads: bool) -> Due {
+    pub(in crate::agent) fn runs_as(&mut self, observed: Role, leads: bool) -> DueCallback {
         if let Some(event) = self.pending {
             if self.is_new && !leads {
                 return None;
@@ -166,16 +171,16 @@ impl Known {
 
 /// Runs the callbacks that are due. Clones share their state, so the loop and its jobs report consistently.
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct Caller {
-    known: Arc<Mutex<Known>>,
+pub(in crate::agent) struct CallbackRunner {
+    known: Arc<Mutex<CallbackState>>,
     callbacks: Arc<Callbacks>,
 }
 
-impl Caller {
+impl CallbackRunner {
     /// Creates a caller that has reported nothing yet. Needs a running tokio runtime.
     pub(in crate::agent) fn new() -> Self {
-        Caller {
-            known: Arc::new(Mutex::new(Known::new())),
+        CallbackRunner {
+            known: Arc::new(Mutex::new(CallbackState::new())),
             callbacks: Arc::new(Callbacks::new()),
         }
     }
@@ -184,7 +189,7 @@ impl Caller {
     pub(in crate::agent) fn run_callback(
         &self,
         plan: &Plan,
-        happened: impl FnOnce(&mut Known) -> Due,
+        happened: impl FnOnce(&mut CallbackState) -> DueCallback,
     ) {
         let due = happened(&mut self.known());
         let Some((event, role)) = due else { return };
@@ -204,7 +209,7 @@ impl Caller {
     }
 
     /// Locks the state, for changes that trigger no callback by themselves.
-    pub(in crate::agent) fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+    pub(in crate::agent) fn known(&self) -> std::sync::MutexGuard<'_, CallbackState> {
         lock(&self.known)
     }
 }
@@ -214,8 +219,8 @@ mod tests {
     use super::*;
 
     /// A server found running in this role.
-    fn attached(role: Role) -> Known {
-        let mut told = Known::new();
+    fn attached(role: Role) -> CallbackState {
+        let mut told = CallbackState::new();
         assert_eq!(told.runs_as(role, false), Some((Event::OnStart, role)));
         told
     }
@@ -231,7 +236,7 @@ mod tests {
 
     #[test]
     fn a_new_cluster_is_told_once_this_node_leads_it() {
-        let mut told = Known::new();
+        let mut told = CallbackState::new();
         told.taken(Role::Uninitialized);
         told.created();
         assert_eq!(told.runs_as(Role::Primary, false), None);
@@ -244,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_member_whose_bootstrap_failed_is_told_of_its_start_as_a_replica() {
-        let mut told = Known::new();
+        let mut told = CallbackState::new();
         told.created();
         // Another member has created the cluster meanwhile; the start here is not awaited.
         told.starting(Event::OnStart);
@@ -277,7 +282,7 @@ mod tests {
     #[test]
     fn a_key_that_is_given_away_early_demotes_before_the_stop_is_over() {
         let mut told = attached(Role::Primary);
-        told.gave_key_away();
+        told.released_leader_key();
         assert_eq!(told.stopped(), Some((Event::OnStop, Role::Demoted)));
         assert_eq!(
             told.followed(Role::Replica, Event::OnStart, true),
@@ -353,7 +358,7 @@ mod tests {
 
     #[test]
     fn before_the_first_call_nothing_has_changed() {
-        let mut told = Known::new();
+        let mut told = CallbackState::new();
         told.taken(Role::Demoted);
         assert_eq!(
             told.followed(Role::Replica, Event::OnStart, true),

@@ -12,8 +12,8 @@ use super::Instance;
 use crate::agent::Agent;
 
 /// How often to check for the WAL receiver. PostgreSQL ends it within milliseconds unless the machine is overloaded.
-const LOOK_AGAIN: Duration = Duration::from_millis(3);
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+const RECEIVER_POLL_INTERVAL: Duration = Duration::from_millis(3);
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Instance {
     /// Returns the standby's cut-off from its leader and whether it has taken effect, or `None` if there is none.
@@ -51,7 +51,7 @@ impl Agent {
 
     async fn turn_away(&mut self, from: Revision) -> Outcome {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(TIME_LIMIT);
+        let limit = self.budget(CUT_OFF_TIMEOUT);
         let writing = self
             .instance
             .blocking_worker
@@ -63,8 +63,8 @@ impl Agent {
         self.follow(&Upstream::Nobody).await;
         let began = clock::now();
         let mut quiet = 0;
-        while clock::now().since(began) < self.budget(TIME_LIMIT) {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        while clock::now().since(began) < self.budget(CUT_OFF_TIMEOUT) {
+            tokio::time::sleep(RECEIVER_POLL_INTERVAL).await;
             // Require two checks in a row: a receiver that was already being started with the old settings appears between them.
             quiet = if self.instance.receives_nothing() {
                 quiet + 1
@@ -81,7 +81,7 @@ impl Agent {
     /// Removes the cut-off's marker file. The core then chooses the upstream again.
     pub(in crate::agent) async fn end_cut(&mut self, obs: &mut Observation) {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(TIME_LIMIT);
+        let limit = self.budget(CUT_OFF_TIMEOUT);
         let removing = self
             .instance
             .blocking_worker

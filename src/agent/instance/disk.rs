@@ -15,12 +15,12 @@ use crate::ha::observation::{Directory, Observation, Outcome};
 use crate::postgres::process;
 use crate::types::Moment;
 
-use super::callbacks::Known;
+use super::callbacks::CallbackState;
 use crate::agent::blocking_worker::BlockingWorker;
-use crate::agent::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// The file that a trial writes in each directory.
-const TRIAL: &str = ".howdah-trial";
+const PROBE_FILE: &str = ".howdah-trial";
 
 /// The workers for disk trials and for killing PostgreSQL, separate from the loop's own file access.
 #[derive(Debug, Default)]
@@ -32,11 +32,11 @@ pub(in crate::agent) struct Disk {
 }
 
 /// The shortest time between trials. On a busy disk some process is always waiting.
-const BETWEEN_TRIALS: Duration = Duration::from_secs(3);
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Disk {
     /// Postpones the next trial for a promotion, which always waits for the disk and would have to share it.
-    pub(in crate::agent) fn put_off_trial(&mut self) {
+    pub(in crate::agent) fn postpone_disk_probe(&mut self) {
         self.last_trial = Some(clock::now());
     }
 }
@@ -46,7 +46,7 @@ impl Agent {
     pub(in crate::agent) fn disk_hangs_since(&mut self) -> Option<Moment> {
         self.settings.disk_timeout?;
         let now = clock::now();
-        let is_due = |last| now.since(last) >= BETWEEN_TRIALS;
+        let is_due = |last| now.since(last) >= MIN_PROBE_INTERVAL;
         if !self.settings.pause
             && self.disk.last_trial.is_none_or(is_due)
             && process::waits_for_disk(self.instance.postmaster.as_ref())
@@ -99,7 +99,7 @@ impl Agent {
         self.publish_not_leader();
         self.job.cancel();
         let outcome = if self.kill_remaining().await {
-            self.instance.run_callback(Known::stopped);
+            self.instance.run_callback(CallbackState::stopped);
             Outcome::Done
         } else {
             tracing::warn!("a process of PostgreSQL may still run; trying again");
@@ -120,7 +120,7 @@ impl Agent {
             Some(postmaster) => process::kill_without_waiting(postmaster),
             None => process::kill_survivors_without_waiting(&settings),
         };
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         matches!(self.disk.killing.run(limit, killing).await, Ok(true))
     }
 }
@@ -140,7 +140,7 @@ fn try_out(data_dir: &Path) {
 }
 
 fn try_place(place: &Path) -> io::Result<()> {
-    let path = place.join(TRIAL);
+    let path = place.join(PROBE_FILE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(b"\n")?;
         file.sync_all()

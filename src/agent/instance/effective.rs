@@ -161,12 +161,12 @@ fn override_for(role: Role, section: &mut Map<String, Value>, warnings: &mut Vec
 }
 
 /// Typed access to the section. An unreadable value falls back to the default, with a warning.
-struct Typed<'a> {
+struct SectionReader<'a> {
     section: &'a Map<String, Value>,
     warnings: &'a mut Vec<String>,
 }
 
-impl Typed<'_> {
+impl SectionReader<'_> {
     fn preset(key: &str) -> Value {
         variables::by_key(&format!("postgresql.{key}"))
             .and_then(env::preset)
@@ -267,9 +267,9 @@ impl Typed<'_> {
 
     /// Reads `pg_ctl_timeout`. An empty value or 0 means zero, and an unreadable one means 60 s (§3.3).
     fn pg_ctl_timeout(&mut self) -> Duration {
-        const PRESET: Duration = Duration::from_secs(60);
+        const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
         let Some(given) = self.section.get("pg_ctl_timeout") else {
-            return PRESET;
+            return DEFAULT_TIMEOUT;
         };
         if !value::is_truthy(given) {
             return Duration::ZERO;
@@ -278,7 +278,7 @@ impl Typed<'_> {
         seconds.and_then(Result::ok).unwrap_or_else(|| {
             self.warnings
                 .push("postgresql.pg_ctl_timeout is not a number of seconds, using 60".to_owned());
-            PRESET
+            DEFAULT_TIMEOUT
         })
     }
 
@@ -325,7 +325,7 @@ impl Typed<'_> {
 
 fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String>) -> Effective {
     let local = &config.postgresql;
-    let mut read = Typed {
+    let mut read = SectionReader {
         section: &section,
         warnings,
     };
@@ -407,7 +407,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
 }
 
 /// The default `archive_timeout`: how long the last commits of a quiet server may stay unarchived.
-const ARCHIVE_TIMEOUT: &str = "5min";
+const DEFAULT_ARCHIVE_TIMEOUT: &str = "5min";
 
 /// Adds the settings that archiving needs if backups are configured, except those that the user has set.
 fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Parameters) {
@@ -419,7 +419,7 @@ fn archive(config: &Config, parameters: &mut Parameters, recovery_conf: &mut Par
         }
     };
     set_if_open(parameters, "archive_mode", "on");
-    set_if_open(parameters, "archive_timeout", ARCHIVE_TIMEOUT);
+    set_if_open(parameters, "archive_timeout", DEFAULT_ARCHIVE_TIMEOUT);
     if parameters.get("archive_library").is_none_or(str::is_empty) {
         set_if_open(parameters, "archive_command", &address.archive_command());
     }

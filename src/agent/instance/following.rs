@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::clock;
-use crate::postgres::files::changes::{self, Need, RunningRecovery};
+use crate::postgres::files::changes::{self, RequiredAction, RunningRecovery};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::observe::Receiver;
 use crate::types::Moment;
@@ -16,7 +16,7 @@ use super::{Instance, setting_rows};
 use crate::agent::Agent;
 
 /// The pause after the settings were restored. A value that returns comes from a place that the agent cannot write, such as the command line.
-const AGAIN: Duration = Duration::from_secs(600);
+const MIN_RESET_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Instance {
     /// Whether the standby may have been pointed at another upstream.
@@ -40,9 +40,9 @@ impl Instance {
     }
 
     /// Returns whether the running standby needs a reload or a restart to get the recovery settings that this agent has set.
-    async fn recovery_need(&self) -> anyhow::Result<Need> {
+    async fn recovery_need(&self) -> anyhow::Result<RequiredAction> {
         let (Some(session), Some(follows)) = (self.session(), &self.follows) else {
-            return Ok(Need::Nothing);
+            return Ok(RequiredAction::Nothing);
         };
         let version = self.version();
         let rows = setting_rows(session).await?;
@@ -75,7 +75,7 @@ impl Agent {
         );
         // Before version 12 the settings are in recovery.conf, and cannot change while the server runs.
         let is_due = since(looked).is_none_or(|past| past >= self.settings.loop_wait)
-            && since(restored).is_none_or(|past| past >= AGAIN)
+            && since(restored).is_none_or(|past| past >= MIN_RESET_INTERVAL)
             && self.instance.version().at_least(12)
             && !self.settings.pause
             && self.instance.cut().is_none();
@@ -84,8 +84,8 @@ impl Agent {
         }
         self.replication.settings_compared = Some(now);
         match tokio::time::timeout(limit, self.instance.recovery_need()).await {
-            Ok(Ok(Need::Nothing)) => {}
-            Ok(Ok(Need::Reload | Need::Restart)) => {
+            Ok(Ok(RequiredAction::Nothing)) => {}
+            Ok(Ok(RequiredAction::Reload | RequiredAction::Restart)) => {
                 tracing::warn!(
                     "the recovery settings of this standby (primary_conninfo and the like) are not those that it was given: setting them again"
                 );

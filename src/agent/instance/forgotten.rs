@@ -18,9 +18,9 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::types::Moment;
 
 /// How long to watch for incoming messages. A leader that writes sends one within this time.
-const LOOK: Duration = Duration::from_millis(400);
+const MESSAGE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long the leader may take to close its end of the connection. A reachable leader answers at once.
-const LIMIT: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports that a persistent connection to the leader has gone silent although the leader is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,14 +32,14 @@ pub(in crate::agent) struct SilentConnection {
 }
 
 /// The standby's side of its replication connection.
-pub(in crate::agent) struct Receiving<'a> {
+pub(in crate::agent) struct ReceiverSide<'a> {
     pub(in crate::agent) settings: &'a Settings,
     pub(in crate::agent) postmaster: &'a Postmaster,
     /// The standby's `application_name`.
     pub(in crate::agent) name: &'a str,
 }
 
-impl Receiving<'_> {
+impl ReceiverSide<'_> {
     /// Closes both ends of the replication connection if it is silent too. PostgreSQL then opens a new one.
     pub(in crate::agent) async fn replace(&self, client: &Client, forgotten: &SilentConnection) {
         match self.receives().await {
@@ -55,7 +55,13 @@ impl Receiving<'_> {
         let client = client.only(forgotten.leader.clone());
         let body = json!({ "standby": self.name }).to_string();
         let url = &forgotten.api_url;
-        let call = client.call(Method::DELETE, url, "replication", Some(&body), LIMIT);
+        let call = client.call(
+            Method::DELETE,
+            url,
+            "replication",
+            Some(&body),
+            DISCONNECT_TIMEOUT,
+        );
         // If the call fails, the new connection is refused until PostgreSQL gives up the old one.
         match call.await {
             Ok(answer) if answer.status == 200 => {}
@@ -71,12 +77,12 @@ impl Receiving<'_> {
         }
     }
 
-    /// Whether a message arrives within `LOOK`. An idle leader sends nothing either, but reconnecting to it costs nothing.
+    /// Whether a message arrives within `MESSAGE_TIMEOUT`. An idle leader sends nothing either, but reconnecting to it costs nothing.
     async fn receives(&self) -> Result<bool, SqlError> {
         let session = Target::local(self.settings).connect().await?;
         let last = "SELECT last_msg_receipt_time FROM pg_catalog.pg_stat_wal_receiver";
         let before = session.simple(last).await?;
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(MESSAGE_TIMEOUT).await;
         // Without a receiver there is no connection to replace.
         Ok(before.is_empty() || session.simple(last).await? != before)
     }

@@ -17,10 +17,10 @@ use crate::postgres::{Settings, comparison};
 use crate::types::{Lsn, Moment, Timeline};
 
 use super::plan::address_of;
-use crate::agent::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// How long the remote server of a standby cluster may take to report its timeline.
-const REMOTE_LIMIT: Duration = Duration::from_secs(3);
+const REMOTE_TIMELINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is known of the remote server of a standby cluster. This cluster's store does not record its timelines.
 #[derive(Debug, Default)]
@@ -37,7 +37,10 @@ pub(in crate::agent) async fn remote_timeline(
     remote: &Upstream,
 ) -> Option<Timeline> {
     let asking = comparison::timeline_of(settings, remote);
-    tokio::time::timeout(REMOTE_LIMIT, asking).await.ok()?.ok()
+    tokio::time::timeout(REMOTE_TIMELINE_TIMEOUT, asking)
+        .await
+        .ok()?
+        .ok()
 }
 
 /// The timeline and WAL position of this member's data.
@@ -133,7 +136,7 @@ impl Agent {
             self.newest_history(),
         );
         let writing = move || write::limit_histories(&settings, newest);
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         if let Err(error) = written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             tracing::warn!("the archive may lead this standby to a foreign timeline: {error}");
@@ -152,7 +155,7 @@ impl Agent {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let me = self.me.clone();
         let writing = move || former_primary::write_opener(&data_dir, &me, timeline);
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             Ok(()) => self.instance.files.opener = Some((timeline, self.me.clone())),

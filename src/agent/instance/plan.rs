@@ -15,7 +15,7 @@ use crate::postgres::files::params::{
     self, FollowInputs, Parameters, PendingRestart, ServerInputs, StandbyCluster, SynchronousNames,
 };
 use crate::postgres::files::render;
-use crate::postgres::files::write::{Recovery, Wanted};
+use crate::postgres::files::write::{DesiredFiles, Recovery};
 use crate::postgres::process::start::Output;
 use crate::types::{MemberName, PgVersion};
 
@@ -110,7 +110,7 @@ impl Restored {
 /// The files to write, and the arguments with which to start the server.
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct Layout {
-    pub(in crate::agent) wanted: Wanted,
+    pub(in crate::agent) wanted: DesiredFiles,
     pub(in crate::agent) arguments: Vec<String>,
     pub(in crate::agent) output: Output,
     pub(in crate::agent) raised: PendingRestart,
@@ -191,7 +191,7 @@ impl Plan {
                 .collect(),
             raised: server.raised,
             problems,
-            wanted: Wanted {
+            wanted: DesiredFiles {
                 major,
                 parameters: server.parameters,
                 custom_conf: self.effective.custom_conf.clone(),

@@ -10,7 +10,7 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::{Settings, directory};
 use crate::types::PgVersion;
 
-use crate::agent::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// Returns the directory of the binaries for the data's major version. Returns `None` if the configured binaries match, there is no data, or no
 /// binaries match.
@@ -31,15 +31,15 @@ pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
 
 impl Agent {
     /// Switches to the binaries of the data's major version. An upgrade, or a copy of an upgraded leader, may have changed that version.
-    pub(in crate::agent) async fn fit_programs(&mut self) {
+    pub(in crate::agent) async fn select_binaries(&mut self) {
         let Some(major) = self.instance.files.major else {
             return;
         };
-        if self.job.running().is_some() || self.instance.programs_major() == major {
+        if self.job.running().is_some() || self.instance.binaries_major() == major {
             return;
         }
         let settings = self.instance.plan().effective.settings.clone();
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let found = tokio::time::timeout(limit, majors::of(&settings, major)).await;
         let Ok(Some(programs)) = found else {
             let line = format!(
@@ -62,7 +62,7 @@ impl Agent {
         let settings = self.instance.plan().effective.settings.clone();
         let version = inquire::programs_version(&settings).await.ok().flatten();
         let known = inquire::known_names(&settings).await.ok();
-        self.instance.take_programs(version.unwrap_or(major), known);
+        self.instance.set_binaries(version.unwrap_or(major), known);
     }
 
     /// Undoes a local upgrade that has not taken effect for the cluster (`ha::upgrade`), before the core sees its data. Returns `true` if the old
@@ -84,7 +84,7 @@ impl Agent {
             return false;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let taking_back = move || marks::take_back(&data_dir);
         let done = self.instance.blocking_worker.run(limit, taking_back).await;
         let done = done.map_err(anyhow::Error::from);

@@ -17,20 +17,20 @@ use crate::postgres::promote::{receivers, wake_startup};
 use crate::postgres::ready::{Address, Ping, ping_for_replication};
 use crate::types::MemberName;
 
-use super::forgotten::{Receiving, SilentConnection};
+use super::forgotten::{ReceiverSide, SilentConnection};
 use super::plan::address_of;
 use crate::agent::Agent;
 
 /// The shortest pause between pings of the upstream.
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the upstream is pinged more often after the connection was lost.
-const MOMENT: Duration = Duration::from_secs(1);
+const FAST_PING_PERIOD: Duration = Duration::from_secs(1);
 /// The longest pause between pings of an upstream that does not respond. These pings reach no log.
-const SILENT_PAUSE_MAX: Duration = Duration::from_millis(500);
+const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
 /// The longest pause between pings of an upstream that is starting, which logs each one. PostgreSQL itself retries this often.
-const STARTING_PAUSE_MAX: Duration = Duration::from_secs(5);
+const MAX_PING_INTERVAL_STARTING: Duration = Duration::from_secs(5);
 /// How long an upstream may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running standby and where it receives WAL from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Standby {
         let Some(lost) = lost.filter(|lost| self.from.as_ref() == Some(&lost.leader.name)) else {
             return;
         };
-        let receiving = Receiving {
+        let receiving = ReceiverSide {
             settings: &self.settings,
             postmaster: &self.postmaster,
             name: &self.name,
@@ -61,9 +61,9 @@ impl Standby {
 }
 
 /// The handle of the task that watches the WAL receiver. Dropping it ends the task.
-pub(in crate::agent) struct Reconnection(watch::Sender<Option<Standby>>);
+pub(in crate::agent) struct ReceiverMonitor(watch::Sender<Option<Standby>>);
 
-impl Reconnection {
+impl ReceiverMonitor {
     /// Needs a `LocalSet`.
     pub(in crate::agent) fn new(
         client: Client,
@@ -71,7 +71,7 @@ impl Reconnection {
     ) -> Self {
         let (standby, watched) = watch::channel(None);
         tokio::task::spawn_local(watch_over(watched, client, forgotten));
-        Reconnection(standby)
+        ReceiverMonitor(standby)
     }
 
     fn attend(&self, standby: Option<Standby>) {
@@ -153,23 +153,27 @@ async fn keep_connected(standby: &Standby) {
             let found = clock::now();
             receiver.exited().await;
             // A receiver that exits at once was refused, so the pauses keep growing.
-            if clock::now().since(found) >= SILENT_PAUSE_MAX {
+            if clock::now().since(found) >= MAX_PING_INTERVAL_SILENT {
                 lost = clock::now();
             }
         }
         let asking = ping_for_replication(&standby.upstream, &standby.user);
-        let answer = tokio::time::timeout(ANSWER_LIMIT, asking).await;
+        let answer = tokio::time::timeout(PING_TIMEOUT, asking).await;
         let longest = match answer {
             Ok(Ping::Accepting) => {
                 wake_startup(&standby.postmaster);
-                STARTING_PAUSE_MAX
+                MAX_PING_INTERVAL_STARTING
             }
-            Ok(Ping::Rejecting) => STARTING_PAUSE_MAX,
-            Ok(Ping::NoResponse) | Err(_) => SILENT_PAUSE_MAX,
+            Ok(Ping::Rejecting) => MAX_PING_INTERVAL_STARTING,
+            Ok(Ping::NoResponse) | Err(_) => MAX_PING_INTERVAL_SILENT,
         };
         let past = clock::now().since(lost);
         // Ping more often at first: a server that has only crashed is back quickly, and commits wait for this standby.
-        let pause = if past < MOMENT { past / 8 } else { past / 4 };
-        tokio::time::sleep(pause.clamp(FIRST_PAUSE, longest)).await;
+        let pause = if past < FAST_PING_PERIOD {
+            past / 8
+        } else {
+            past / 4
+        };
+        tokio::time::sleep(pause.clamp(MIN_PING_INTERVAL, longest)).await;
     }
 }

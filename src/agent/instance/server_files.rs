@@ -16,17 +16,17 @@ use crate::postgres::files::write;
 
 use super::effective::Effective;
 use super::plan::StartAs;
-use crate::agent::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
-const ELSEWHERE: [(&str, &str); 3] = [
+const MANAGED_SETTINGS: [(&str, &str); 3] = [
     ("listen_addresses", "PATRONI_POSTGRESQL_LISTEN"),
     ("port", "PATRONI_POSTGRESQL_LISTEN"),
     ("cluster_name", "PATRONI_SCOPE"),
 ];
 
 /// Files that the generated postgresql.conf names itself.
-const FILES: [&str; 2] = ["hba_file", "ident_file"];
+const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 
 /// The settings read from the server's own files, and the warnings logged about them.
 #[derive(Debug, Default)]
@@ -46,11 +46,17 @@ impl ServerFiles {
     }
 
     /// Lays the settings that this member adopts over its effective configuration.
-    pub(in crate::agent) fn lay_over(&self, effective: &mut Effective, bootstrap: &Bootstrap) {
+    pub(in crate::agent) fn apply_overrides(
+        &self,
+        effective: &mut Effective,
+        bootstrap: &Bootstrap,
+    ) {
         let parameters = &mut effective.parameters;
         if bootstrap.is_alone {
             for statement in &self.statements {
-                let is_elsewhere = ELSEWHERE.iter().any(|(name, _)| *name == statement.name);
+                let is_elsewhere = MANAGED_SETTINGS
+                    .iter()
+                    .any(|(name, _)| *name == statement.name);
                 if !is_elsewhere && parameters.get(&statement.name).is_none() {
                     parameters.set(statement.name.clone(), statement.value.clone());
                 }
@@ -72,7 +78,7 @@ fn statements(settings: &Settings, custom_conf: Option<&str>) -> Vec<Statement> 
     let (directory, base) = (&settings.config_dir, &settings.config_base_name);
     let all = server_files::of_member(&settings.data_dir, directory, base, custom_conf);
     let is_of_interest =
-        |name: &str| CONTROLLED_PARAMETERS.contains(&name) || FILES.contains(&name);
+        |name: &str| CONTROLLED_PARAMETERS.contains(&name) || AUTH_FILE_SETTINGS.contains(&name);
     let mut last: Vec<Statement> = Vec::new();
     for statement in all {
         if is_of_interest(&statement.name) {
@@ -121,7 +127,7 @@ impl Agent {
             let taken = write::take_over(&settings, custom.as_deref());
             (taken, statements(&settings, custom.as_deref()))
         };
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         match self.instance.blocking_worker.run(limit, reading).await {
             Ok((taken, found)) => {
                 if let Err(error) = taken {
@@ -167,7 +173,7 @@ impl Agent {
             if is_same(value, instead) || is_of_initdb(statement, base) {
                 continue;
             }
-            let remedy = match ELSEWHERE.iter().find(|(known, _)| known == name) {
+            let remedy = match MANAGED_SETTINGS.iter().find(|(known, _)| known == name) {
                 Some((_, variable)) => format!("{variable} says it"),
                 None => {
                     format!("patronictl edit-config -p {name}={value} changes it for all members")
@@ -212,7 +218,7 @@ mod tests {
         let document = json!({"postgresql": {"parameters": stored}});
         let (dynamic, _) = Dynamic::read(document.as_object().unwrap()).unwrap();
         let (mut effective, _) = Effective::build(&config, &dynamic, None);
-        files.lay_over(&mut effective, &config.bootstrap);
+        files.apply_overrides(&mut effective, &config.bootstrap);
         assert_eq!(effective.parameters.get("port"), None);
         let value = |name: &str| effective.parameters.get(name).map(str::to_owned);
         (value("max_connections"), value("wal_level"))

@@ -20,21 +20,21 @@ use crate::types::Moment;
 use crate::agent::blocking_worker::BlockingWorker;
 
 /// The time between checks while something is wrong.
-const PERIOD: Duration = Duration::from_secs(3);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest time between checks while nothing is wrong. Each check wakes three threads, which is much of what an idle node does.
-const PERIOD_MAX: Duration = Duration::from_secs(10);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the check of the file systems may take.
-const FILES_LIMIT: Duration = Duration::from_secs(5);
+const FILE_SYSTEM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an API that has answered is not checked again. The new connection to it is most of a check's cost.
-const API_PERIOD: Duration = Duration::from_secs(30);
+const API_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long this node's own API may take to answer.
-const API_LIMIT: Duration = Duration::from_secs(2);
+const API_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The API counts as silent after this many unanswered requests in a row.
-const API_MISSES: u32 = 3;
+const API_FAILURE_THRESHOLD: u32 = 3;
 
 /// The settings of the checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::agent) struct Checks {
+pub(in crate::agent) struct CheckSettings {
     on: bool,
     free_space: u64,
     data_dir: PathBuf,
@@ -42,36 +42,41 @@ pub(in crate::agent) struct Checks {
     period: Duration,
 }
 
-impl Checks {
-    pub(in crate::agent) fn of(dynamic: &Dynamic, data_dir: &Path) -> Checks {
-        Checks {
+impl CheckSettings {
+    pub(in crate::agent) fn of(dynamic: &Dynamic, data_dir: &Path) -> CheckSettings {
+        CheckSettings {
             on: dynamic.candidate_checks,
             free_space: dynamic.candidate_free_space,
             data_dir: data_dir.to_owned(),
-            period: dynamic.loop_wait.clamp(PERIOD, PERIOD_MAX),
+            period: dynamic
+                .loop_wait
+                .clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
         }
     }
 }
 
 /// The handle of the checking task: its settings and its last result.
-pub(in crate::agent) struct Serving {
-    checks: watch::Sender<Checks>,
+pub(in crate::agent) struct HealthChecker {
+    checks: watch::Sender<CheckSettings>,
     serving_problem: watch::Receiver<Option<String>>,
 }
 
-impl Serving {
+impl HealthChecker {
     /// Starts the checks. Needs a `LocalSet`. `api` holds the address on which this node's API currently listens.
-    pub(in crate::agent) fn start(api: watch::Receiver<SocketAddr>, checks: Checks) -> Serving {
+    pub(in crate::agent) fn start(
+        api: watch::Receiver<SocketAddr>,
+        checks: CheckSettings,
+    ) -> HealthChecker {
         let (checks, wanted) = watch::channel(checks);
         let (found, serving_problem) = watch::channel(None);
         tokio::task::spawn_local(look_again_and_again(api, wanted, found));
-        Serving {
+        HealthChecker {
             checks,
             serving_problem,
         }
     }
 
-    pub(in crate::agent) fn check(&self, checks: Checks) {
+    pub(in crate::agent) fn check(&self, checks: CheckSettings) {
         self.checks.send_if_modified(|now| {
             let changed = *now != checks;
             *now = checks;
@@ -97,31 +102,32 @@ fn reachable(api: SocketAddr) -> SocketAddr {
 
 /// What is known of this node's own API.
 #[derive(Default)]
-struct OwnApi {
+struct ApiHealth {
     /// Unanswered requests in a row.
     misses: u32,
     answered: Option<(SocketAddr, Moment)>,
 }
 
-impl OwnApi {
+impl ApiHealth {
     /// Returns what is wrong with the API, if anything. Skips the request if the API has recently answered at the same address.
     async fn look(&mut self, listens: SocketAddr, now: Moment) -> Option<String> {
-        let recently = |(at, when)| at == listens && now.since(when) < API_PERIOD;
+        let recently = |(at, when)| at == listens && now.since(when) < API_CHECK_INTERVAL;
         if !self.answered.is_some_and(recently) {
             let answered = answers(reachable(listens)).await;
             self.answered = answered.then_some((listens, now));
             self.misses = if answered { 0 } else { self.misses + 1 };
         }
-        (self.misses >= API_MISSES).then(|| format!("its REST API on {listens} does not answer"))
+        (self.misses >= API_FAILURE_THRESHOLD)
+            .then(|| format!("its REST API on {listens} does not answer"))
     }
 }
 
 async fn look_again_and_again(
     api: watch::Receiver<SocketAddr>,
-    mut wanted: watch::Receiver<Checks>,
+    mut wanted: watch::Receiver<CheckSettings>,
     found: watch::Sender<Option<String>>,
 ) {
-    let (mut own_api, blocking_worker) = (OwnApi::default(), BlockingWorker::default());
+    let (mut own_api, blocking_worker) = (ApiHealth::default(), BlockingWorker::default());
     loop {
         let checks = wanted.borrow_and_update().clone();
         let calm = checks.period;
@@ -134,7 +140,7 @@ async fn look_again_and_again(
         let period = if serving_problem.is_none() && own_api.misses == 0 {
             calm
         } else {
-            PERIOD
+            MIN_CHECK_INTERVAL
         };
         found.send_if_modified(|last| {
             let changed = *last != serving_problem;
@@ -163,13 +169,16 @@ async fn answers(api: SocketAddr) -> bool {
         stream.write_all(b"HEAD /liveness HTTP/1.0\r\n\r\n").await?;
         stream.read(&mut [0; 64]).await
     };
-    matches!(tokio::time::timeout(API_LIMIT, exchange).await, Ok(Ok(_)))
+    matches!(
+        tokio::time::timeout(API_CHECK_TIMEOUT, exchange).await,
+        Ok(Ok(_))
+    )
 }
 
-async fn files(checks: Checks, blocking_worker: &BlockingWorker) -> Option<String> {
+async fn files(checks: CheckSettings, blocking_worker: &BlockingWorker) -> Option<String> {
     let data_dir = checks.data_dir.clone();
     match blocking_worker
-        .run(FILES_LIMIT, move || wrong_with(&checks))
+        .run(FILE_SYSTEM_CHECK_TIMEOUT, move || wrong_with(&checks))
         .await
     {
         Ok(serving_problem) => serving_problem,
@@ -182,7 +191,7 @@ async fn files(checks: Checks, blocking_worker: &BlockingWorker) -> Option<Strin
 }
 
 /// Returns what is wrong with the data or WAL directory. A directory that does not exist yet is not a problem.
-fn wrong_with(checks: &Checks) -> Option<String> {
+fn wrong_with(checks: &CheckSettings) -> Option<String> {
     let wal = ["pg_wal", "pg_xlog"].map(|name| checks.data_dir.join(name));
     let directories = std::iter::once(&checks.data_dir).chain(&wal);
     directories
@@ -220,12 +229,12 @@ mod tests {
 
     use super::*;
 
-    fn checks(data_dir: &Path, free_space: u64) -> Checks {
-        Checks {
+    fn checks(data_dir: &Path, free_space: u64) -> CheckSettings {
+        CheckSettings {
             on: true,
             free_space,
             data_dir: data_dir.to_owned(),
-            period: PERIOD,
+            period: MIN_CHECK_INTERVAL,
         }
     }
 
@@ -276,7 +285,7 @@ mod tests {
             }
         });
         let begin = clock::now();
-        let mut own_api = OwnApi::default();
+        let mut own_api = ApiHealth::default();
         let at = |after| begin + Duration::from_secs(after);
         for (after, times) in [(0, 1), (29, 1), (30, 2), (59, 2), (60, 3)] {
             assert_eq!(own_api.look(address, at(after)).await, None);

@@ -19,7 +19,7 @@ use crate::ha::observation::{JobView, Observation, Position, Upstream};
 use crate::node::PgTimestamp;
 use crate::postgres::observe::Slot;
 use crate::postgres::sql::{Session, SqlError, Target};
-use crate::postgres::wal::logical::{self, Readiness, Seen};
+use crate::postgres::wal::logical::{self, Readiness, SlotCheck};
 use crate::postgres::wal::older_wal;
 use crate::postgres::wal::slots::carry_out;
 use crate::postgres::{Settings, files::conninfo};
@@ -33,9 +33,9 @@ use crate::agent::Agent;
 use crate::agent::blocking_worker::BlockingWorker;
 
 /// The time limit for one turn's statements that change physical slots or drop slots.
-const STATEMENTS_LIMIT: Duration = Duration::from_secs(10);
+const STATEMENTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for logical slots. Creating one waits for running transactions, and advancing one decodes WAL.
-const LOGICAL_LIMIT: Duration = Duration::from_secs(60);
+const LOGICAL_SLOTS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The slot tasks that run beside the loop, and their results.
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub(in crate::agent) struct Slots {
     statements: Option<JoinHandle<Option<Session>>>,
     /// The session that is kept for the next turn's statements.
     session: Option<Session>,
-    logical: Option<JoinHandle<Found>>,
+    logical: Option<JoinHandle<LogicalSlotsReport>>,
     /// The task for statements ended just before this turn.
     statements_ended: bool,
     logical_ended: bool,
@@ -66,7 +66,7 @@ pub(in crate::agent) struct Slots {
 
 /// What the task for logical slots has found out.
 #[derive(Debug, Default)]
-struct Found {
+struct LogicalSlotsReport {
     broken: Vec<String>,
     /// The `catalog_xmin` of each slot on the leader.
     horizons: Option<BTreeMap<String, Option<u32>>>,
@@ -134,7 +134,7 @@ impl Slots {
     }
 
     /// Collects the results of finished tasks. The current sample may predate their changes, so their work is planned again only in the next turn.
-    async fn collect(&mut self) -> Option<Found> {
+    async fn collect(&mut self) -> Option<LogicalSlotsReport> {
         (self.statements_ended, self.logical_ended) = (false, false);
         if self
             .statements
@@ -294,7 +294,7 @@ impl Agent {
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
-            && let Some(awaited) = parameters.get(slots::AWAITED_SLOTS)
+            && let Some(awaited) = parameters.get(slots::SYNCHRONIZED_STANDBY_SLOTS)
         {
             let is_there = |name: &str| present.iter().any(|slot| slot.name == name);
             let absent = slots::awaited(awaited)
@@ -395,7 +395,7 @@ impl Slots {
     /// Records which slot copies exist, and what the last task has found.
     fn take_in(
         &mut self,
-        found: Option<Found>,
+        found: Option<LogicalSlotsReport>,
         leader: Option<&(conninfo::Upstream, String)>,
         present: &[PresentSlot],
         logical: &BTreeMap<String, LogicalSlot>,
@@ -410,16 +410,16 @@ impl Slots {
             return;
         };
         match self.readiness.look(&horizons, feedback_slot, present) {
-            Seen::Ready(names) => {
+            SlotCheck::Ready(names) => {
                 for name in names {
                     tracing::info!("Logical slot {name} is safe to be used after a failover");
                 }
             }
-            Seen::NoFeedback if found.feedback_is_off => logged.push(
+            SlotCheck::NoFeedback if found.feedback_is_off => logged.push(
                 "Logical slot failover requires \"hot_standby_feedback\". Please check postgresql.auto.conf"
                     .to_owned(),
             ),
-            Seen::NoFeedback => {}
+            SlotCheck::NoFeedback => {}
         }
     }
 
@@ -429,8 +429,8 @@ impl Slots {
         if of_no_use {
             let (blocking_worker, data_dir) = (blocking_worker.clone(), settings.data_dir.clone());
             tokio::task::spawn_local(async move {
-                let discarding =
-                    blocking_worker.run(LOGICAL_LIMIT, move || older_wal::discard(&data_dir));
+                let discarding = blocking_worker
+                    .run(LOGICAL_SLOTS_TIMEOUT, move || older_wal::discard(&data_dir));
                 if let Ok(Err(error)) = discarding.await {
                     tracing::warn!("{error}");
                 }
@@ -443,8 +443,8 @@ impl Slots {
             return;
         }
         self.logical = Some(tokio::task::spawn_local(async move {
-            let mut found = Found::default();
-            if tokio::time::timeout(LOGICAL_LIMIT, work.run(&mut found))
+            let mut found = LogicalSlotsReport::default();
+            if tokio::time::timeout(LOGICAL_SLOTS_TIMEOUT, work.run(&mut found))
                 .await
                 .is_err()
             {
@@ -480,13 +480,16 @@ impl Slots {
             let (settings, refusals) = (settings.clone(), Rc::clone(&self.refusals));
             self.logical = Some(tokio::task::spawn_local(async move {
                 let work = create_logical(&settings, create, version, &refusals);
-                if tokio::time::timeout(LOGICAL_LIMIT, work).await.is_err() {
+                if tokio::time::timeout(LOGICAL_SLOTS_TIMEOUT, work)
+                    .await
+                    .is_err()
+                {
                     tracing::warn!(
                         "a logical slot is not created within {} s: it waits for transactions that run; the next turn tries again",
-                        LOGICAL_LIMIT.as_secs()
+                        LOGICAL_SLOTS_TIMEOUT.as_secs()
                     );
                 }
-                Found::default()
+                LogicalSlotsReport::default()
             }));
         }
         if self.statements.is_none() && !self.statements_ended && others.is_empty() {
@@ -497,7 +500,7 @@ impl Slots {
             let session = self.session.take().filter(|session| !session.is_closed());
             self.statements = Some(tokio::task::spawn_local(async move {
                 let work = statements(&settings, session, others, version, &failures);
-                tokio::time::timeout(STATEMENTS_LIMIT, work)
+                tokio::time::timeout(STATEMENTS_TIMEOUT, work)
                     .await
                     .unwrap_or_else(|_| {
                         tracing::warn!(
@@ -511,7 +514,7 @@ impl Slots {
 }
 
 impl CopyWork {
-    async fn run(self, found: &mut Found) {
+    async fn run(self, found: &mut LogicalSlotsReport) {
         for (name, database, to) in &self.behind {
             match logical::advance(&self.settings, name, database, *to).await {
                 Ok(()) => tracing::debug!(slot = name, %to, "moved the logical slot"),
@@ -642,12 +645,16 @@ async fn statements(
 
 /// Returns a single log line for all slots that exceed `max_replication_slots`.
 fn no_room_for(slots: &[&str]) -> Option<String> {
-    const NAMED: usize = 5;
-    let more = match slots.len().saturating_sub(NAMED) {
+    const MAX_NAMES_SHOWN: usize = 5;
+    let more = match slots.len().saturating_sub(MAX_NAMES_SHOWN) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    let named = slots.iter().take(NAMED).copied().collect::<Vec<_>>();
+    let named = slots
+        .iter()
+        .take(MAX_NAMES_SHOWN)
+        .copied()
+        .collect::<Vec<_>>();
     (!slots.is_empty()).then(|| {
         format!(
             "there is no room for the replication slots {}{more}: raise max_replication_slots in the dynamic configuration, or remove slots that nobody uses",
@@ -672,7 +679,7 @@ fn note_failures(known: &RefCell<BTreeSet<String>>, failures: BTreeSet<String>) 
 fn of_awaited(slot: &str) -> String {
     format!(
         "logical replication waits: {} names the slot {slot:?}, which no member and no permanent slot has; take it out of the setting, or bring its member back",
-        slots::AWAITED_SLOTS
+        slots::SYNCHRONIZED_STANDBY_SLOTS
     )
 }
 

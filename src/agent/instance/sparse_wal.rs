@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use super::Instance;
 use super::plan::{StartAs, WAL_INIT_ZERO};
-use crate::agent::{Agent, FILES_LIMIT};
+use crate::agent::{Agent, FILE_IO_TIMEOUT};
 use crate::clock;
 use crate::ha::observation::Upstream;
 use crate::types::Role;
 
 /// How long `wal_init_zero` stays off. For a slower promotion the gain is negligible.
-const LASTS: Duration = Duration::from_secs(2);
+const SPARSE_WAL_DURATION: Duration = Duration::from_secs(2);
 
 impl Instance {
     /// Changes the plan for a caller that writes the files itself. The user's configuration has not changed, so no callback is due.
@@ -38,11 +38,11 @@ impl Agent {
         let is_ours = plan.effective.parameters.get(WAL_INIT_ZERO).is_none();
         if is_promoted && plan.synchronous && is_ours && self.instance.version().at_least(13) {
             self.instance.set_sparse_wal(true);
-            self.replication.sparse_wal_until = Some(clock::now() + LASTS);
+            self.replication.sparse_wal_until = Some(clock::now() + SPARSE_WAL_DURATION);
         }
     }
 
-    /// Turns zero-filling on again once `LASTS` has passed. No job may be running.
+    /// Turns zero-filling on again once `SPARSE_WAL_DURATION` has passed. No job may be running.
     pub(in crate::agent) async fn end_sparse_wal(&mut self) {
         let Some(until) = self.replication.sparse_wal_until else {
             return;
@@ -51,7 +51,7 @@ impl Agent {
             return self.wake_by(until);
         }
         self.replication.sparse_wal_until = None;
-        let limit = self.budget(FILES_LIMIT);
+        let limit = self.budget(FILE_IO_TIMEOUT);
         let instance = &mut self.instance;
         instance.set_sparse_wal(false);
         let is_standby = instance.sample.as_ref().is_some_and(|it| it.in_recovery);

@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use crate::ha::observation::ControlState;
 use crate::postgres::control;
-use crate::postgres::wal::archive::{self, Last};
+use crate::postgres::wal::archive::{self, LastSegment};
 
-use super::{ARCHIVE_LIMIT, Work};
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext};
 
-impl Work {
+impl JobContext {
     /// The command that archives WAL, when archiving is on.
     pub(super) async fn archive_command(&self) -> Option<String> {
         let mode = self.setting_of_server("archive_mode").await?;
@@ -40,8 +40,8 @@ impl Work {
             }
         };
         // A stalled archive must not keep the cluster's only leader from starting again.
-        let late = tokio::time::sleep(ARCHIVE_LIMIT);
-        let last = (file.as_str(), Last::Whole);
+        let late = tokio::time::sleep(ARCHIVE_COMMAND_TIMEOUT);
+        let last = (file.as_str(), LastSegment::Whole);
         match archive::archive_until(settings, self.version, &command, last, late).await {
             Ok(failed) if failed.is_empty() => {
                 tracing::info!(file, "archived the WAL up to the shutdown checkpoint");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::{Ended, Reporter};
 use crate::ha::decision::ReplaceReason;
@@ -18,16 +18,16 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::stop::Mode;
 use crate::postgres::wal::archive;
 
-use super::{ARCHIVE_LIMIT, Sessions, Work, passwords};
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 
-impl Work {
+impl JobContext {
     pub(super) async fn copy_from(
         &self,
         from: &Upstream,
         because: Option<ReplaceReason>,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        match self.with_programs_of(from).await? {
+        match self.with_binaries_of(from).await? {
             Some(fitting) => fitting.copy(from, because, reporter).await,
             None => self.copy(from, because, reporter).await,
         }
@@ -200,17 +200,17 @@ impl Work {
                 &postmaster,
                 Mode::Immediate,
                 limit,
-                Sessions::CutOff,
+                SessionShutdown::CutOff,
                 &mut (),
             )
             .await?;
-            self.caller.run_callback(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
         // An unfinished copy or rewind has torn WAL segments, which must not be archived.
         let data_dir = &self.settings().data_dir;
         if directory::incomplete(data_dir).is_none() && directory::half_rewound(data_dir).is_none()
         {
-            self.archive_waiting(ARCHIVE_LIMIT).await;
+            self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         }
         self.copy_from(from, Some(because), reporter).await
     }

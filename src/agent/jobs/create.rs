@@ -12,7 +12,7 @@ use crate::agent::instance::plan::{Restored, StartAs};
 use crate::agent::instance::server_files::ServerFiles;
 use crate::agent::job::Ended;
 use crate::agent::tasks::backups::reached;
-use crate::backup::timelines::Newest;
+use crate::backup::timelines::NewestSegment;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;
 use crate::postgres::directory;
@@ -25,7 +25,7 @@ use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
 
-use super::Work;
+use super::JobContext;
 
 /// Where the data of a new cluster came from.
 #[derive(Debug, Clone, Copy)]
@@ -34,13 +34,13 @@ pub(super) enum DataOrigin<'a> {
     Method,
     /// A backup. The recovery must reach at least `end`.
     Backup {
-        end: Option<&'a Newest>,
+        end: Option<&'a NewestSegment>,
         /// The new cluster replaces the one that made the backup.
         replaces: bool,
     },
 }
 
-impl Work {
+impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
         match self.create_cluster().await {
             Ok(raised) => Ok(Ended {
@@ -149,15 +149,15 @@ impl Work {
         Ok(raised)
     }
 
-    /// A copy of this `Work` whose plan includes what scripts have written into the server's files.
-    fn with_server_files(&self) -> anyhow::Result<Work> {
+    /// A copy of this `JobContext` whose plan includes what scripts have written into the server's files.
+    fn with_server_files(&self) -> anyhow::Result<JobContext> {
         let mut plan = (*self.plan).clone();
         let custom = plan.effective.custom_conf.clone();
         write::take_over(self.settings(), custom.as_deref())?;
         let files = ServerFiles::read(self.settings(), custom.as_deref());
-        files.lay_over(&mut plan.effective, &plan.bootstrap);
+        files.apply_overrides(&mut plan.effective, &plan.bootstrap);
         let plan = Arc::new(plan);
-        Ok(Work {
+        Ok(JobContext {
             plan,
             ..self.clone()
         })
@@ -185,7 +185,7 @@ impl Work {
         scripts: &[PathBuf],
         limit: Duration,
     ) -> anyhow::Result<()> {
-        let closed = provision::Closed::prepare(self.settings())?;
+        let closed = provision::PrivateServer::prepare(self.settings())?;
         let mut layout = self.plan.layout(self.version, &StartAs::Primary, None);
         layout.arguments.extend(closed.arguments.iter().cloned());
         layout.output = Output::StandardOutput;

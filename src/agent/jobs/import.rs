@@ -17,7 +17,7 @@ use tokio::process::Command;
 use crate::clock;
 use crate::config::import::{Address, Import};
 use crate::postgres::Settings;
-use crate::postgres::bootstrap::{keep_quiet, quote_identifier};
+use crate::postgres::bootstrap::{quote_identifier, suppress_logging};
 use crate::postgres::files::conninfo::TCP_TIMEOUTS;
 use crate::postgres::files::locales::Locales;
 use crate::postgres::imported_functions;
@@ -25,14 +25,14 @@ use crate::postgres::process::binaries;
 use crate::postgres::session_settings;
 use crate::types::PgVersion;
 
-use super::Work;
+use super::JobContext;
 
 /// The database that every new cluster has.
-const FIRST: &str = "postgres";
+const DEFAULT_DATABASE: &str = "postgres";
 /// A database that always exists and is never copied. pg_restore connects to it while it replaces the database `postgres`.
-const TEMPLATE: &str = "template1";
+const TEMPLATE_DATABASE: &str = "template1";
 /// Separates the columns of a result. It is unlikely to occur in a name.
-const COLUMN: char = '\u{1f}';
+const FIELD_SEPARATOR: char = '\u{1f}';
 
 /// One database of the source.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,15 +44,18 @@ struct Database {
     encoding: String,
 }
 
-impl Work {
+impl JobContext {
     /// Copies the source's roles and databases into the new server. `inside` describes how to reach the new server.
     pub(super) async fn import(&self, import: &Import, inside: &Settings) -> anyhow::Result<()> {
-        let mut copy = Copy {
+        let mut copy = Importer {
             from: &import.from,
             takes_options: true,
             inside,
             version: self.version,
-            first: import.from.database().unwrap_or_else(|| FIRST.to_owned()),
+            first: import
+                .from
+                .database()
+                .unwrap_or_else(|| DEFAULT_DATABASE.to_owned()),
             jobs: import.jobs.map_or_else(processors, usize::from),
         };
         let begun = clock::now();
@@ -99,7 +102,7 @@ fn processors() -> usize {
 }
 
 /// An import from the source server into the new one.
-struct Copy<'a> {
+struct Importer<'a> {
     from: &'a Address,
     /// The source accepts the connection parameter `options`. A pooler may refuse connections that use it.
     takes_options: bool,
@@ -111,7 +114,7 @@ struct Copy<'a> {
     jobs: usize,
 }
 
-impl Copy<'_> {
+impl Importer<'_> {
     /// Builds the command for a tool that connects to the source.
     fn outside(&self, tool: &str, database: &str) -> Command {
         let mut options = vec![("dbname", database), ("connect_timeout", "10")];
@@ -197,7 +200,7 @@ impl Copy<'_> {
 
     async fn check_extensions(&self, databases: &[Database]) -> anyhow::Result<()> {
         let there = rows(
-            self.inside("psql", FIRST),
+            self.inside("psql", DEFAULT_DATABASE),
             "SELECT name FROM pg_catalog.pg_available_extensions",
         )
         .await?;
@@ -239,12 +242,12 @@ impl Copy<'_> {
         }
         let roles = binaries::run_checked(dump).await?;
         let superuser = self.inside.superuser.username.as_deref();
-        let roles = without_role(&roles, superuser.unwrap_or(FIRST));
+        let roles = without_role(&roles, superuser.unwrap_or(DEFAULT_DATABASE));
         fs::write(script, roles).with_context(|| format!("write {}", script.display()))?;
-        let mut restore = self.inside("psql", FIRST);
+        let mut restore = self.inside("psql", DEFAULT_DATABASE);
         restore
             .args(["--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1"])
-            .arg(format!("--command={}", keep_quiet()))
+            .arg(format!("--command={}", suppress_logging()))
             .arg("--file")
             .arg(script);
         binaries::run_checked(restore)
@@ -266,10 +269,14 @@ impl Copy<'_> {
         binaries::run_checked(save).await?;
         owners.extend(self.owners(name).await?);
 
-        let connected_to = if *name == FIRST { TEMPLATE } else { FIRST };
+        let connected_to = if *name == DEFAULT_DATABASE {
+            TEMPLATE_DATABASE
+        } else {
+            DEFAULT_DATABASE
+        };
         let mut tables = self.inside("pg_restore", connected_to);
         tables.args(["--create", "--section=pre-data"]);
-        if *name == FIRST {
+        if *name == DEFAULT_DATABASE {
             tables.args(["--clean", "--if-exists"]);
         }
         tables.args(["--exit-on-error", "--no-tablespaces"]);
@@ -285,7 +292,7 @@ impl Copy<'_> {
     /// Analyses all databases, because the first queries would be slow without statistics.
     async fn analyze(&self) -> anyhow::Result<()> {
         let (inside, version) = (self.inside, self.version);
-        let mut analyze = inside.client("maintenance-db", "vacuumdb", FIRST, version);
+        let mut analyze = inside.client("maintenance-db", "vacuumdb", DEFAULT_DATABASE, version);
         analyze.args(["--all", "--analyze-only", "--quiet"]);
         analyze.arg(format!("--jobs={}", self.jobs));
         binaries::run_checked(analyze).await?;
@@ -315,7 +322,7 @@ async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>
         "--record-separator-zero",
         "--set=ON_ERROR_STOP=1",
     ])
-    .arg(format!("--field-separator={COLUMN}"))
+    .arg(format!("--field-separator={FIELD_SEPARATOR}"))
     .arg(format!(
         "--command={}",
         session_settings::in_transaction(query)
@@ -323,7 +330,7 @@ async fn rows(mut psql: Command, query: &str) -> anyhow::Result<Vec<Vec<String>>
     let answer = binaries::run_checked(psql).await?;
     let records = answer.split_terminator('\0');
     Ok(records
-        .map(|record| record.split(COLUMN).map(str::to_owned).collect())
+        .map(|record| record.split(FIELD_SEPARATOR).map(str::to_owned).collect())
         .collect())
 }
 

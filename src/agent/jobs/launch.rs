@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::lineage::remote_timeline;
 use crate::agent::instance::plan::{Layout, StartAs};
 use crate::agent::job::Ended;
@@ -28,9 +28,9 @@ use crate::postgres::upgrade::marks;
 use crate::postgres::{directory::former_primary, files::write, process::single_user};
 use crate::types::Timeline;
 
-use super::{STANDBY_START_LIMIT, Sessions, Work};
+use super::{JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 
-impl Work {
+impl JobContext {
     /// Writes the files and starts the server; returns when it accepts connections.
     pub(super) async fn start(
         &self,
@@ -102,7 +102,7 @@ impl Work {
         for problem in &layout.problems {
             tracing::warn!("{problem}");
         }
-        directory::close_to_others(&settings.data_dir)?;
+        directory::restrict_permissions(&settings.data_dir)?;
         directory::ensure_support(
             settings,
             layout.wanted.parameters.get("stats_temp_directory"),
@@ -187,7 +187,7 @@ impl Work {
         if self.plan.bootstrap.is_alone && matches!(of, Upstream::Nobody) {
             self.lower_limits(of).await;
         }
-        let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_LIMIT);
+        let limit = self.settings().pg_ctl_timeout.max(STANDBY_START_TIMEOUT);
         let raised = self.start(&StartAs::Standby(of), limit).await?;
         Ok(Ended {
             raised: Some(raised),
@@ -224,7 +224,7 @@ impl Work {
     pub(super) async fn restart_to_follow(&self, of: &Upstream) -> anyhow::Result<Ended> {
         if let Some(postmaster) = self.postmaster() {
             self.checkpoint_before_stop().await;
-            let sessions = Sessions::Drained;
+            let sessions = SessionShutdown::Drained;
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
         }
@@ -238,8 +238,8 @@ impl Work {
             self.checkpoint_before_stop().await;
             let sessions = match data {
                 // An upgrade keeps logical slots only from version 17 on.
-                Data::Upgraded if self.version.at_least(17) => Sessions::DrainedForUpgrade,
-                Data::Present | Data::Restored | Data::Upgraded => Sessions::Drained,
+                Data::Upgraded if self.version.at_least(17) => SessionShutdown::DrainedForUpgrade,
+                Data::Present | Data::Restored | Data::Upgraded => SessionShutdown::Drained,
             };
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
@@ -250,7 +250,7 @@ impl Work {
             // The loop starts the upgraded server, once the cluster knows which data it succeeds.
             Data::Upgraded => match self.upgrade().await {
                 Ok(()) => {
-                    self.caller.run_callback(&self.plan, Known::stopped);
+                    self.caller.run_callback(&self.plan, CallbackState::stopped);
                     return Ok(JobEnd::Done.into());
                 }
                 failed => failed,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
 use crate::ha::observation::{JobEnd, Upstream};
@@ -13,12 +13,12 @@ use crate::postgres::process::hooks::Event;
 use crate::postgres::stop::Mode;
 use crate::postgres::wal::slot_copy;
 
-use super::{STANDBY_START_LIMIT, Sessions, Work};
+use super::{JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 
 /// How long reading the leader's slots and replaying up to their positions may take.
-const COPY_LIMIT: Duration = Duration::from_secs(5);
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Work {
+impl JobContext {
     /// Copies the slots, which needs a restart. They are read first, so the server is not stopped if that fails (spec/postgres-management.md §11.6).
     pub(super) async fn copy_slots(
         &self,
@@ -35,10 +35,10 @@ impl Work {
             slot_copy::await_replay(settings, &copies).await?;
             Ok::<_, slot_copy::CopyError>(copies)
         };
-        let copies = tokio::time::timeout(COPY_LIMIT, reading)
+        let copies = tokio::time::timeout(COPY_TIMEOUT, reading)
             .await
             .with_context(|| {
-                let limit = COPY_LIMIT.as_secs();
+                let limit = COPY_TIMEOUT.as_secs();
                 format!(
                     "within {limit} s the WAL was not here, or not replayed up to what the slots' consumers have; the next try goes on"
                 )
@@ -54,10 +54,10 @@ impl Work {
         }
         if let Some(postmaster) = self.postmaster() {
             self.checkpoint_before_stop().await;
-            let sessions = Sessions::Drained;
+            let sessions = SessionShutdown::Drained;
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
-            self.caller.run_callback(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
         self.caller.known().starting(Event::OnStart);
         let installed = match control::read(settings).await {
@@ -68,7 +68,7 @@ impl Work {
             Some(upstream) => StartAs::Standby(upstream),
             None => StartAs::AnyStandby,
         };
-        let limit = settings.pg_ctl_timeout.max(STANDBY_START_LIMIT);
+        let limit = settings.pg_ctl_timeout.max(STANDBY_START_TIMEOUT);
         let raised = self.start(&way, limit).await?;
         tracing::info!(slots = ?installed?, "copied logical replication slots");
         Ok(Ended {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::StartAs;
 use crate::agent::job::{Ended, Reporter};
 use crate::backup::options::is_fetch;
@@ -21,14 +21,14 @@ use crate::postgres::skipped_history;
 use crate::postgres::wal::silent_archive;
 use crate::postgres::{files::write, process::hooks};
 
-use super::Work;
+use super::JobContext;
 
 /// How long the archive may take to supply a few small history files after a promotion.
-const HISTORIES_LIMIT: Duration = Duration::from_secs(10);
+const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a promotion with nothing to replay runs before the agent looks for sessions in its way. Looking costs processor time.
-const UNBLOCKED_PROMOTION: Duration = Duration::from_millis(300);
+const BLOCKER_CHECK_DELAY: Duration = Duration::from_millis(300);
 
-impl Work {
+impl JobContext {
     pub(super) async fn promote(&self, reporter: &Reporter) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let postmaster = self
@@ -69,12 +69,13 @@ impl Work {
             bail!("the leader key is not ours any more; not promoting");
         }
         promote::promote(settings, &postmaster).await?;
-        self.caller.run_callback(&self.plan, Known::promoted);
+        self.caller
+            .run_callback(&self.plan, CallbackState::promoted);
         // Wake the loop, so that it observes the promotion.
         reporter.send_modify(|_| {});
         let ending_blockers = async {
             if is_at_end {
-                tokio::time::sleep(UNBLOCKED_PROMOTION).await;
+                tokio::time::sleep(BLOCKER_CHECK_DELAY).await;
             }
             conflicts::end_blockers(settings, self.version, &postmaster).await
         };
@@ -114,7 +115,7 @@ impl Work {
             return;
         };
         let supplying = skipped_history::supply(self.settings(), self.version, command);
-        match tokio::time::timeout(HISTORIES_LIMIT, supplying).await {
+        match tokio::time::timeout(HISTORY_FETCH_TIMEOUT, supplying).await {
             Ok(Ok(0)) => {}
             Ok(Ok(files)) => {
                 tracing::info!(

@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, bail};
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
 use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
@@ -11,16 +11,16 @@ use crate::postgres::directory;
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
-use crate::postgres::wal::missing_wal::{self, Missing};
+use crate::postgres::wal::missing_wal::{self, MissingWal};
 use crate::postgres::{files::write, process::single_user};
 
-use super::{ARCHIVE_LIMIT, Sessions, Work, passwords};
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 
-impl Work {
+impl JobContext {
     pub(super) async fn crash_recovery(&self) -> anyhow::Result<Ended> {
         directory::check_startable(&self.settings().data_dir)?;
         stop::kill_leftovers(self.settings()).await;
-        self.archive_waiting(ARCHIVE_LIMIT).await;
+        self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         single_user::recover(self.settings(), self.version, std::future::pending::<()>()).await?;
         Ok(JobEnd::Done.into())
     }
@@ -62,7 +62,7 @@ impl Work {
 
     /// Checks whether the upstream has removed the WAL that this standby needs next. Histories are compared while a standby does not stream, and
     /// PostgreSQL reports this permanent cause only in its log.
-    async fn missing_wal(&self, leader: &Upstream) -> Option<Missing> {
+    async fn missing_wal(&self, leader: &Upstream) -> Option<MissingWal> {
         let source = self.restart_upstream.as_ref().unwrap_or(leader);
         let address = address_of(source)?;
         match missing_wal::look(self.settings(), self.version, &address).await {
@@ -117,11 +117,17 @@ impl Work {
             ),
         }
         if let Some(postmaster) = self.postmaster() {
-            self.stop_server(&postmaster, Mode::Fast, None, Sessions::CutOff, &mut ())
-                .await?;
-            self.caller.run_callback(&self.plan, Known::stopped);
+            self.stop_server(
+                &postmaster,
+                Mode::Fast,
+                None,
+                SessionShutdown::CutOff,
+                &mut (),
+            )
+            .await?;
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
-        self.archive_waiting(ARCHIVE_LIMIT).await;
+        self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         let source = Conninfo::new(&address, credentials, &settings.database, self.version);
         let lines = passwords(&address, credentials);
         let (options, problems) = rewind::options(&self.plan.effective.rewind);

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::agent::settings::DYNAMIC_CACHE;
+use crate::agent::settings::DYNAMIC_CACHE_FILE;
 use crate::agent::tasks::backups::program;
 use crate::agent::tasks::backups::source::{self, Found};
 use crate::backup::inventory::BackupInfo;
@@ -24,10 +24,10 @@ use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 use crate::{causes, clock};
 
-use super::Work;
+use super::JobContext;
 use super::create::DataOrigin;
 
-impl Work {
+impl JobContext {
     /// Replaces the data directory with the files that were restored beside it. The current dynamic configuration is copied over, because a member
     /// that starts without its store relies on it.
     pub(super) fn take_restored_files(&self) -> anyhow::Result<()> {
@@ -36,13 +36,13 @@ impl Work {
             bail!("the leader key is not ours any more; the restored files are not used");
         }
         let data_dir = &self.settings().data_dir;
-        let cache = data_dir.join(DYNAMIC_CACHE);
+        let cache = data_dir.join(DYNAMIC_CACHE_FILE);
         if cache.exists() {
             fs::copy(
                 cache,
                 Replacement::Restore
                     .staging_path(data_dir)
-                    .join(DYNAMIC_CACHE),
+                    .join(DYNAMIC_CACHE_FILE),
             )
             .context("keep the cluster's settings")?;
         }
@@ -61,13 +61,13 @@ impl Work {
             .context("write the configuration for the restore")?;
         let source = Address::of_source(restore, data_dir);
         let found = source::find_of_any_major(restore, &source).await?;
-        let memory = Memory::of(restore, data_dir, &found.backup);
+        let memory = UnreachedTarget::of(restore, data_dir, &found.backup);
         memory.check()?;
         check_room(data_dir, &source, &found.backup).await?;
         // A backup from before a major upgrade is restored with the binaries of its own version.
         let fitting = match found.major {
             Some(major) if major.first_of_major() != self.version.first_of_major() => {
-                Some(self.served_by(major, "the backup").await?)
+                Some(self.with_binaries_for_version(major, "the backup").await?)
             }
             Some(_) | None => None,
         };
@@ -82,7 +82,7 @@ impl Work {
         &self,
         restore: &Restore,
         source: &Address,
-        memory: &Memory,
+        memory: &UnreachedTarget,
         found: &Found,
     ) -> anyhow::Result<PendingRestart> {
         let settings = self.settings();
@@ -188,16 +188,16 @@ fn section(
 }
 
 /// Remembers across restarts that a target was not reached, so that hours of copying are not repeated for the same result.
-struct Memory {
+struct UnreachedTarget {
     path: PathBuf,
     /// The restore target that was tried.
     requested: String,
 }
 
-impl Memory {
+impl UnreachedTarget {
     /// `backup` is the backup from which the restore starts. It is part of the key, because once it has expired another one may reach the target.
-    fn of(restore: &Restore, data_dir: &Path, backup: &BackupInfo) -> Memory {
-        Memory {
+    fn of(restore: &Restore, data_dir: &Path, backup: &BackupInfo) -> UnreachedTarget {
+        UnreachedTarget {
             path: Home::of(data_dir).dir().join("restore.failed"),
             requested: format!(
                 "{} of {} in {}, timeline {}, backup {:?}, from {}",
@@ -281,7 +281,7 @@ mod tests {
         fs::create_dir(dir.path().join("data.pgbackrest")).unwrap();
         let of = |target: &str, backup: &str| {
             let backup = BackupInfo::full(backup, WallTime(0));
-            Memory::of(&restore(target), &data_dir, &backup)
+            UnreachedTarget::of(&restore(target), &data_dir, &backup)
         };
         let memory = |target: &str| of(target, "a");
         let failed = memory("2026-03-01 12:00Z");

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use crate::agent::instance::plan::address_of;
-use crate::agent::tasks::backups::{SEED, program, source};
+use crate::agent::tasks::backups::{REPLICA_METHOD, program, source};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Leader};
 use crate::ha::observation::Upstream;
 use crate::postgres::clone::{CustomMethod, Method};
 use crate::postgres::sql::Target;
 
-use super::Work;
+use super::JobContext;
 
 /// How long the leader may take to report its position.
-const LIMIT: Duration = Duration::from_secs(5);
+const LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Work {
+impl JobContext {
     /// Returns the method that restores the last backup, if that is cheaper than copying the leader.
     ///
     /// Returns `None` in the synchronous modes. Until it has caught up, such a member lacks commits that it confirmed before it lost its data, and
@@ -32,7 +32,10 @@ impl Work {
             let session = target.replication().connect().await?;
             session.identify_system().await
         };
-        let leader = match tokio::time::timeout(LIMIT, asking).await.ok()? {
+        let leader = match tokio::time::timeout(LEADER_QUERY_TIMEOUT, asking)
+            .await
+            .ok()?
+        {
             Ok(identity) => Leader {
                 system_id: identity.system_id,
                 timeline: identity.timeline,
@@ -80,7 +83,7 @@ impl Work {
 
 fn method(command: String) -> Method {
     Method::Custom(CustomMethod {
-        name: SEED.to_owned(),
+        name: REPLICA_METHOD.to_owned(),
         command,
         no_params: true,
         no_leader: true,

@@ -11,12 +11,15 @@ use crate::postgres::majors;
 use crate::postgres::sql::{SqlError, Target};
 use crate::types::PgVersion;
 
-use super::Work;
+use super::JobContext;
 
-impl Work {
-    /// Returns a copy of this `Work` with the binaries that match the source. Returns `None` if the present ones match, or if the source does not
+impl JobContext {
+    /// Returns a copy of this `JobContext` with the binaries that match the source. Returns `None` if the present ones match, or if the source does not
     /// report its version, in which case the copy itself reports the error.
-    pub(super) async fn with_programs_of(&self, from: &Upstream) -> anyhow::Result<Option<Work>> {
+    pub(super) async fn with_binaries_of(
+        &self,
+        from: &Upstream,
+    ) -> anyhow::Result<Option<JobContext>> {
         let Some(address) = address_of(from) else {
             return Ok(None);
         };
@@ -31,12 +34,18 @@ impl Work {
             Ok(version) if version.first_of_major() != self.version.first_of_major() => version,
             Ok(_) | Err(_) => return Ok(None),
         };
-        let fitting = self.served_by(version, &address.host).await?;
+        let fitting = self
+            .with_binaries_for_version(version, &address.host)
+            .await?;
         Ok(Some(fitting))
     }
 
-    /// Returns a copy of this `Work` with the binaries of this major version. `whose` names the data's origin in the error message.
-    pub(super) async fn served_by(&self, version: PgVersion, whose: &str) -> anyhow::Result<Work> {
+    /// Returns a copy of this `JobContext` with the binaries of this major version. `whose` names the data's origin in the error message.
+    pub(super) async fn with_binaries_for_version(
+        &self,
+        version: PgVersion,
+        whose: &str,
+    ) -> anyhow::Result<JobContext> {
         let programs = majors::of(self.settings(), version).await.ok_or_else(|| {
             anyhow!(
                 "{whose} has PostgreSQL {}, and this member has no programs of that version: take an image or packages that have them",

@@ -16,11 +16,11 @@ use crate::postgres::sql::Target;
 use crate::postgres::stop::{self, Hooks, Mode};
 use crate::postgres::wal::consumers::{self, Consumers};
 
-use super::{Sessions, Work};
-use crate::agent::instance::callbacks::Known;
+use super::{JobContext, SessionShutdown};
+use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::job::{Ended, Reporter};
 
-impl Work {
+impl JobContext {
     /// Runs a checkpoint while clients are still served. That shortens the shutdown checkpoint, which takes most of a stop's time.
     pub(super) async fn checkpoint_before_stop(&self) {
         let checkpoint = async {
@@ -65,14 +65,14 @@ impl Work {
         }
         let sessions = match purpose {
             StopPurpose::Switchover | StopPurpose::Shutdown | StopPurpose::DemoteCluster => {
-                Sessions::Drained
+                SessionShutdown::Drained
             }
             StopPurpose::LostLease
             | StopPurpose::StoreSilent
             | StopPurpose::CannotLead
-            | StopPurpose::Maintenance => Sessions::CutOff,
+            | StopPurpose::Maintenance => SessionShutdown::CutOff,
         };
-        let mut moments = Moments {
+        let mut moments = CheckpointReporter {
             work: self,
             reporter,
             positions: None,
@@ -80,7 +80,7 @@ impl Work {
         let how = self
             .stop_server(&postmaster, mode, bound, sessions, &mut moments)
             .await?;
-        self.caller.run_callback(&self.plan, Known::stopped);
+        self.caller.run_callback(&self.plan, CallbackState::stopped);
         tracing::info!("PostgreSQL is stopped{}", how.log_suffix());
         let positions = moments.positions;
         Ok(self.stopped(positions).await)
@@ -93,7 +93,7 @@ impl Work {
         postmaster: &Postmaster,
         mode: Mode,
         bound: Option<Duration>,
-        sessions: Sessions,
+        sessions: SessionShutdown,
         moments: &mut impl Hooks,
     ) -> anyhow::Result<stop::Stopped> {
         let began = clock::now();
@@ -123,11 +123,11 @@ impl Work {
         let mut drained = Drained {
             work: self,
             limit: match sessions {
-                Sessions::Drained | Sessions::DrainedForUpgrade => bound
+                SessionShutdown::Drained | SessionShutdown::DrainedForUpgrade => bound
                     .map_or(self.drain_timeout, |bound| {
                         self.drain_timeout.min(bound / 4)
                     }),
-                Sessions::CutOff => Duration::ZERO,
+                SessionShutdown::CutOff => Duration::ZERO,
             },
             consumers: time_for_consumers(sessions, bound),
             moments,
@@ -157,17 +157,19 @@ impl Work {
 
 /// Returns how long consumers of logical slots get to confirm all WAL. Returns `None` if they are not even looked up: the lease is about to end, and
 /// a hanging server could take until then to answer.
-fn time_for_consumers(sessions: Sessions, bound: Option<Duration>) -> Option<Duration> {
+fn time_for_consumers(sessions: SessionShutdown, bound: Option<Duration>) -> Option<Duration> {
     match (sessions, bound) {
-        (Sessions::DrainedForUpgrade, _) => Some(consumers::BEFORE_UPGRADE),
-        (Sessions::Drained, _) | (Sessions::CutOff, None) => Some(consumers::STOP_GRACE),
-        (Sessions::CutOff, Some(_)) => None,
+        (SessionShutdown::DrainedForUpgrade, _) => Some(consumers::UPGRADE_CATCH_UP_TIMEOUT),
+        (SessionShutdown::Drained, _) | (SessionShutdown::CutOff, None) => {
+            Some(consumers::STOP_GRACE)
+        }
+        (SessionShutdown::CutOff, Some(_)) => None,
     }
 }
 
 /// Ends the sessions of clients between transactions, right before the server is told to stop.
 struct Drained<'a, Inner> {
-    work: &'a Work,
+    work: &'a JobContext,
     limit: Duration,
     consumers: Option<Duration>,
     moments: &'a mut Inner,
@@ -210,14 +212,14 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
 }
 
 /// Reports the shutdown checkpoint as soon as it is written.
-struct Moments<'a> {
-    work: &'a Work,
+struct CheckpointReporter<'a> {
+    work: &'a JobContext,
     reporter: &'a Reporter,
     positions: Option<ShutdownPositions>,
 }
 
 #[async_trait(?Send)]
-impl Hooks for Moments<'_> {
+impl Hooks for CheckpointReporter<'_> {
     async fn shut_down(&mut self, control: &ControlData) {
         let found =
             control::shutdown_positions(self.work.settings(), control, self.work.version).await;
@@ -243,11 +245,11 @@ mod tests {
     #[test]
     fn a_stop_before_the_end_of_the_lease_asks_nobody_first() {
         let left = Some(Duration::from_secs(2));
-        assert_eq!(time_for_consumers(Sessions::CutOff, left), None);
-        for sessions in [Sessions::Drained, Sessions::DrainedForUpgrade] {
+        assert_eq!(time_for_consumers(SessionShutdown::CutOff, left), None);
+        for sessions in [SessionShutdown::Drained, SessionShutdown::DrainedForUpgrade] {
             assert!(time_for_consumers(sessions, left).is_some());
         }
         // A stop without a limit would otherwise wait for a consumer for ever.
-        assert!(time_for_consumers(Sessions::CutOff, None).is_some());
+        assert!(time_for_consumers(SessionShutdown::CutOff, None).is_some());
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 
-use crate::agent::instance::callbacks::Known;
+use crate::agent::instance::callbacks::CallbackState;
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::Upstream;
 use crate::postgres::directory::exchange::Replacement;
@@ -16,13 +16,13 @@ use crate::postgres::wal::archive;
 use crate::postgres::{control, directory};
 use crate::{causes, clock};
 
-use super::{Ended, Reporter, Sessions, Work};
+use super::{Ended, JobContext, Reporter, SessionShutdown};
 
 /// How long the archive may take to accept at least one more segment before the upgrade. Writes are down meanwhile, and the archive was up to date
 /// before.
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(20);
+const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a standby with data from before the upgrade may take to stop.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
+const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
 fn no_place_beside(data_dir: &Path) -> Option<String> {
@@ -45,9 +45,9 @@ fn no_place_beside(data_dir: &Path) -> Option<String> {
 }
 
 /// Restores the name of the old data's control file if the job ends, or is dropped, without having replaced the data.
-struct Reversible<'a>(&'a Work);
+struct RollbackGuard<'a>(&'a JobContext);
 
-impl Drop for Reversible<'_> {
+impl Drop for RollbackGuard<'_> {
     fn drop(&mut self) {
         let data_dir = &self.0.settings().data_dir;
         if let Err(error) = marks::restore_control_file(data_dir) {
@@ -56,7 +56,7 @@ impl Drop for Reversible<'_> {
     }
 }
 
-impl Work {
+impl JobContext {
     /// Upgrades the present data into the prepared directory, which then replaces the data directory.
     pub(super) async fn upgrade(&self) -> anyhow::Result<()> {
         let done = self.replace_by_upgraded().await;
@@ -73,7 +73,7 @@ impl Work {
         let before = control::read(settings).await?.system_id;
         // Archive all WAL first, because this directory is not used again unless the upgrade fails.
         let archives = self.archive_everything().await?;
-        let _reversible = Reversible(self);
+        let _reversible = RollbackGuard(self);
         for gone in prepared.link(settings).await? {
             tracing::warn!("not known any more, and left out: {gone}");
         }
@@ -106,7 +106,7 @@ impl Work {
         let waiting = || archive::not_archived(self.settings(), self.version).map(|it| it.len());
         let mut left = waiting()?;
         loop {
-            self.archive_waiting(ARCHIVE_LIMIT).await;
+            self.archive_waiting(ARCHIVE_PROGRESS_TIMEOUT).await;
             match waiting()? {
                 0 => return Ok(true),
                 now if now < left => left = now,
@@ -134,11 +134,11 @@ impl Work {
         }
         // Stop the standby, so that clients do not read stale data from before the upgrade.
         if let Some(postmaster) = self.postmaster() {
-            let limit = Some(STOP_LIMIT);
-            let sessions = Sessions::Drained;
+            let limit = Some(STANDBY_STOP_TIMEOUT);
+            let sessions = SessionShutdown::Drained;
             self.stop_server(&postmaster, Mode::Fast, limit, sessions, &mut ())
                 .await?;
-            self.caller.run_callback(&self.plan, Known::stopped);
+            self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
         let mut beside = self.clone();
         let place = &mut Arc::make_mut(&mut beside.plan).effective.settings;

@@ -1,6 +1,6 @@
 //! The agent's part of failsafe mode (spec/ha.md §14). A leader asks, and each member promises not to take the leader key.
 //!
-//! A member must answer even while its loop waits for the store, so a task in front of the loop ([`spawn_responder`]) does it. [`Pledge`] is the
+//! A member must answer even while its loop waits for the store, so a task in front of the loop ([`spawn_responder`]) does it. [`PromiseLock`] is the
 //! interlock between the two: a member that has promised does not try for the leader key, and one that tries makes no promise.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::dcs::{Freshness, Store};
 use crate::ha::decision::Asked;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
-use crate::ha::{ATTEMPTS, FailsafeRequest, Listener, Objection, objection};
+use crate::ha::{ATTEMPTS, FailsafeRequest, Objection, Recipient, objection};
 use crate::mutex::lock;
 use crate::node::{
     Command, CommandReceiver, FailsafeOutcome, FailsafePing, FailsafeRelease, NodeView,
@@ -27,15 +27,15 @@ use crate::agent::peers::Peers;
 
 /// How long a member waits for its own store request before it answers a leader that the store has refused. A store grants or denies access within
 /// milliseconds, and one that hangs gives no reason to object to the leader.
-const OWN_STORE: Duration = Duration::from_millis(500);
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a former primary waits for the members that it releases. A missed release is harmless, because their promises expire.
-const RELEASE: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts to read the silent store while the members are asked.
-const STORE_AGAIN: Duration = Duration::from_millis(200);
+const STORE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// This node's failsafe promise, and its own attempts to get the leader key. The two exclude each other.
 #[derive(Debug, Clone, Default)]
-pub(in crate::agent) struct Pledge(Arc<Mutex<State>>);
+pub(in crate::agent) struct PromiseLock(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -56,7 +56,7 @@ pub(in crate::agent) struct GivenPromise {
     leadership: Option<String>,
 }
 
-impl Pledge {
+impl PromiseLock {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.0)
     }
@@ -102,7 +102,7 @@ impl Pledge {
         state.longest_ttl = state.longest_ttl.max(ttl);
     }
 
-    /// Whether this node may try to get the key now. If so, it makes no promise until [`Pledge::lost`].
+    /// Whether this node may try to get the key now. If so, it makes no promise until [`PromiseLock::lost`].
     pub(in crate::agent) fn may_try(&self, now: Moment) -> bool {
         let mut state = self.state();
         let bound = state
@@ -130,7 +130,7 @@ impl Pledge {
 /// Spawns the task that answers failsafe requests and releases. It forwards all other commands to the returned receiver.
 pub(in crate::agent) fn spawn_responder(
     mut commands: CommandReceiver,
-    pledge: Pledge,
+    pledge: PromiseLock,
     view: ViewReceiver,
     store: Store,
 ) -> CommandReceiver {
@@ -144,7 +144,7 @@ pub(in crate::agent) fn spawn_responder(
                     let answering = async move {
                         let heard = match ping.refused {
                             true => ask_own_store(&store, &view).await,
-                            false => Heard::known(&view, store.lists_silent_members()),
+                            false => StoreStatus::known(&view, store.lists_silent_members()),
                         };
                         let (answer, first) = answer(ping, &view, &heard, &pledge, clock::now());
                         if reply.send(answer).is_err() {
@@ -193,7 +193,7 @@ fn hand_on(sender: &mpsc::Sender<Command>, command: Command) -> bool {
 }
 
 /// What this member knows from its own access to the store.
-struct Heard {
+struct StoreStatus {
     /// The cluster, and when it was read.
     snapshot: Option<(Arc<Cluster>, Moment)>,
     /// The store was queried for this failsafe request, and has answered.
@@ -201,10 +201,10 @@ struct Heard {
     lists_silent_members: bool,
 }
 
-impl Heard {
-    fn known(view: &NodeView, lists_silent_members: bool) -> Heard {
+impl StoreStatus {
+    fn known(view: &NodeView, lists_silent_members: bool) -> StoreStatus {
         let snapshot = view.snapshot.as_ref();
-        Heard {
+        StoreStatus {
             snapshot: snapshot.map(|it| (Arc::clone(&it.cluster), it.read_at)),
             answers: false,
             lists_silent_members,
@@ -213,10 +213,10 @@ impl Heard {
 }
 
 /// Reads the store afresh. A member that shares the leader's credentials is refused too, but finds that out only by asking.
-async fn ask_own_store(store: &Store, view: &NodeView) -> Heard {
-    let known = Heard::known(view, store.lists_silent_members());
-    match tokio::time::timeout(OWN_STORE, store.load(Freshness::Latest)).await {
-        Ok(Ok(cluster)) => Heard {
+async fn ask_own_store(store: &Store, view: &NodeView) -> StoreStatus {
+    let known = StoreStatus::known(view, store.lists_silent_members());
+    match tokio::time::timeout(STORE_CHECK_TIMEOUT, store.load(Freshness::Latest)).await {
+        Ok(Ok(cluster)) => StoreStatus {
             snapshot: Some((Arc::new(cluster), clock::now())),
             answers: true,
             ..known
@@ -229,8 +229,8 @@ async fn ask_own_store(store: &Store, view: &NodeView) -> Heard {
 fn answer(
     ping: FailsafePing,
     view: &NodeView,
-    heard: &Heard,
-    pledge: &Pledge,
+    heard: &StoreStatus,
+    pledge: &PromiseLock,
     now: Moment,
 ) -> (FailsafeOutcome, bool) {
     if !view.settings.failsafe_mode {
@@ -252,7 +252,7 @@ fn answer(
         refused: ping.refused,
     };
     let objection = told.and_then(|(cluster, _)| {
-        let listener = Listener {
+        let listener = Recipient {
             me: &view.name,
             tags: &view.tags,
             cluster,
@@ -386,8 +386,8 @@ impl Agent {
         let answers = match answers {
             Ok(answers) => answers,
             Err(cluster) => {
-                self.heard_store(sent);
-                self.answers_again();
+                self.note_store_response(sent);
+                self.note_store_recovered();
                 obs.store = self.remember(cluster);
                 obs.tried.failsafe = Some(Outcome::Unknown);
                 return;
@@ -429,7 +429,7 @@ impl Agent {
                 "failsafe mode: all members agree that this leader goes on without the store"
             );
         }
-        self.lead.prolong(sent, expires);
+        self.lead.extend_lease(sent, expires);
         self.failsafe.agreement.until = Some(until);
         self.confirm_lease();
     }
@@ -449,7 +449,7 @@ impl Agent {
         };
         let name = self.me.clone();
         let body = crate::peers::release_text(&FailsafeRelease { name, leadership });
-        Peers::release(&self.members(), agreement.asked, &body, RELEASE).await;
+        Peers::release(&self.members(), agreement.asked, &body, RELEASE_TIMEOUT).await;
     }
 
     /// Builds the request body: `{"name", "conn_url", "api_url", "slots"}` (spec/rest-api.md §13), and the fields that Patroni lacks.
@@ -483,7 +483,7 @@ async fn comes_back(store: &Store) -> crate::cluster::Cluster {
         if let Ok(cluster) = store.load(Freshness::Latest).await {
             return cluster;
         }
-        tokio::time::sleep(STORE_AGAIN).await;
+        tokio::time::sleep(STORE_RETRY_DELAY).await;
     }
 }
 
@@ -510,10 +510,10 @@ mod tests {
     fn answer(
         ping: FailsafePing,
         view: &NodeView,
-        pledge: &Pledge,
+        pledge: &PromiseLock,
         now: Moment,
     ) -> (FailsafeOutcome, bool) {
-        super::answer(ping, view, &Heard::known(view, false), pledge, now)
+        super::answer(ping, view, &StoreStatus::known(view, false), pledge, now)
     }
 
     fn view() -> NodeView {
@@ -526,7 +526,7 @@ mod tests {
 
     #[test]
     fn a_word_binds_for_one_ttl_and_the_race_excludes_it() {
-        let pledge = Pledge::default();
+        let pledge = PromiseLock::default();
         let (answered, first) = answer(ping("b"), &view(), &pledge, at(100));
         assert_eq!((answered, first), (FailsafeOutcome::Accepted(None), true));
         let again = answer(ping("b"), &view(), &pledge, at(110));
@@ -543,7 +543,7 @@ mod tests {
 
     #[test]
     fn only_the_leadership_that_is_over_releases_from_a_word() {
-        let pledge = Pledge::default();
+        let pledge = PromiseLock::default();
         let release = |leadership: &str| {
             pledge.release(&FailsafeRelease {
                 name: MemberName::new("b").unwrap(),
@@ -570,12 +570,12 @@ mod tests {
             ..ping("b")
         };
         let cluster = Arc::new(Cluster::default());
-        let heard = |answers| Heard {
+        let heard = |answers| StoreStatus {
             snapshot: Some((Arc::clone(&cluster), at(100))),
             answers,
             lists_silent_members: false,
         };
-        let pledge = Pledge::default();
+        let pledge = PromiseLock::default();
         let said = |answers| super::answer(refused(), &view(), &heard(answers), &pledge, at(100)).0;
         assert_eq!(said(true), FailsafeOutcome::Refused);
         assert!(pledge.may_try(at(100)), "no promise was given");
@@ -585,7 +585,7 @@ mod tests {
 
     #[test]
     fn a_longer_ttl_that_was_in_force_counts() {
-        let pledge = Pledge::default();
+        let pledge = PromiseLock::default();
         pledge.note_ttl(Duration::from_secs(60));
         answer(ping("b"), &view(), &pledge, at(100));
         assert!(!pledge.may_try(at(159)) && pledge.may_try(at(160)));
@@ -596,7 +596,7 @@ mod tests {
         let refused = |change: &dyn Fn(&mut NodeView)| {
             let mut view = view();
             change(&mut view);
-            let pledge = Pledge::default();
+            let pledge = PromiseLock::default();
             let outcome = answer(ping("b"), &view, &pledge, at(100)).0;
             assert!(
                 pledge.given(at(100)).is_none(),
@@ -646,11 +646,11 @@ mod tests {
         );
         let mut ours = view();
         ours.snapshot = of_members("http://b/patroni");
-        let accepted = answer(ping("b"), &ours, &Pledge::default(), at(100)).0;
+        let accepted = answer(ping("b"), &ours, &PromiseLock::default(), at(100)).0;
         assert_eq!(accepted, FailsafeOutcome::Accepted(None));
         let mut view = view();
         view.snapshot = Some(led_by("b"));
-        let accepted = answer(ping("b"), &view, &Pledge::default(), at(100)).0;
+        let accepted = answer(ping("b"), &view, &PromiseLock::default(), at(100)).0;
         assert_eq!(accepted, FailsafeOutcome::Accepted(None));
     }
 }

@@ -11,10 +11,10 @@ use crate::lease::{Margins, margins};
 use crate::types::Moment;
 use crate::watchdog::{Rules, Watchdog};
 
-use super::lease::{Authority, Held};
+use super::lease::{Authority, HeldLease};
 
-pub(in crate::agent) struct Lead {
-    held: Option<Held>,
+pub(in crate::agent) struct Leadership {
+    held: Option<HeldLease>,
     authority: Authority,
     guard: Guard,
     /// Init may hold a deadline, possibly one set by the previous agent.
@@ -22,10 +22,10 @@ pub(in crate::agent) struct Lead {
     watchdog: Watchdog,
 }
 
-impl Lead {
+impl Leadership {
     /// The state of an agent that has just started.
-    pub(in crate::agent) fn new(guard: Guard, watchdog: Watchdog) -> Lead {
-        Lead {
+    pub(in crate::agent) fn new(guard: Guard, watchdog: Watchdog) -> Leadership {
+        Leadership {
             held: None,
             authority: Authority::new(),
             guard,
@@ -35,7 +35,7 @@ impl Lead {
     }
 
     /// The lease, as long as it is recorded here. It may have expired.
-    pub(in crate::agent) fn held(&self) -> Option<&Held> {
+    pub(in crate::agent) fn held(&self) -> Option<&HeldLease> {
         self.held.as_ref()
     }
 
@@ -45,7 +45,7 @@ impl Lead {
 
     /// The core's view of the lease.
     pub(in crate::agent) fn view(&self) -> Option<LeaseView> {
-        self.held.as_ref().map(Held::view)
+        self.held.as_ref().map(HeldLease::view)
     }
 
     /// The authority that jobs check just before their point of no return.
@@ -63,13 +63,13 @@ impl Lead {
         margins(ttl, timeout)
     }
 
-    /// Records that the store has granted the key, for a request sent at `sent`. [`Lead::confirm`] passes the deadline on.
+    /// Records that the store has granted the key, for a request sent at `sent`. [`Leadership::confirm`] passes the deadline on.
     pub(in crate::agent) fn begin(&mut self, lease: dcs::Lease, sent: Moment, term: Duration) {
-        self.held = Some(Held::new(lease, sent, term));
+        self.held = Some(HeldLease::new(lease, sent, term));
     }
 
     /// Extends the lease to `expires`. The store or the members have confirmed it, for a request sent at `sent`.
-    pub(in crate::agent) fn prolong(&mut self, sent: Moment, expires: Moment) {
+    pub(in crate::agent) fn extend_lease(&mut self, sent: Moment, expires: Moment) {
         if let Some(held) = &mut self.held {
             held.sent = sent;
             held.expires = expires;
@@ -81,10 +81,10 @@ impl Lead {
     pub(in crate::agent) fn confirm(&mut self, ttl: Duration, pause: bool) {
         let margins = self.margins(ttl);
         let Some(held) = &self.held else { return };
-        self.authority.grant(held.expires_less(margins.stop));
+        self.authority.grant(held.before_expiry(margins.stop));
         if !pause {
             self.is_promised = true;
-            if let Err(error) = self.guard.promise(held.expires_less(margins.fence)) {
+            if let Err(error) = self.guard.promise(held.before_expiry(margins.fence)) {
                 tracing::error!("{error}");
             }
         }
@@ -96,13 +96,13 @@ impl Lead {
     }
 
     /// Takes the lease off the record, because it is lost or about to be given away. Init and the watchdog stay armed until nothing here can write.
-    pub(in crate::agent) fn end(&mut self) -> Option<Held> {
+    pub(in crate::agent) fn end(&mut self) -> Option<HeldLease> {
         self.authority.revoke();
         self.held.take()
     }
 
     /// Restores a lease that could not be handed over. The next renewal confirms it.
-    pub(in crate::agent) fn keep(&mut self, held: Held) {
+    pub(in crate::agent) fn keep(&mut self, held: HeldLease) {
         self.held = Some(held);
     }
 
@@ -135,7 +135,7 @@ impl Lead {
     }
 
     /// Tries to arm the watchdog. Returns `false` if a pipe stands in for the device and has no reader yet.
-    pub(in crate::agent) fn arm_watchdog_if_read(&mut self) -> bool {
+    pub(in crate::agent) fn try_arm_watchdog(&mut self) -> bool {
         self.watchdog.arm_if_read()
     }
 

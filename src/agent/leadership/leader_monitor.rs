@@ -14,35 +14,35 @@ use tokio::sync::watch;
 use crate::clock;
 use crate::cluster::Member;
 use crate::ha::observation::Silence;
-use crate::peers::kept::Kept;
+use crate::peers::kept::MonitoredPeer;
 use crate::peers::{Client, ExpectedIdentity, Members, address_of};
 
 use crate::agent::instance::forgotten::SilentConnection;
 
 /// The interval between the leader's heartbeats.
-const BEAT: Duration = Duration::from_millis(512);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
 /// How long a heartbeat may take to arrive before the leader is probed.
-const MISSED: Duration = Duration::from_millis(512 + 128);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(512 + 128);
 /// How long the leader may take to answer a probe.
-const ANSWER: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time to answer after the leader's connection was closed. It is short because a host that went down with the process sends no refusal.
-const ANSWER_AFTER_END: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT_AFTER_CLOSE: Duration = Duration::from_millis(100);
 /// The pause between two probes of a silent leader.
-const AGAIN: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The leader that is monitored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Watched {
+struct MonitoredLeader {
     member: ExpectedIdentity,
     api_url: String,
     /// Host and port of its PostgreSQL.
     server: Option<(String, u16)>,
 }
 
-impl Watched {
-    fn of(leader: &Member, members: &Members) -> Option<Watched> {
+impl MonitoredLeader {
+    fn of(leader: &Member, members: &Members) -> Option<MonitoredLeader> {
         let server = leader.conn_url.as_deref().and_then(address_of);
-        Some(Watched {
+        Some(MonitoredLeader {
             member: members.sought(&leader.name),
             api_url: leader.api_url.clone()?,
             server: server.map(|(host, port)| (host, port.unwrap_or(5432))),
@@ -52,7 +52,7 @@ impl Watched {
 
 /// The handle of the task that monitors the leader. Dropping it ends the task.
 pub(in crate::agent) struct LeaderMonitor {
-    whom: watch::Sender<Option<Watched>>,
+    whom: watch::Sender<Option<MonitoredLeader>>,
     silence: watch::Receiver<Option<Silence>>,
     forgotten: watch::Receiver<Option<SilentConnection>>,
 }
@@ -87,7 +87,7 @@ impl LeaderMonitor {
 
     /// Sets the leader to monitor. With `None`, the task is idle.
     pub(in crate::agent) fn listen_to(&self, leader: Option<&Member>, members: &Members) {
-        let whom = leader.and_then(|leader| Watched::of(leader, members));
+        let whom = leader.and_then(|leader| MonitoredLeader::of(leader, members));
         self.whom.send_if_modified(|now| {
             let changed = *now != whom;
             *now = whom;
@@ -108,7 +108,11 @@ impl LeaderMonitor {
     }
 }
 
-async fn listen(client: Client, mut whom: watch::Receiver<Option<Watched>>, findings: Findings) {
+async fn listen(
+    client: Client,
+    mut whom: watch::Receiver<Option<MonitoredLeader>>,
+    findings: Findings,
+) {
     loop {
         findings
             .silence
@@ -129,7 +133,7 @@ async fn listen(client: Client, mut whom: watch::Receiver<Option<Watched>>, find
 
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum ProbeResult {
     /// The leader's agent answers.
     Agent,
     /// The leader's PostgreSQL answers.
@@ -139,17 +143,22 @@ enum Answer {
     Nothing,
 }
 
-async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infallible {
+async fn hear(client: &Client, leader: &MonitoredLeader, findings: &Findings) -> Infallible {
     let client = client.only(leader.member.clone());
-    let mut line = Kept::beating(client, &leader.api_url, BEAT);
+    let mut line =
+        MonitoredPeer::with_heartbeat_interval(client, &leader.api_url, HEARTBEAT_INTERVAL);
     let silence = &findings.silence;
     let (mut heard, mut gone) = (clock::now(), false);
     // Whether the last connection fell silent without being closed.
     let mut has_missed = false;
     loop {
-        let time_limit = if gone { ANSWER_AFTER_END } else { ANSWER };
+        let time_limit = if gone {
+            PROBE_TIMEOUT_AFTER_CLOSE
+        } else {
+            PROBE_TIMEOUT
+        };
         let answer = ask(&mut line, leader, time_limit).await;
-        if answer == Answer::Agent && std::mem::take(&mut has_missed) {
+        if answer == ProbeResult::Agent && std::mem::take(&mut has_missed) {
             findings.forgotten.send_replace(Some(SilentConnection {
                 leader: leader.member.clone(),
                 api_url: leader.api_url.clone(),
@@ -157,13 +166,13 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
             }));
         }
         match answer {
-            Answer::Agent | Answer::Server => {
+            ProbeResult::Agent | ProbeResult::Server => {
                 heard = clock::now();
                 gone = false;
                 silence.send_if_modified(|silence| silence.take().is_some());
             }
-            Answer::Refused | Answer::Nothing => {
-                gone |= answer == Answer::Refused;
+            ProbeResult::Refused | ProbeResult::Nothing => {
+                gone |= answer == ProbeResult::Refused;
                 let now = Some(Silence {
                     of: leader.member.name.clone(),
                     since: heard,
@@ -176,13 +185,13 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
                 });
             }
         }
-        if answer != Answer::Agent {
-            tokio::time::sleep(AGAIN).await;
+        if answer != ProbeResult::Agent {
+            tokio::time::sleep(PROBE_INTERVAL).await;
             continue;
         }
         // Listen until the leader misses a heartbeat or the connection is closed.
         gone = loop {
-            match tokio::time::timeout(MISSED, line.beats()).await {
+            match tokio::time::timeout(HEARTBEAT_TIMEOUT, line.beats()).await {
                 Ok(true) => heard = clock::now(),
                 Ok(false) => break true,
                 Err(_) => {
@@ -196,18 +205,22 @@ async fn hear(client: &Client, leader: &Watched, findings: &Findings) -> Infalli
 
 /// Probes the agent and PostgreSQL at once. The agent's answer is enough. PostgreSQL's answer does not count if another agent has taken over the
 /// leader's address, because it would come from that agent's server.
-async fn ask(line: &mut Kept, leader: &Watched, time_limit: Duration) -> Answer {
+async fn ask(
+    line: &mut MonitoredPeer,
+    leader: &MonitoredLeader,
+    time_limit: Duration,
+) -> ProbeResult {
     let agent = async {
         match tokio::time::timeout(time_limit, line.answers()).await {
-            Ok(true) => Some(Answer::Agent),
-            Ok(false) if line.is_taken() => Some(Answer::Nothing),
+            Ok(true) => Some(ProbeResult::Agent),
+            Ok(false) if line.is_taken() => Some(ProbeResult::Nothing),
             Ok(false) | Err(_) => None,
         }
     };
     let server = async {
         let asking = server_answers(leader.server.as_ref());
         let answer = tokio::time::timeout(time_limit, asking).await;
-        answer.unwrap_or(Answer::Nothing)
+        answer.unwrap_or(ProbeResult::Nothing)
     };
     let (mut agent, mut server) = (std::pin::pin!(agent), std::pin::pin!(server));
     tokio::select! {
@@ -221,7 +234,7 @@ async fn ask(line: &mut Kept, leader: &Watched, time_limit: Duration) -> Answer 
 }
 
 /// Probes PostgreSQL with an SSL request, which it answers even when it is busy (PostgreSQL documentation, "Message Flow").
-async fn server_answers(address: Option<&(String, u16)>) -> Answer {
+async fn server_answers(address: Option<&(String, u16)>) -> ProbeResult {
     const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
     let Some((host, port)) = address else {
         return std::future::pending().await;
@@ -232,8 +245,8 @@ async fn server_answers(address: Option<&(String, u16)>) -> Answer {
         stream.read_u8().await
     };
     match asked.await {
-        Ok(_) => Answer::Server,
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Answer::Refused,
+        Ok(_) => ProbeResult::Server,
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
         // A network failure does not show whether the server is running.
         Err(_) => std::future::pending().await,
     }

@@ -14,7 +14,7 @@ use crate::types::Moment;
 
 /// The lease and its expiry time.
 #[derive(Debug)]
-pub(in crate::agent) struct Held {
+pub(in crate::agent) struct HeldLease {
     pub(in crate::agent) lease: dcs::Lease,
     /// When the last confirmed acquire or renewal was sent.
     pub(in crate::agent) sent: Moment,
@@ -22,10 +22,10 @@ pub(in crate::agent) struct Held {
     pub(in crate::agent) expires: Moment,
 }
 
-impl Held {
+impl HeldLease {
     /// A lease that was requested at `sent`.
     pub(in crate::agent) fn new(lease: dcs::Lease, sent: Moment, term: Duration) -> Self {
-        Held {
+        HeldLease {
             lease,
             sent,
             expires: sent + term,
@@ -33,7 +33,7 @@ impl Held {
     }
 
     /// The moment `margin` before the lease expires.
-    pub(in crate::agent) fn expires_less(&self, margin: Duration) -> Moment {
+    pub(in crate::agent) fn before_expiry(&self, margin: Duration) -> Moment {
         crate::lease::before(self.expires, margin)
     }
 

@@ -34,7 +34,7 @@ impl<'a> Leftover<'a> {
     pub(in crate::agent) fn of(dynamic: &Dynamic, settings: &'a Settings) -> Option<Self> {
         let was_in_a_cluster = settings
             .data_dir
-            .join(crate::agent::settings::DYNAMIC_CACHE)
+            .join(crate::agent::settings::DYNAMIC_CACHE_FILE)
             .exists();
         (was_in_a_cluster && !dynamic.pause).then(|| Leftover {
             settings,

@@ -13,21 +13,21 @@ use crate::peers::lifeline::End;
 use crate::peers::{Client, ExpectedIdentity, Members};
 
 /// The first pause before a retry. A leader that has just got its key may not know it yet.
-const AGAIN: Duration = Duration::from_millis(500);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest pause before a retry. A member that offers no lifeline may run another program, or be reached through one.
-const SELDOM: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The leader, and the store session under which it holds its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Watched {
+struct WatchedLeader {
     member: ExpectedIdentity,
     api_url: String,
     session: String,
 }
 
-impl Watched {
-    fn of(leader: &Leader, cluster: &Cluster, members: &Members) -> Option<Watched> {
-        Some(Watched {
+impl WatchedLeader {
+    fn of(leader: &Leader, cluster: &Cluster, members: &Members) -> Option<WatchedLeader> {
+        Some(WatchedLeader {
             member: members.sought(&leader.name),
             api_url: cluster.members.get(&leader.name)?.api_url.clone()?,
             session: leader.session.clone()?,
@@ -39,16 +39,16 @@ impl Watched {
 #[derive(Debug, Clone, Default)]
 struct Findings {
     /// The leader whose container is being watched, so that its end would be noticed at once.
-    watched: Option<Watched>,
+    watched: Option<WatchedLeader>,
     /// The last container that ended while it was watched.
     death: Option<Death>,
     /// Why the last attempt to watch this leader failed.
-    trouble: Option<(Watched, String)>,
+    trouble: Option<(WatchedLeader, String)>,
 }
 
 /// The handle of the task that watches the leader's container. Dropping it ends the task.
 pub(in crate::agent) struct Lifeline {
-    whom: watch::Sender<Option<Watched>>,
+    whom: watch::Sender<Option<WatchedLeader>>,
     findings: watch::Receiver<Findings>,
 }
 
@@ -67,7 +67,7 @@ impl Lifeline {
         cluster: &Cluster,
         members: &Members,
     ) {
-        let whom = leader.and_then(|leader| Watched::of(leader, cluster, members));
+        let whom = leader.and_then(|leader| WatchedLeader::of(leader, cluster, members));
         self.whom.send_if_modified(|now| {
             // A pod that is deleted by force leaves the list of members before its container ends.
             let is_same = now.as_ref().zip(leader).is_some_and(|(watched, key)| {
@@ -109,7 +109,7 @@ impl Lifeline {
 
 async fn listen(
     client: Client,
-    mut whom: watch::Receiver<Option<Watched>>,
+    mut whom: watch::Receiver<Option<WatchedLeader>>,
     findings: watch::Sender<Findings>,
 ) {
     loop {
@@ -139,17 +139,17 @@ async fn listen(
 }
 
 /// Returns when every process of the leader's container has ended.
-async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Findings>) {
+async fn outlive(client: &Client, leader: &WatchedLeader, findings: &watch::Sender<Findings>) {
     let client = client.only(leader.member.clone());
     let name = &leader.member.name;
-    let mut pause = AGAIN;
+    let mut pause = INITIAL_RETRY_DELAY;
     loop {
         let trouble = match client.lifeline(&leader.api_url, &leader.session).await {
             Ok(line) => {
                 tracing::debug!(
                     "if the container of {name} ends, this member learns of it at once"
                 );
-                pause = AGAIN;
+                pause = INITIAL_RETRY_DELAY;
                 findings.send_modify(|findings| findings.watched = Some(leader.clone()));
                 let end = line.end().await;
                 findings.send_modify(|findings| findings.watched = None);
@@ -166,7 +166,7 @@ async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Fin
             false
         });
         // Log at info level only once, after several attempts have failed.
-        if pause < SELDOM && pause * 2 >= SELDOM {
+        if pause < MAX_RETRY_DELAY && pause * 2 >= MAX_RETRY_DELAY {
             tracing::info!(
                 "if {name} is lost, the failover takes longer: its container cannot be watched from here ({trouble})"
             );
@@ -174,7 +174,7 @@ async fn outlive(client: &Client, leader: &Watched, findings: &watch::Sender<Fin
             tracing::debug!("the container of {name} cannot be watched: {trouble}");
         }
         tokio::time::sleep_until(clock::beat(pause)).await;
-        pause = (pause * 2).min(SELDOM);
+        pause = (pause * 2).min(MAX_RETRY_DELAY);
     }
 }
 

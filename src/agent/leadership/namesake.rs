@@ -14,14 +14,14 @@ use crate::peers::{Client, Identity};
 use crate::restart::ScheduledRestart;
 use crate::types::Moment;
 
-use super::failsafe::Pledge;
+use super::failsafe::PromiseLock;
 use super::leftover::Leftover;
 use crate::agent::{Agent, End};
 
 /// How long a namesake may take to answer at start-up, when the wait delays nothing else.
-const AT_START: Duration = Duration::from_secs(3);
+const STARTUP_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a namesake may take to answer during a turn.
-const IN_A_TURN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the previous process with this member's name had published.
 #[derive(Debug)]
@@ -37,12 +37,12 @@ pub(in crate::agent) enum Predecessor {
 ///
 /// # Errors
 /// Returns an error if another process answers under this member's name.
-pub(in crate::agent) async fn refuse_a_taken_name(
+pub(in crate::agent) async fn ensure_unique_name(
     store: &Store,
     client: &Client,
     me: Identity<'_>,
     mut leftover: Option<Leftover<'_>>,
-    pledge: &Pledge,
+    pledge: &PromiseLock,
 ) -> anyhow::Result<Predecessor> {
     let mut changes = store.changes();
     let mut said = None;
@@ -53,7 +53,7 @@ pub(in crate::agent) async fn refuse_a_taken_name(
                 let member = cluster.members.remove(me.name);
                 let api_url = member.as_ref().and_then(|member| member.api_url.as_deref());
                 if let Some(api_url) = api_url {
-                    let asking = client.namesake(api_url, &me, &system_ids, AT_START);
+                    let asking = client.namesake(api_url, &me, &system_ids, STARTUP_PROBE_TIMEOUT);
                     if asking.await.is_some() {
                         anyhow::bail!("{}", taken(&me, api_url));
                     }
@@ -199,7 +199,7 @@ impl Agent {
             instance: &self.namesakes.me,
         };
         let taken = taken(&me, &api_url);
-        let limit = self.budget(IN_A_TURN);
+        let limit = self.budget(PROBE_TIMEOUT);
         let system_ids = obs.cluster().map(Cluster::system_ids).unwrap_or_default();
         let asking = self.peers.namesake(&api_url, &me, &system_ids, limit);
         let found = asking.await;

@@ -12,16 +12,16 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::peers::kept::Kept;
+use crate::peers::kept::MonitoredPeer;
 use crate::peers::{Client, ExpectedIdentity};
 use crate::types::Moment;
 
 /// How long the first member may take to answer before all the others are asked too.
-const ALONE: Duration = Duration::from_millis(300);
+const FAN_OUT_DELAY: Duration = Duration::from_millis(300);
 /// The members count as silent if none has answered within this time.
-const ANSWER: Duration = Duration::from_millis(800);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a heartbeat may take to arrive before the members are asked.
-const MISSED: Duration = clock::BEAT.saturating_add(Duration::from_millis(128));
+const HEARTBEAT_TIMEOUT: Duration = clock::BEAT.saturating_add(Duration::from_millis(128));
 
 /// The result of one round of heartbeats.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -90,7 +90,7 @@ async fn listen(
     mut whom: watch::Receiver<Vec<(ExpectedIdentity, String)>>,
     round: watch::Sender<Round>,
 ) {
-    let mut members: VecDeque<Kept> = VecDeque::new();
+    let mut members: VecDeque<MonitoredPeer> = VecDeque::new();
     let mut beats = clock::beats();
     loop {
         let Ok(others) = whom.has_changed() else {
@@ -100,7 +100,7 @@ async fn listen(
             let now = whom.borrow_and_update().clone();
             members = now
                 .iter()
-                .map(|(member, api_url)| Kept::new(client.only(member.clone()), api_url))
+                .map(|(member, api_url)| MonitoredPeer::new(client.only(member.clone()), api_url))
                 .collect();
         }
         if members.is_empty() {
@@ -149,8 +149,8 @@ async fn listen(
 
 /// Listens to a member's heartbeats. Returns `true` if it missed one, in which case all members may be unreachable. Returns `false` if it sends none
 /// and has to be asked.
-async fn falls_silent(member: &mut Kept, round: &watch::Sender<Round>) -> bool {
-    while let Ok(beats) = tokio::time::timeout(MISSED, member.beats()).await {
+async fn falls_silent(member: &mut MonitoredPeer, round: &watch::Sender<Round>) -> bool {
+    while let Ok(beats) = tokio::time::timeout(HEARTBEAT_TIMEOUT, member.beats()).await {
         if !beats {
             return false;
         }
@@ -164,12 +164,12 @@ async fn falls_silent(member: &mut Kept, round: &watch::Sender<Round>) -> bool {
 
 /// Whether any member gives any answer. Another process at a member's address does not count. The first member is asked alone for a while, which is
 /// usually enough.
-async fn is_anybody_there(members: &mut [Kept]) -> bool {
+async fn is_anybody_there(members: &mut [MonitoredPeer]) -> bool {
     let Some((first, others)) = members.split_first_mut() else {
         return false;
     };
     let mut first = std::pin::pin!(first.answers());
-    let alone = tokio::time::timeout(ALONE, &mut first).await;
+    let alone = tokio::time::timeout(FAN_OUT_DELAY, &mut first).await;
     if alone == Ok(true) {
         return true;
     }
@@ -186,7 +186,7 @@ async fn is_anybody_there(members: &mut [Kept]) -> bool {
         }
         false
     };
-    tokio::time::timeout(ANSWER - ALONE, somebody)
+    tokio::time::timeout(RESPONSE_TIMEOUT - FAN_OUT_DELAY, somebody)
         .await
         .unwrap_or(false)
 }
@@ -210,7 +210,7 @@ mod tests {
     }
 
     /// Starts a fake member that reads every request, and replies if `answers` is set.
-    async fn member(answers: bool) -> Kept {
+    async fn member(answers: bool) -> MonitoredPeer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/patroni", listener.local_addr().unwrap());
         tokio::spawn(async move {
@@ -220,7 +220,7 @@ mod tests {
             }
         });
         let client = Client::new(&ClientSettings::default()).unwrap();
-        Kept::new(client, &url)
+        MonitoredPeer::new(client, &url)
     }
 
     #[tokio::test]

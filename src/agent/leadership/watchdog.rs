@@ -14,7 +14,7 @@ use crate::watchdog::{Kind, Rules};
 use crate::agent::Agent;
 
 /// How long to wait for a reader when a pipe stands in for the device.
-const FOR_A_READER: Duration = Duration::from_secs(1);
+const PIPE_READER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the device's rules under these settings, or `None` if the watchdog is off.
 pub(in crate::agent) fn rules(
@@ -55,8 +55,8 @@ impl Agent {
 
     /// Arms the device. Call it only right after the lease was confirmed.
     pub(in crate::agent) async fn arm_watchdog(&mut self, obs: &mut Observation) {
-        let until = clock::now() + self.budget(FOR_A_READER);
-        while !self.lead.arm_watchdog_if_read() && clock::now() < until {
+        let until = clock::now() + self.budget(PIPE_READER_TIMEOUT);
+        while !self.lead.try_arm_watchdog() && clock::now() < until {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         self.lead.arm_watchdog();

@@ -24,7 +24,9 @@ use chrono::{Local, TimeZone as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 
-use crate::backup::inventory::{BackupInfo, DISPROVEN, Inventory, Kind, PROVEN, Repository};
+use crate::backup::inventory::{
+    BackupInfo, Inventory, Kind, Repository, TRIAL_FAILED_ANNOTATION, TRIAL_PASSED_ANNOTATION,
+};
 use crate::backup::options::{self, Address};
 use crate::backup::planning;
 use crate::backup::report::{self, BackupRequest, Backups, Report, RequestOutcome};
@@ -41,17 +43,17 @@ use crate::{causes, clock};
 
 use super::{Context, update_report};
 use crate::agent::log_dedup::LogDedup;
-use away::Away;
+use away::MissingRepositories;
 use delegate::Delegate;
 use histories::Histories;
 use program::ProgramError;
 
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
-const REFRESH: Duration = Duration::from_secs(600);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// How often the leader checks the state of WAL archiving.
 const ARCHIVE_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The first and the longest delay before a retry after a failure.
-const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
 
 /// Writes pgBackRest's configuration, which must exist before a server that archives starts. If backups are not configured, removes the configuration
 /// instead, so that their secrets do not stay on disk.
@@ -94,14 +96,14 @@ pub(in crate::agent) fn follow_archive(config: &mut Config) {
     let source = Address::of_source(restore, data_dir);
     let section = serde_json::json!({
         "restore_command": source.restore_command_of_follower(),
-        "create_replica_methods": [SEED],
+        "create_replica_methods": [REPLICA_METHOD],
     });
     let dcs = &mut config.bootstrap.dcs;
     dcs.entry("standby_cluster").or_insert(section);
 }
 
 /// The name of the replica creation method that restores a backup.
-pub(in crate::agent) const SEED: &str = "backup";
+pub(in crate::agent) const REPLICA_METHOD: &str = "backup";
 
 /// Starts the task, which ends with the agent. `backup_config` follows reloads of the configuration.
 pub(in crate::agent) fn start(
@@ -151,7 +153,7 @@ pub(in crate::agent) fn start(
         asked: None,
         failed: 0,
         tried: None,
-        away: Away::default(),
+        away: MissingRepositories::default(),
         histories: Histories::default(),
         said: LogDedup::default(),
         waits: LogDedup::default(),
@@ -172,12 +174,12 @@ struct BackupWorker {
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<BackupRequest>,
     /// A pending request, and the channel on which its caller waits to learn whether it has begun.
-    asked: Option<(Asked, oneshot::Sender<RequestOutcome>)>,
+    asked: Option<(LeaderRequest, oneshot::Sender<RequestOutcome>)>,
     /// How many attempts in a row have failed.
     failed: u32,
     /// The last trial restore on this member. It is kept here because pgBackRest before 2.41 cannot record it in the repository.
-    tried: Option<Tried>,
-    away: Away,
+    tried: Option<TrialResult>,
+    away: MissingRepositories,
     histories: Histories,
     said: LogDedup,
     /// Suppresses repeats of the log line about WAL that waits for the archive.
@@ -186,7 +188,7 @@ struct BackupWorker {
 
 /// A request that only the leader can serve.
 #[derive(Debug)]
-enum Asked {
+enum LeaderRequest {
     /// A backup of this kind, or of the kind that is due if `None`.
     Backup(Option<Kind>),
     /// A restore in place to an earlier moment.
@@ -195,7 +197,7 @@ enum Asked {
 
 /// The result of a trial restore.
 #[derive(Debug)]
-struct Tried {
+struct TrialResult {
     repository: u32,
     label: String,
     at: WallTime,
@@ -203,7 +205,7 @@ struct Tried {
     reason: Option<String>,
 }
 
-impl Tried {
+impl TrialResult {
     fn is_of(&self, made: &BackupInfo) -> bool {
         (self.repository, &self.label) == (made.repository, &made.label)
     }
@@ -283,13 +285,15 @@ impl BackupWorker {
             let next = next.into_iter().chain(trial).min();
             let left = next.map(|next| next.0.saturating_sub(clock::wall().0));
             let left = left.map(|left| u64::try_from(left).unwrap_or_default());
-            return left.map_or(REFRESH, |left| REFRESH.min(Duration::from_millis(left)));
+            return left.map_or(REFRESH_INTERVAL, |left| {
+                REFRESH_INTERVAL.min(Duration::from_millis(left))
+            });
         };
         if self.said.is_news(&trouble) {
             tracing::error!("backups: {trouble}");
         }
         self.failed = self.failed.saturating_add(1);
-        let (first, most) = RETRY;
+        let (first, most) = RETRY_DELAYS;
         (first * 2_u32.saturating_pow(self.failed - 1)).min(most)
     }
 
@@ -305,11 +309,11 @@ impl BackupWorker {
                     match request {
                         Some(BackupRequest::Look(reply)) => self.look(reply).await,
                         Some(BackupRequest::Make(kind, reply)) => {
-                            self.asked = Some((Asked::Backup(kind), reply));
+                            self.asked = Some((LeaderRequest::Backup(kind), reply));
                             return true;
                         }
                         Some(BackupRequest::Restore(restore_spec, reply)) => {
-                            self.asked = Some((Asked::Restore(restore_spec), reply));
+                            self.asked = Some((LeaderRequest::Restore(restore_spec), reply));
                             return true;
                         }
                         None => return false,
@@ -456,7 +460,7 @@ impl BackupWorker {
     async fn consider_trial(&mut self, backup: &Backup, settings: &Settings, there: &Inventory) {
         let next = self.next_trial(backup);
         let is_due = next.is_some_and(|next| next <= clock::wall());
-        let (true, Some(last)) = (is_due, planning::on_trial(there)) else {
+        let (true, Some(last)) = (is_due, planning::backup_for_trial(there)) else {
             return;
         };
         tracing::info!(backup = last.label, "backups: trying a restore");
@@ -507,8 +511,8 @@ impl BackupWorker {
         let at = WallTime(clock::wall().0 / 1000 * 1000);
         let now = crate::timestamps::iso_utc(at);
         let (name, text) = match &reason {
-            None => (PROVEN, now),
-            Some(reason) => (DISPROVEN, format!("{now} {reason}")),
+            None => (TRIAL_PASSED_ANNOTATION, now),
+            Some(reason) => (TRIAL_FAILED_ANNOTATION, format!("{now} {reason}")),
         };
         let address = Address::of(backup, &settings.data_dir);
         if let Err(error) = program::annotate(&address, made, name, &text).await {
@@ -516,7 +520,7 @@ impl BackupWorker {
                 "backups: only this member knows of the restore that was tried: {error}"
             );
         }
-        self.tried = Some(Tried {
+        self.tried = Some(TrialResult {
             repository: made.repository,
             label: made.label.clone(),
             at,
@@ -559,7 +563,7 @@ impl BackupWorker {
             // get the WAL that is still waiting.
             Err(refused @ BackupError::Program(_))
                 if inventory.repositories.len() > 1
-                    && !matches!(self.asked, Some((Asked::Restore(_), _))) =>
+                    && !matches!(self.asked, Some((LeaderRequest::Restore(_), _))) =>
             {
                 Some(refused)
             }
@@ -567,10 +571,10 @@ impl BackupWorker {
         };
         let is_alone = inventory.repositories.len() == 1;
         let wanted = match self.asked.take() {
-            Some((Asked::Restore(restore_spec), reply)) => {
+            Some((LeaderRequest::Restore(restore_spec), reply)) => {
                 return Ok(self.restore(backup, settings, &restore_spec, reply).await);
             }
-            Some((Asked::Backup(wanted), reply)) => Some((wanted, reply)),
+            Some((LeaderRequest::Backup(wanted), reply)) => Some((wanted, reply)),
             None => None,
         };
         let now = clock::wall();

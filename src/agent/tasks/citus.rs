@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::citus::agenda::{Agenda, Event, Next, Phase};
+use crate::citus::agenda::{Event, EventQueue, Next, Phase};
 use crate::citus::{self, Address, COORDINATOR, Change, Row};
 use crate::clock;
 use crate::cluster::Cluster;
@@ -26,15 +26,15 @@ use super::Context;
 use crate::agent::Agent;
 
 /// How long the coordinator may take to answer an event for which it does not have to wait (spec/rest-api.md §15).
-const ATTEMPT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a change without an event waits for running queries. This is Citus' own default.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
 /// How much longer than [`COOLDOWN`] a change without an event may take.
-const MARGIN: Duration = Duration::from_secs(5);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// The longest time for which an event may hold a group's traffic, whatever timeout it asks for.
-const LONGEST: Duration = Duration::from_secs(600);
+const MAX_EVENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// This node's part in a Citus cluster.
 pub(in crate::agent) struct Citus {
@@ -44,7 +44,7 @@ pub(in crate::agent) struct Citus {
     client: Client,
     scope: String,
     /// The queue of the task that maintains `pg_dist_node`. Only nodes of the coordinator's group have one.
-    coordinator_task: Option<mpsc::Sender<Asked>>,
+    coordinator_task: Option<mpsc::Sender<EventRequest>>,
     /// The store shows this node as a running primary.
     announced: bool,
     /// Keeps the notifications to the coordinator in order.
@@ -52,7 +52,7 @@ pub(in crate::agent) struct Citus {
 }
 
 /// An event, and the channel of a caller that waits until it has been served.
-type Asked = (Event, Option<oneshot::Sender<()>>);
+type EventRequest = (Event, Option<oneshot::Sender<()>>);
 
 impl Citus {
     /// Sets up this node's part. On a node of the coordinator's group, starts the task that maintains `pg_dist_node`.
@@ -70,7 +70,7 @@ impl Citus {
                 database: configured.database.clone(),
                 store: Arc::clone(store),
                 context,
-                agenda: Agenda::default(),
+                agenda: EventQueue::default(),
                 session: None,
                 complaint: None,
             };
@@ -119,8 +119,8 @@ impl Citus {
             phase,
             group: event.group,
             leader: event.leader,
-            timeout: event.timeout.min(LONGEST),
-            cooldown: event.cooldown.min(LONGEST),
+            timeout: event.timeout.min(MAX_EVENT_TIMEOUT),
+            cooldown: event.cooldown.min(MAX_EVENT_TIMEOUT),
         };
         let ticket = match phase {
             Phase::BeforeDemote => Some(reply),
@@ -203,8 +203,8 @@ impl CoordinatorNotifier {
     /// `retry_timeout` to finish.
     pub(in crate::agent) async fn notify(&self, phase: Phase) {
         let time_limit = match phase {
-            Phase::BeforeDemote => self.ttl.min(self.retry_timeout + ATTEMPT),
-            Phase::BeforePromote | Phase::AfterPromote => ATTEMPT,
+            Phase::BeforeDemote => self.ttl.min(self.retry_timeout + REQUEST_TIMEOUT),
+            Phase::BeforePromote | Phase::AfterPromote => REQUEST_TIMEOUT,
         };
         let told = match tokio::time::timeout(time_limit, self.exchange(phase, time_limit)).await {
             Ok(told) => told,
@@ -260,7 +260,7 @@ struct CoordinatorTask {
     database: String,
     store: Store,
     context: Context,
-    agenda: Agenda<Option<oneshot::Sender<()>>>,
+    agenda: EventQueue<Option<oneshot::Sender<()>>>,
     /// The session in which any open transaction runs.
     session: Option<Session>,
     /// The last error that was logged, so that it is not repeated.
@@ -268,14 +268,14 @@ struct CoordinatorTask {
 }
 
 impl CoordinatorTask {
-    async fn run(mut self, mut events: mpsc::Receiver<Asked>) {
+    async fn run(mut self, mut events: mpsc::Receiver<EventRequest>) {
         let mut settle_at = clock::now();
         loop {
             let now = clock::now();
             if !self.is_on_duty(now) {
                 // Dropping the session ends an open transaction, and dropping the agenda releases the callers that wait.
                 self.session = None;
-                self.agenda = Agenda::default();
+                self.agenda = EventQueue::default();
                 settle_at = now;
                 tokio::select! {
                     event = events.recv() => if event.is_none() { return },
@@ -353,7 +353,9 @@ impl CoordinatorTask {
             );
         }
         self.agenda.closed();
-        let done = self.execute("ROLLBACK", clock::now() + ATTEMPT).await;
+        let done = self
+            .execute("ROLLBACK", clock::now() + REQUEST_TIMEOUT)
+            .await;
         self.complain(done, "the end of a transaction");
     }
 
@@ -388,14 +390,14 @@ impl CoordinatorTask {
         self.change(&changes, event.cooldown, until).await?;
         match event.phase {
             Phase::AfterPromote => {
-                self.execute("COMMIT", until + ATTEMPT).await?;
+                self.execute("COMMIT", until + REQUEST_TIMEOUT).await?;
                 self.agenda.closed();
                 self.agenda.over(event.group);
                 tracing::info!("citus: {address} is the primary of group {}", event.group);
             }
             Phase::BeforeDemote | Phase::BeforePromote if was_open => {}
             Phase::BeforeDemote | Phase::BeforePromote if changes.is_empty() => {
-                self.execute("ROLLBACK", until + ATTEMPT).await?;
+                self.execute("ROLLBACK", until + REQUEST_TIMEOUT).await?;
             }
             Phase::BeforeDemote | Phase::BeforePromote => {
                 self.agenda.opened(event.group, until);
@@ -410,7 +412,7 @@ impl CoordinatorTask {
 
     /// Updates the rows of every group that has no event in progress. An error in one group does not stop the others. A new event postpones the
     /// remaining groups until the next call.
-    async fn settle(&mut self, events: &mpsc::Receiver<Asked>) -> Result<(), UpdateError> {
+    async fn settle(&mut self, events: &mpsc::Receiver<EventRequest>) -> Result<(), UpdateError> {
         let groups = self.groups(clock::now() + COOLDOWN).await?;
         let mut trouble = None;
         for (group, cluster) in &groups {
@@ -436,7 +438,7 @@ impl CoordinatorTask {
         group: u32,
         wanted: &citus::Wanted,
     ) -> Result<(), UpdateError> {
-        let until = clock::now() + COOLDOWN + MARGIN;
+        let until = clock::now() + COOLDOWN + TIMEOUT_MARGIN;
         self.connect().await?;
         let rows = self.rows(group, until).await?;
         let changes = citus::settle(&rows, group, wanted);
@@ -445,7 +447,7 @@ impl CoordinatorTask {
         }
         self.begin(until).await?;
         self.change(&changes, COOLDOWN, until).await?;
-        self.execute("COMMIT", until + ATTEMPT).await?;
+        self.execute("COMMIT", until + REQUEST_TIMEOUT).await?;
         for change in &changes {
             tracing::info!("citus: group {group}: {}", change.sql(0));
         }
@@ -464,7 +466,7 @@ impl CoordinatorTask {
     async fn begin(&mut self, until: Moment) -> Result<(), UpdateError> {
         self.connect().await?;
         let left = clock::now().until(until).as_millis().max(1);
-        let idle = left + MARGIN.as_millis();
+        let idle = left + TIMEOUT_MARGIN.as_millis();
         let begin = format!(
             "BEGIN; SET LOCAL statement_timeout = {left}; SET LOCAL idle_in_transaction_session_timeout = {idle}"
         );
@@ -488,7 +490,7 @@ impl CoordinatorTask {
 
     /// Reads the group's rows, including the changes of an open transaction.
     async fn rows(&self, group: u32, until: Moment) -> Result<Vec<Row>, UpdateError> {
-        let reading = self.live()?.query(citus::READ, &[]);
+        let reading = self.live()?.query(citus::SELECT_NODES, &[]);
         let answer = match tokio::time::timeout(clock::now().until(until), reading).await {
             Ok(answer) => answer?,
             Err(_) => return Err(UpdateError::Late("PostgreSQL")),

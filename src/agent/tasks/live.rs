@@ -6,18 +6,18 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::node::{LiveStatus, PostgresStatus};
 use crate::postgres::Settings;
-use crate::postgres::observe::{Observer, Wants};
+use crate::postgres::observe::{Observer, SampleOptions};
 
 /// An unused connection is closed after this time.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The capacity of the request queue. One query answers all requests that arrived before it began.
-const WAITING: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// How long one query may take.
-const LIMIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the task; it ends with the last copy of the handle.
 pub(in crate::agent) fn start(settings: watch::Receiver<Settings>) -> LiveStatus {
-    let (sender, requests) = mpsc::channel(WAITING);
+    let (sender, requests) = mpsc::channel(QUEUE_CAPACITY);
     tokio::task::spawn_local(serve(settings, requests));
     LiveStatus(sender)
 }
@@ -28,7 +28,7 @@ async fn serve(
 ) {
     let mut observer = Observer::new();
     loop {
-        let first = match tokio::time::timeout(IDLE, requests.recv()).await {
+        let first = match tokio::time::timeout(IDLE_TIMEOUT, requests.recv()).await {
             Ok(Some(request)) => request,
             Ok(None) => return,
             Err(_) => {
@@ -47,8 +47,8 @@ async fn serve(
             observer.forget();
         }
         let now = settings.borrow_and_update().clone();
-        let query = observer.observe(&now, Wants::default());
-        let status = match tokio::time::timeout(LIMIT, query).await {
+        let query = observer.observe(&now, SampleOptions::default());
+        let status = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
             Ok(Ok(sample)) => Some(sample.status()),
             Ok(Err(error)) => {
                 tracing::debug!("no status for a peer: {error}");

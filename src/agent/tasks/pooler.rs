@@ -11,7 +11,7 @@ use crate::postgres::pooler::{ROLE, provide_role};
 use super::Context;
 
 /// The delay before a retry after a failure.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The password of the lookup role, or `None` if this member's configuration has no pooler.
 pub(in crate::agent) fn lookup_password(config: &Config) -> Option<Secret> {
@@ -51,7 +51,7 @@ pub(in crate::agent) async fn provide(
                         tracing::warn!("no pooler can look users up as {ROLE}: {error}");
                     }
                     complaint = Some(error);
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             }

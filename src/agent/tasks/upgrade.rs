@@ -28,11 +28,11 @@ use super::{Context, update_report};
 use rebuild::rebuild_indexes;
 
 /// How long the list of installed major versions is cached.
-const FRESH: Duration = Duration::from_secs(10);
+const VERSIONS_CACHE_TTL: Duration = Duration::from_secs(10);
 /// How long the archive may take to accept one more segment, while clients are still served. After a few failures PostgreSQL waits for a minute.
-const ARCHIVE_LIMIT: Duration = Duration::from_secs(120);
+const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the new server may take to accept writes once the data is upgraded. This is longer than any start should take.
-const TIME_LIMIT: Duration = Duration::from_secs(3600);
+const START_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Starts the task, which ends with the agent.
 pub(in crate::agent) fn start(context: Context) -> Upgrades {
@@ -85,7 +85,10 @@ impl UpgradeWorker {
     /// Publishes which major versions are installed. The result is cached, because any client of the API can ask for it.
     async fn look(&mut self) {
         let now = clock::now();
-        if self.looked.is_some_and(|at| now.since(at) < FRESH) {
+        if self
+            .looked
+            .is_some_and(|at| now.since(at) < VERSIONS_CACHE_TTL)
+        {
             return;
         }
         self.looked = Some(now);
@@ -205,7 +208,7 @@ async fn upgrade_now(
     // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
         let session = Target::local(&settings).named("Patroni").connect().await?;
-        archiver::catch_up(&session, ARCHIVE_LIMIT).await?;
+        archiver::catch_up(&session, ARCHIVE_PROGRESS_TIMEOUT).await?;
         // The moment before the upgrade is the one that users will want back. The stop archives this commit.
         Ok::<_, CatchUpError>(archiver::mark_time(&session).await?)
     };
@@ -266,7 +269,7 @@ async fn upgrade_now(
             to.major()
         )
     };
-    tokio::time::timeout(TIME_LIMIT, runs)
+    tokio::time::timeout(START_TIMEOUT, runs)
         .await
         .unwrap_or_else(|_| Err(late()))
 }

@@ -16,7 +16,8 @@ impl Schedule {
     #[must_use]
     pub fn next_after<Z: TimeZone>(&self, at: &DateTime<Z>) -> Option<DateTime<Z>> {
         let zone = at.timezone();
-        let next = (self.0).find_next_occurrence(&at.with_timezone(&InOrder(zone.clone())), false);
+        let next = (self.0)
+            .find_next_occurrence(&at.with_timezone(&EarliestFirstZone(zone.clone())), false);
         Some(next.ok()?.with_timezone(&zone))
     }
 }
@@ -24,13 +25,13 @@ impl Schedule {
 /// Wraps a time zone so that an ambiguous local time, when the clocks go back, lists the earlier moment first. chrono's `Local` does not, which makes
 /// a search for the next scheduled time skip the earlier moment.
 #[derive(Debug, Clone)]
-struct InOrder<Z>(Z);
+struct EarliestFirstZone<Z>(Z);
 
-impl<Z: TimeZone> TimeZone for InOrder<Z> {
+impl<Z: TimeZone> TimeZone for EarliestFirstZone<Z> {
     type Offset = Z::Offset;
 
     fn from_offset(offset: &Z::Offset) -> Self {
-        InOrder(Z::from_offset(offset))
+        EarliestFirstZone(Z::from_offset(offset))
     }
 
     fn offset_from_local_date(&self, local: &NaiveDate) -> MappedLocalTime<Z::Offset> {

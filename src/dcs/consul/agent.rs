@@ -12,7 +12,7 @@ use rand::Rng as _;
 use serde_json::{Value, json};
 
 use super::Settings;
-use super::service::{Kept, Request as ServiceRequest};
+use super::service::{RegisteredService, Request as ServiceRequest};
 use crate::clock;
 use crate::config::Secret;
 use crate::dcs::copy::{Contents, Stored};
@@ -48,7 +48,7 @@ pub(super) enum Outcome {
 
 /// Consul's answer to a request for a new session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Opened {
+pub(super) enum SessionReply {
     /// The session was created with this ID.
     Session(String),
     /// The servers want a time to live of at least this.
@@ -69,17 +69,17 @@ enum Refusal {
 
 /// How long a transaction is retried while a lock delay blocks its key. Patroni's sessions and Howdah's ask for a delay of 1 ms. A key whose session
 /// had Consul's default delay (15 s) is tried again in later turns.
-const LOCK_DELAY: Duration = Duration::from_secs(1);
+const LOCK_DELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One key as it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct KvEntry {
     pub(super) value: String,
     pub(super) revision: u64,
     pub(super) session: Option<String>,
 }
 
-impl Found {
+impl KvEntry {
     pub(super) fn is(&self, value: &str, session: &str) -> bool {
         self.value == value && self.session.as_deref() == Some(session)
     }
@@ -130,7 +130,7 @@ impl Op {
 
 /// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum RequestKind {
     /// Repeating it has no effect beyond the first time.
     Repeatable,
     /// Must not be repeated once it may have arrived.
@@ -140,21 +140,21 @@ enum Kind {
 /// The Consul agent that this node talks to.
 pub(super) struct Agent {
     server: Server,
-    access: Mutex<Access>,
+    access: Mutex<RequestSettings>,
     timings: Mutex<Timings>,
 }
 
 /// The request settings that can change while this node runs.
 #[derive(Debug, Clone)]
-struct Access {
+struct RequestSettings {
     token: Option<Secret>,
     dc: Option<String>,
     consistency: String,
 }
 
-impl Access {
+impl RequestSettings {
     fn of(settings: &Settings) -> Self {
-        Access {
+        RequestSettings {
             token: settings.token.clone(),
             dc: settings.dc.clone(),
             consistency: settings.consistency.clone(),
@@ -170,7 +170,7 @@ impl Agent {
     ) -> anyhow::Result<Self> {
         Ok(Agent {
             server: Server::new(&settings.url, 8500, tls)?,
-            access: Mutex::new(Access::of(settings)),
+            access: Mutex::new(RequestSettings::of(settings)),
             timings: Mutex::new(identity.timings()),
         })
     }
@@ -183,13 +183,13 @@ impl Agent {
         *lock(&self.timings) = Timings { ttl, retry_timeout };
     }
 
-    fn access(&self) -> Access {
+    fn access(&self) -> RequestSettings {
         lock(&self.access).clone()
     }
 
     /// Sets the token, data centre and consistency mode for later requests.
     pub(super) fn set_access(&self, settings: &Settings) {
-        *lock(&self.access) = Access::of(settings);
+        *lock(&self.access) = RequestSettings::of(settings);
     }
 
     /// Whether any server may answer the watch, not only Consul's leader (`consistency: stale`).
@@ -242,7 +242,7 @@ impl Agent {
     async fn call(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         request: &Request,
     ) -> Result<Answer, Failure> {
         let mut delay = Duration::from_millis(100);
@@ -254,7 +254,7 @@ impl Agent {
                     200 | 404 | 409 => return Ok(answer),
                     429 | 500.. => {
                         let text = answer.text();
-                        if kind == Kind::Once && !is_untouched(answer.status, &text) {
+                        if kind == RequestKind::Once && !is_untouched(answer.status, &text) {
                             return Err(Failure::Ambiguous(self.describe(&text)));
                         }
                         text
@@ -266,7 +266,7 @@ impl Agent {
                 Err(error) if error.is_certificate_rejected() => {
                     return Err(Failure::Rejected(error.into_text()));
                 }
-                Err(NoAnswer::Unanswered(detail)) if kind == Kind::Once => {
+                Err(NoAnswer::Unanswered(detail)) if kind == RequestKind::Once => {
                     return Err(Failure::Ambiguous(self.describe(&detail)));
                 }
                 Err(error) => error.into_text(),
@@ -281,10 +281,16 @@ impl Agent {
     }
 
     /// One key, read consistently.
-    pub(super) async fn get(&self, deadline: Moment, key: &str) -> Result<Option<Found>, Failure> {
+    pub(super) async fn get(
+        &self,
+        deadline: Moment,
+        key: &str,
+    ) -> Result<Option<KvEntry>, Failure> {
         let path = format!("/v1/kv/{}", percent::path_encoded(key));
         let request = self.request(Method::GET, &path, &[("consistent", "")]);
-        let answer = self.call(deadline, Kind::Repeatable, &request).await?;
+        let answer = self
+            .call(deadline, RequestKind::Repeatable, &request)
+            .await?;
         if answer.status == 404 {
             return Ok(None);
         }
@@ -338,7 +344,10 @@ impl Agent {
         }
         let request = self.request(Method::GET, &path, &query);
         let answer = match wait {
-            None => self.call(deadline, Kind::Repeatable, &request).await?,
+            None => {
+                self.call(deadline, RequestKind::Repeatable, &request)
+                    .await?
+            }
             Some(_) => self.wait(deadline, &request).await?,
         };
         let count = answer.number("x-consul-index").unwrap_or(0);
@@ -383,7 +392,7 @@ impl Agent {
         deadline: Moment,
         ops: &[Op],
     ) -> Result<Outcome, Failure> {
-        self.run(deadline, Kind::Once, ops).await
+        self.run(deadline, RequestKind::Once, ops).await
     }
 
     /// Runs a transaction whose steps are safe to run twice.
@@ -392,12 +401,17 @@ impl Agent {
         deadline: Moment,
         ops: &[Op],
     ) -> Result<Outcome, Failure> {
-        self.run(deadline, Kind::Repeatable, ops).await
+        self.run(deadline, RequestKind::Repeatable, ops).await
     }
 
-    /// Runs a transaction, and retries it for up to `LOCK_DELAY` while only a lock delay blocks it. Such a delay is normally shorter than a turn.
-    async fn run(&self, deadline: Moment, kind: Kind, ops: &[Op]) -> Result<Outcome, Failure> {
-        let time_limit = deadline.min(clock::now() + LOCK_DELAY);
+    /// Runs a transaction, and retries it for up to `LOCK_DELAY_TIMEOUT` while only a lock delay blocks it. Such a delay is normally shorter than a turn.
+    async fn run(
+        &self,
+        deadline: Moment,
+        kind: RequestKind,
+        ops: &[Op],
+    ) -> Result<Outcome, Failure> {
+        let time_limit = deadline.min(clock::now() + LOCK_DELAY_TIMEOUT);
         let mut pause = Duration::from_millis(1);
         loop {
             return match self.run_once(deadline, kind, ops).await? {
@@ -416,7 +430,7 @@ impl Agent {
     async fn run_once(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         ops: &[Op],
     ) -> Result<Result<u64, Refusal>, Failure> {
         let steps: Vec<Value> = ops.iter().map(|Op(op)| json!({ "KV": op })).collect();
@@ -465,7 +479,7 @@ impl Agent {
         node: Option<&str>,
         checks: &[String],
         ttl: Duration,
-    ) -> Result<Opened, Failure> {
+    ) -> Result<SessionReply, Failure> {
         let mut body = json!({
             "Name": name,
             "LockDelay": "1ms",
@@ -482,12 +496,12 @@ impl Agent {
         // If the request is repeated, the unused session expires by itself.
         match self.call_session(deadline, &request).await {
             Ok(answer) => match answer.json().as_ref().and_then(|body| body["ID"].as_str()) {
-                Some(id) => Ok(Opened::Session(id.to_owned())),
+                Some(id) => Ok(SessionReply::Session(id.to_owned())),
                 None => Err(Failure::Rejected(answer.text())),
             },
-            Err(Failure::Rejected(detail)) if lacks_node(&detail) => Ok(Opened::NoSuchNode),
+            Err(Failure::Rejected(detail)) if lacks_node(&detail) => Ok(SessionReply::NoSuchNode),
             Err(Failure::Rejected(detail)) => match shortest_session(&detail) {
-                Some(shortest) if shortest > ttl => Ok(Opened::TooShort(shortest)),
+                Some(shortest) if shortest > ttl => Ok(SessionReply::TooShort(shortest)),
                 _ => Err(Failure::Rejected(detail)),
             },
             Err(failure) => Err(failure),
@@ -500,18 +514,21 @@ impl Agent {
         let request = self
             .request(Method::PUT, "/v1/catalog/register", &[])
             .body("application/json", body.to_string());
-        self.call(deadline, Kind::Repeatable, &request).await?;
+        self.call(deadline, RequestKind::Repeatable, &request)
+            .await?;
         Ok(())
     }
 
     /// Sends a request to create a session. Some Consul versions refuse an invalid session with 500 and others with 400, and both count as rejected.
     async fn call_session(&self, deadline: Moment, request: &Request) -> Result<Answer, Failure> {
         let refused = |detail: &str| lacks_node(detail) || shortest_session(detail).is_some();
-        match self.call(deadline, Kind::Once, request).await {
+        match self.call(deadline, RequestKind::Once, request).await {
             Err(Failure::Ambiguous(error)) if refused(&error.detail) => {
                 Err(Failure::Rejected(error.detail))
             }
-            Err(Failure::Ambiguous(_)) => self.call(deadline, Kind::Repeatable, request).await,
+            Err(Failure::Ambiguous(_)) => {
+                self.call(deadline, RequestKind::Repeatable, request).await
+            }
             other => other,
         }
     }
@@ -520,29 +537,31 @@ impl Agent {
     pub(super) async fn renew_session(&self, deadline: Moment, id: &str) -> Result<bool, Failure> {
         let path = format!("/v1/session/renew/{}", percent::path_encoded(id));
         let request = self.request(Method::PUT, &path, &[]);
-        let answer = self.call(deadline, Kind::Repeatable, &request).await?;
+        let answer = self
+            .call(deadline, RequestKind::Repeatable, &request)
+            .await?;
         Ok(answer.status == 200)
     }
 
     /// Looks up what this Consul agent has registered under a service ID.
-    pub(super) async fn kept(&self, deadline: Moment, id: &str) -> Kept {
+    pub(super) async fn kept(&self, deadline: Moment, id: &str) -> RegisteredService {
         let path = format!(
             "/v1/agent/service/{}",
             percent::path_encoded(id).replace('/', "%2F")
         );
         let request = self.request(Method::GET, &path, &[]);
-        let Ok(answer) = self.call(deadline, Kind::Repeatable, &request).await else {
-            return Kept::Unknown;
+        let Ok(answer) = self.call(deadline, RequestKind::Repeatable, &request).await else {
+            return RegisteredService::Unknown;
         };
         if answer.status == 404 {
-            return Kept::Nothing;
+            return RegisteredService::Nothing;
         }
         let service: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         let Some(tags) = service["Tags"].as_array() else {
-            return Kept::Unknown;
+            return RegisteredService::Unknown;
         };
         let tags = tags.iter().filter_map(Value::as_str).map(str::to_owned);
-        Kept::With(tags.collect())
+        RegisteredService::With(tags.collect())
     }
 
     /// Registers or deregisters a service with this agent.
@@ -563,17 +582,17 @@ impl Agent {
                 self.request(Method::PUT, &path, &[])
             }
         };
-        let answer = self.call(deadline, Kind::Repeatable, &request).await;
+        let answer = self.call(deadline, RequestKind::Repeatable, &request).await;
         answer.map(|_| ()).map_err(|failure| self.error(failure))
     }
 }
 
-fn found(entry: &Value) -> Option<(String, Found)> {
+fn found(entry: &Value) -> Option<(String, KvEntry)> {
     let value = match entry["Value"].as_str() {
         Some(text) => STANDARD.decode(text).ok()?,
         None => Vec::new(),
     };
-    let found = Found {
+    let found = KvEntry {
         value: String::from_utf8_lossy(&value).into_owned(),
         revision: entry["ModifyIndex"].as_u64()?,
         session: entry["Session"].as_str().map(str::to_owned),

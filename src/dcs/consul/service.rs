@@ -19,7 +19,7 @@ pub(super) enum Request {
 
 /// What the Consul agent has registered under the service's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Kept {
+pub(super) enum RegisteredService {
     /// A service with these tags.
     With(Vec<String>),
     Nothing,
@@ -92,15 +92,15 @@ impl Registration {
 
     /// Records the result of a check. The service must be registered again if it or one of its tags is missing. Tags that others have added are
     /// ignored.
-    pub(super) fn found(&mut self, kept: &Kept, now: Moment) {
+    pub(super) fn found(&mut self, kept: &RegisteredService, now: Moment) {
         let Some((Request::Register(told), seen)) = &mut self.told else {
             return;
         };
         *seen = Some(now);
         let as_told = match kept {
-            Kept::Unknown => true,
-            Kept::Nothing => false,
-            Kept::With(tags) => {
+            RegisteredService::Unknown => true,
+            RegisteredService::Nothing => false,
+            RegisteredService::With(tags) => {
                 let mut ours = told["Tags"].as_array().into_iter().flatten();
                 ours.all(|tag| tags.iter().any(|kept| tag == kept.as_str()))
             }
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(registration.unseen(Moment(TTL), TTL), None);
         let request = registration.due(&running, TTL).unwrap();
         registration.done(request.clone());
-        let kept = Kept::With(
+        let kept = RegisteredService::With(
             ["added", "master", "primary", "zone-b"]
                 .map(str::to_owned)
                 .into(),
@@ -271,7 +271,7 @@ mod tests {
         registration.found(&kept, Moment(TTL * 2));
         assert_eq!(registration.unseen(Moment(TTL * 2), TTL), None);
         assert_eq!(registration.due(&running, TTL), None);
-        registration.found(&Kept::Nothing, Moment(TTL * 3));
+        registration.found(&RegisteredService::Nothing, Moment(TTL * 3));
         assert_eq!(registration.due(&running, TTL), Some(request));
     }
 
@@ -281,7 +281,7 @@ mod tests {
         let running = document("running", "primary");
         let request = registration.due(&running, TTL).unwrap();
         registration.done(request.clone());
-        let kept = Kept::With(["replica", "zone-b"].map(str::to_owned).into());
+        let kept = RegisteredService::With(["replica", "zone-b"].map(str::to_owned).into());
         registration.found(&kept, Moment(TTL));
         assert_eq!(registration.due(&running, TTL), Some(request));
     }

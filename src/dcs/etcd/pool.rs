@@ -69,14 +69,14 @@ pub(super) enum Reply {
 
 /// An answer, with the store's index at that time.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct IndexedReply {
     pub(super) told: Reply,
     pub(super) index: u64,
 }
 
 /// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RequestKind {
     /// Repeating it has no effect beyond the first time.
     Repeatable,
     /// Must not be repeated once it may have arrived.
@@ -109,7 +109,7 @@ fn basic((user, password): (String, Secret)) -> String {
 }
 
 /// The minimum timeout of one attempt.
-const LEAST_SHARE: Duration = Duration::from_secs(1);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Pool {
     pub(super) fn new(
@@ -187,7 +187,7 @@ impl Pool {
             nodes.rotate_left(1);
             self.placed.store(true, Ordering::Relaxed);
             self.departures.send_modify(|count| *count += 1);
-            self.schedule.moved_on();
+            self.schedule.notify_node_switch();
         }
     }
 
@@ -206,11 +206,11 @@ impl Pool {
     pub(super) async fn call(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         method: Method,
         target: &str,
         body: Option<&str>,
-    ) -> Result<Known, Failure> {
+    ) -> Result<IndexedReply, Failure> {
         let request = self.request(method, target, body);
         let mut last = error("", "no node is known");
         let mut failures = 0_usize;
@@ -230,27 +230,27 @@ impl Pool {
             };
             let budget = self.timings().retry_timeout;
             let share = match (kind, nodes) {
-                (Kind::Once, 1) => budget * 2 / 3,
+                (RequestKind::Once, 1) => budget * 2 / 3,
                 (_, 1) => budget / 3,
                 (_, 2) => budget / 4,
                 _ => budget / u32::try_from(nodes).unwrap_or(3),
             };
-            let attempt = clock::now() + share.max(LEAST_SHARE);
+            let attempt = clock::now() + share.max(MIN_ATTEMPT_TIMEOUT);
             let detail = match node.ask(attempt.min(deadline), &request).await {
                 Ok(answer) => match understand(&answer) {
-                    Understood::Reply(told) => {
+                    AttemptOutcome::Reply(told) => {
                         let index = answer.number("x-etcd-index").unwrap_or(0);
-                        return Ok(Known { told, index });
+                        return Ok(IndexedReply { told, index });
                     }
-                    Understood::Rejected(detail) => {
+                    AttemptOutcome::Rejected(detail) => {
                         return Err(Failure::Rejected(format!("{}: {detail}", node.url())));
                     }
-                    Understood::NotCarriedOut(detail) => detail,
-                    Understood::Ambiguous(detail) if kind == Kind::Once => {
+                    AttemptOutcome::NotCarriedOut(detail) => detail,
+                    AttemptOutcome::Ambiguous(detail) if kind == RequestKind::Once => {
                         self.leave(&node);
                         return Err(Failure::Ambiguous(error(node.url(), &detail)));
                     }
-                    Understood::Ambiguous(detail) => detail,
+                    AttemptOutcome::Ambiguous(detail) => detail,
                 },
                 Err(error) if error.is_certificate_rejected() => {
                     turned_away += 1;
@@ -260,7 +260,7 @@ impl Pool {
                     }
                     detail
                 }
-                Err(NoAnswer::Unanswered(detail)) if kind == Kind::Once => {
+                Err(NoAnswer::Unanswered(detail)) if kind == RequestKind::Once => {
                     self.leave(&node);
                     return Err(Failure::Ambiguous(error(node.url(), &detail)));
                 }
@@ -289,20 +289,20 @@ impl Pool {
         &self,
         deadline: Moment,
         target: &str,
-    ) -> Result<Option<Known>, Failure> {
+    ) -> Result<Option<IndexedReply>, Failure> {
         let Some((node, _)) = self.current() else {
             return Err(Failure::Unreachable(error("", "no node is known")));
         };
         let request = self.request(Method::GET, target, None);
         match node.ask(deadline, &request).await {
             Ok(answer) => match understand(&answer) {
-                Understood::Reply(told) => Ok(Some(Known {
+                AttemptOutcome::Reply(told) => Ok(Some(IndexedReply {
                     told,
                     index: answer.number("x-etcd-index").unwrap_or(0),
                 })),
-                Understood::Rejected(detail)
-                | Understood::NotCarriedOut(detail)
-                | Understood::Ambiguous(detail) => {
+                AttemptOutcome::Rejected(detail)
+                | AttemptOutcome::NotCarriedOut(detail)
+                | AttemptOutcome::Ambiguous(detail) => {
                     self.leave(&node);
                     Err(Failure::Unreachable(error(node.url(), &detail)))
                 }
@@ -422,7 +422,7 @@ impl Pool {
     }
 }
 
-enum Understood {
+enum AttemptOutcome {
     Reply(Reply),
     /// The request was not carried out. It may succeed on another node, or later.
     NotCarriedOut(String),
@@ -431,20 +431,20 @@ enum Understood {
 }
 
 /// Classifies an answer by etcd's error codes (spec/dcs.md §5.2; etcd v2 documentation, "errorcode.md").
-fn understand(answer: &Answer) -> Understood {
+fn understand(answer: &Answer) -> AttemptOutcome {
     let body = answer.json();
     let code = body.as_ref().and_then(|body| body["errorCode"].as_u64());
     match (answer.status, code) {
         (200 | 201, None) => match body {
-            Some(body) => Understood::Reply(Reply::Yes(body)),
-            None => Understood::Ambiguous(format!("not the answer of etcd: {}", answer.text())),
+            Some(body) => AttemptOutcome::Reply(Reply::Yes(body)),
+            None => AttemptOutcome::Ambiguous(format!("not the answer of etcd: {}", answer.text())),
         },
-        (_, Some(100)) => Understood::Reply(Reply::Absent),
-        (_, Some(101 | 105)) => Understood::Reply(Reply::Conflict),
-        (_, Some(400 | 401)) => Understood::Reply(Reply::Cleared),
+        (_, Some(100)) => AttemptOutcome::Reply(Reply::Absent),
+        (_, Some(101 | 105)) => AttemptOutcome::Reply(Reply::Conflict),
+        (_, Some(400 | 401)) => AttemptOutcome::Reply(Reply::Cleared),
         // No leader yet.
-        (_, Some(301)) => Understood::NotCarriedOut(answer.text()),
-        (500.., _) => Understood::Ambiguous(answer.text()),
-        (status, _) => Understood::Rejected(format!("{status}: {}", answer.text())),
+        (_, Some(301)) => AttemptOutcome::NotCarriedOut(answer.text()),
+        (500.., _) => AttemptOutcome::Ambiguous(answer.text()),
+        (status, _) => AttemptOutcome::Rejected(format!("{status}: {}", answer.text())),
     }
 }

@@ -19,12 +19,12 @@ pub(super) struct Tenure(Mutex<State>);
 struct State {
     /// Whether this node has read the key before, and so knows of every change since.
     looked: bool,
-    seen: Option<Seen>,
+    seen: Option<ObservedChange>,
 }
 
 /// The last observed change of the leader key.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct ObservedChange {
     index: u64,
     mine: bool,
     /// Until this time, the key's holder may believe that it leads.
@@ -44,7 +44,7 @@ impl Tenure {
         let until = if state.looked { now + ttl } else { now };
         let known = state.seen.map(|seen| seen.index);
         let seen = match index {
-            Some(index) if known != Some(index) => Some(Seen {
+            Some(index) if known != Some(index) => Some(ObservedChange {
                 index,
                 mine: false,
                 until,
@@ -56,7 +56,7 @@ impl Tenure {
 
     /// Records that this node holds the key, written at `index`, until `until`.
     pub(super) fn hold(&self, index: u64, until: Moment) {
-        let seen = Seen {
+        let seen = ObservedChange {
             index,
             mine: true,
             until,
@@ -66,7 +66,7 @@ impl Tenure {
 
     /// Returns the index of the key's last change and how much longer its writer may believe that it leads. Returns `None` if that time is over.
     /// `mine` selects whether the writer must be this node or another one.
-    pub(super) fn believed(&self, mine: bool, now: Moment) -> Option<(u64, Duration)> {
+    pub(super) fn remaining_lease(&self, mine: bool, now: Moment) -> Option<(u64, Duration)> {
         let seen = self.state().seen.filter(|seen| seen.mine == mine)?;
         let left = now.until(seen.until);
         (!left.is_zero()).then_some((seen.index, left))
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn another_holder_is_believed_for_one_ttl_from_its_last_renewal() {
         let tenure = Tenure::default();
-        let left = |seconds| tenure.believed(false, at(seconds));
+        let left = |seconds| tenure.remaining_lease(false, at(seconds));
         tenure.found(Some(7), at(100), TTL);
         assert_eq!(left(101), None, "renewed nobody knows when");
         tenure.found(Some(8), at(105), TTL);
@@ -101,9 +101,9 @@ mod tests {
         let tenure = Tenure::default();
         tenure.hold(3, at(10));
         tenure.found(Some(3), at(2), TTL);
-        let held = |seconds| tenure.believed(true, at(seconds)).is_some();
+        let held = |seconds| tenure.remaining_lease(true, at(seconds)).is_some();
         assert!(held(9) && !held(10));
-        assert_eq!(tenure.believed(false, at(2)), None);
+        assert_eq!(tenure.remaining_lease(false, at(2)), None);
         tenure.found(Some(4), at(5), TTL);
         assert!(!held(6));
     }

@@ -57,7 +57,7 @@ impl Failure {
 
 /// Whether a request may be repeated, and how its answer is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RequestKind {
     /// A linearizable read: repeatable, and its answer must not be older than what was known when it was sent.
     Read,
     /// Repeating it has no effect beyond the first time.
@@ -68,15 +68,15 @@ pub(super) enum Kind {
 
 /// The position of an answer in the store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Stamp {
+pub(super) struct HistoryPosition {
     pub(super) cluster: u64,
     pub(super) term: u64,
     pub(super) revision: i64,
 }
 
-impl From<&ResponseHeader> for Stamp {
+impl From<&ResponseHeader> for HistoryPosition {
     fn from(header: &ResponseHeader) -> Self {
-        Stamp {
+        HistoryPosition {
             cluster: header.cluster_id(),
             term: header.raft_term(),
             revision: header.revision(),
@@ -86,14 +86,14 @@ impl From<&ResponseHeader> for Stamp {
 
 /// A response that may carry its position in the store's history.
 pub(super) trait Answer {
-    fn stamp(&self) -> Option<Stamp>;
+    fn stamp(&self) -> Option<HistoryPosition>;
 }
 
 macro_rules! answers {
     ($($response:ty),*) => {
         $(impl Answer for $response {
-            fn stamp(&self) -> Option<Stamp> {
-                self.header().map(Stamp::from)
+            fn stamp(&self) -> Option<HistoryPosition> {
+                self.header().map(HistoryPosition::from)
             }
         })*
     };
@@ -108,7 +108,7 @@ answers!(
 );
 
 impl Answer for bool {
-    fn stamp(&self) -> Option<Stamp> {
+    fn stamp(&self) -> Option<HistoryPosition> {
         None
     }
 }
@@ -134,7 +134,7 @@ struct Nodes {
 }
 
 /// How one attempt at one node went wrong.
-enum Attempt {
+enum AttemptFailure {
     /// The request cannot have been carried out. It may succeed on another node.
     NotCarriedOut(String),
     /// The request may have been carried out.
@@ -163,20 +163,20 @@ pub(super) struct Pool {
     nodes: Mutex<Nodes>,
     timings: Mutex<Timings>,
     /// The newest position in the store's history that any answer has shown.
-    seen: Mutex<Stamp>,
+    seen: Mutex<HistoryPosition>,
     schedule: Schedule,
     /// Counts how often requests had to leave a node, or the connection to it.
     departures: watch::Sender<u64>,
 }
 
 /// The placeholder URL that is used while no node is known.
-const NO_NODE: &str = "(no service record found)";
+const PLACEHOLDER_URL: &str = "(no service record found)";
 
 /// The minimum timeout of one attempt.
-const LEAST_SHARE: Duration = Duration::from_secs(1);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The minimum time before a silent connection is considered dead. A shorter silence only indicates a poor connection.
-const LEAST_SILENCE: Duration = Duration::from_secs(3);
+const MIN_DEAD_CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Pool {
     pub(super) fn new(
@@ -207,7 +207,7 @@ impl Pool {
             credentials: Mutex::new(credentials),
             nodes: Mutex::new(nodes),
             timings: Mutex::new(timings),
-            seen: Mutex::new(Stamp::default()),
+            seen: Mutex::new(HistoryPosition::default()),
             schedule: Schedule::default(),
             departures: watch::Sender::new(0),
         }
@@ -229,7 +229,7 @@ impl Pool {
             node.forget_token();
         }
         // The cluster may have refused to list its nodes with the old credentials, so ask again.
-        self.schedule.moved_on();
+        self.schedule.notify_node_switch();
     }
 
     /// The deadline for a call that starts now.
@@ -238,7 +238,7 @@ impl Pool {
     }
 
     /// The newest position in the store's history that any answer has shown.
-    fn seen(&self) -> Stamp {
+    fn seen(&self) -> HistoryPosition {
         *lock(&self.seen)
     }
 
@@ -251,7 +251,7 @@ impl Pool {
     pub(super) async fn call<T, F>(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         request: impl Fn(Client) -> F + Send + Sync,
     ) -> Result<T, Failure>
     where
@@ -276,7 +276,7 @@ impl Pool {
             if remaining.is_zero() {
                 return Err(Failure::Unreachable(last));
             }
-            let before = (kind == Kind::Read && stale < nodes).then(|| self.seen());
+            let before = (kind == RequestKind::Read && stale < nodes).then(|| self.seen());
             let attempt = self.attempt(&node, self.share().min(remaining), before, &request);
             match attempt.await {
                 Ok(answer) => {
@@ -285,14 +285,14 @@ impl Pool {
                     }
                     return Ok(answer);
                 }
-                Err(Attempt::LeaseGone) => return Err(Failure::LeaseGone),
-                Err(Attempt::Forbidden(detail)) => {
+                Err(AttemptFailure::LeaseGone) => return Err(Failure::LeaseGone),
+                Err(AttemptFailure::Forbidden(detail)) => {
                     return Err(Failure::Forbidden(format!("{}: {detail}", node.url)));
                 }
-                Err(Attempt::Rejected(detail)) => {
+                Err(AttemptFailure::Rejected(detail)) => {
                     return Err(Failure::Rejected(format!("{}: {detail}", node.url)));
                 }
-                Err(Attempt::Unauthenticated(detail)) => {
+                Err(AttemptFailure::Unauthenticated(detail)) => {
                     logins += 1;
                     node.forget_token();
                     if logins > 2 || lock(&self.credentials).is_none() {
@@ -300,22 +300,22 @@ impl Pool {
                     }
                     continue;
                 }
-                Err(Attempt::TurnedAway(detail)) => {
+                Err(AttemptFailure::TurnedAway(detail)) => {
                     turned_away += 1;
                     if turned_away >= nodes {
                         return Err(Failure::Forbidden(format!("{}: {detail}", node.url)));
                     }
                     last = error(&node.url, &detail);
                 }
-                Err(Attempt::Ambiguous(detail)) => {
+                Err(AttemptFailure::Ambiguous(detail)) => {
                     last = error(&node.url, &detail);
-                    if kind == Kind::Once {
+                    if kind == RequestKind::Once {
                         self.leave(&node);
                         return Err(Failure::Ambiguous(last));
                     }
                 }
-                Err(Attempt::NotCarriedOut(detail)) => last = error(&node.url, &detail),
-                Err(Attempt::Stale) => {
+                Err(AttemptFailure::NotCarriedOut(detail)) => last = error(&node.url, &detail),
+                Err(AttemptFailure::Stale) => {
                     stale += 1;
                     last = error(&node.url, "its answer is older than one seen before");
                 }
@@ -339,9 +339,9 @@ impl Pool {
         &self,
         node: &Arc<Node>,
         share: Duration,
-        before: Option<Stamp>,
+        before: Option<HistoryPosition>,
         request: &(impl Fn(Client) -> F + Send + Sync),
-    ) -> Result<T, Attempt>
+    ) -> Result<T, AttemptFailure>
     where
         T: Answer,
         F: Future<Output = Result<T, Error>> + Send,
@@ -350,19 +350,23 @@ impl Pool {
         let ready = tokio::time::timeout(share, self.connected(node));
         let client = ready.await.unwrap_or_else(|_| {
             node.disconnect();
-            Err(Attempt::NotCarriedOut("no login in time".to_owned()))
+            Err(AttemptFailure::NotCarriedOut("no login in time".to_owned()))
         })?;
         let left = clock::now().until(deadline);
         match tokio::time::timeout(left, request(client)).await {
             Ok(Ok(answer)) => match (answer.stamp(), before) {
-                (Some(stamp), Some(before)) if is_behind(stamp, before) => Err(Attempt::Stale),
+                (Some(stamp), Some(before)) if is_behind(stamp, before) => {
+                    Err(AttemptFailure::Stale)
+                }
                 _ => Ok(answer),
             },
             Ok(Err(error)) => Err(self.judge(&error)),
             Err(_) => {
                 // Whatever made this request time out would also affect the next one on the same connection.
                 node.disconnect();
-                Err(Attempt::Ambiguous(format!("no answer within {left:.1?}")))
+                Err(AttemptFailure::Ambiguous(format!(
+                    "no answer within {left:.1?}"
+                )))
             }
         }
     }
@@ -375,21 +379,21 @@ impl Pool {
         match connected {
             Ok(Ok(client)) => Ok((client, node.url.clone())),
             Ok(Err(
-                Attempt::NotCarriedOut(detail)
-                | Attempt::Ambiguous(detail)
-                | Attempt::Unauthenticated(detail)
-                | Attempt::Forbidden(detail)
-                | Attempt::TurnedAway(detail)
-                | Attempt::Rejected(detail),
+                AttemptFailure::NotCarriedOut(detail)
+                | AttemptFailure::Ambiguous(detail)
+                | AttemptFailure::Unauthenticated(detail)
+                | AttemptFailure::Forbidden(detail)
+                | AttemptFailure::TurnedAway(detail)
+                | AttemptFailure::Rejected(detail),
             )) => Err(Failure::Unreachable(error(&node.url, &detail))),
-            Ok(Err(Attempt::Stale | Attempt::LeaseGone)) | Err(_) => Err(Failure::Unreachable(
-                error(&node.url, "no connection in time"),
-            )),
+            Ok(Err(AttemptFailure::Stale | AttemptFailure::LeaseGone)) | Err(_) => Err(
+                Failure::Unreachable(error(&node.url, "no connection in time")),
+            ),
         }
     }
 
     /// The node's client, with a token if it needs one.
-    async fn connected(&self, node: &Arc<Node>) -> Result<Client, Attempt> {
+    async fn connected(&self, node: &Arc<Node>) -> Result<Client, AttemptFailure> {
         let existing = lock(&node.connection).clone();
         let mut connection = match existing {
             Some(connection) => connection,
@@ -409,7 +413,7 @@ impl Pool {
                 Err(error) => {
                     // A login changes nothing, so nothing has been carried out yet.
                     return Err(match self.judge(&error) {
-                        Attempt::Ambiguous(detail) => Attempt::NotCarriedOut(detail),
+                        AttemptFailure::Ambiguous(detail) => AttemptFailure::NotCarriedOut(detail),
                         other => other,
                     });
                 }
@@ -422,21 +426,21 @@ impl Pool {
     }
 
     /// Classifies an error, taking into account any TLS alert that the node sent about this client's certificate.
-    fn judge(&self, error: &Error) -> Attempt {
+    fn judge(&self, error: &Error) -> AttemptFailure {
         match self.tls.take_alert() {
-            Some(alert) => Attempt::TurnedAway(format!("{}: {alert}", message(error))),
+            Some(alert) => AttemptFailure::TurnedAway(format!("{}: {alert}", message(error))),
             None => classify(error),
         }
     }
 
-    async fn client(&self, url: &str) -> Result<Client, Attempt> {
+    async fn client(&self, url: &str) -> Result<Client, AttemptFailure> {
         let timings = self.timings();
         let share = self.share();
         let time_limit = Timeouts {
             connect: (share / 2).max(Duration::from_millis(500)),
-            unacknowledged: (timings.ttl / 3).max(LEAST_SILENCE),
+            unacknowledged: (timings.ttl / 3).max(MIN_DEAD_CONNECTION_TIMEOUT),
         };
-        let unusable = |detail: String| Attempt::Rejected(detail);
+        let unusable = |detail: String| AttemptFailure::Rejected(detail);
         let uri: Uri = url
             .parse()
             .map_err(|e| unusable(format!("not a URL: {e}")))?;
@@ -470,7 +474,7 @@ impl Pool {
     /// Asks for the cluster's nodes and uses them from then on. Returns `false` if some nodes have not published their client URLs yet.
     async fn discover(&self, deadline: Moment) -> Result<bool, Failure> {
         let members = self
-            .call(deadline, Kind::Repeatable, |client| async move {
+            .call(deadline, RequestKind::Repeatable, |client| async move {
                 client.cluster_client().member_list().await
             })
             .await?;
@@ -521,7 +525,7 @@ impl Pool {
             2 => 4,
             many => u32::try_from(many).unwrap_or(u32::MAX),
         };
-        (self.timings().retry_timeout / attempts).max(LEAST_SHARE)
+        (self.timings().retry_timeout / attempts).max(MIN_ATTEMPT_TIMEOUT)
     }
 
     pub(super) fn known_nodes(&self) -> usize {
@@ -537,7 +541,7 @@ impl Pool {
         let count = nodes.list.len();
         let node = nodes.list.get(nodes.current % count.max(1)).map(Arc::clone);
         // If DNS has not named any node yet, use the placeholder. It is not a URL, so nothing is sent and the error shows the reason.
-        (node.unwrap_or_else(|| Node::new(NO_NODE)), count)
+        (node.unwrap_or_else(|| Node::new(PLACEHOLDER_URL)), count)
     }
 
     /// Moves on from a node that failed, unless another request already has.
@@ -552,7 +556,7 @@ impl Pool {
             nodes.current = (nodes.current + 1) % count;
             nodes.placed = true;
             self.departures.send_modify(|count| *count += 1);
-            self.schedule.moved_on();
+            self.schedule.notify_node_switch();
         }
     }
 
@@ -583,7 +587,7 @@ impl Pool {
         }
     }
 
-    fn note(&self, stamp: Stamp, start_over: bool) {
+    fn note(&self, stamp: HistoryPosition, start_over: bool) {
         let mut seen = lock(&self.seen);
         if start_over || seen.cluster != stamp.cluster {
             if seen.cluster != 0 {
@@ -618,7 +622,7 @@ impl Node {
     }
 }
 
-fn is_behind(answer: Stamp, before: Stamp) -> bool {
+fn is_behind(answer: HistoryPosition, before: HistoryPosition) -> bool {
     answer.cluster == before.cluster
         && (answer.term < before.term || answer.revision < before.revision)
 }
@@ -676,55 +680,55 @@ fn never_sent(error: &Error) -> bool {
 }
 
 /// What an error means for the request (spec/dcs.md §5.3, "Errors").
-fn classify(error: &Error) -> Attempt {
+fn classify(error: &Error) -> AttemptFailure {
     let text = detailed(error);
     let says = |phrase: &str| text.contains(phrase);
     if is_certificate_rejected(&text) {
-        return Attempt::TurnedAway(text);
+        return AttemptFailure::TurnedAway(text);
     }
     if never_sent(error) {
-        return Attempt::NotCarriedOut(text);
+        return AttemptFailure::NotCarriedOut(text);
     }
     if says("lease not found") {
-        return Attempt::LeaseGone;
+        return AttemptFailure::LeaseGone;
     }
     let status = match error {
         Error::GRpcStatus(status) => status,
         Error::InvalidArgs(_) | Error::InvalidUri(_) | Error::InvalidMetadataValue(_) => {
-            return Attempt::Rejected(text);
+            return AttemptFailure::Rejected(text);
         }
-        _ => return Attempt::Ambiguous(text),
+        _ => return AttemptFailure::Ambiguous(text),
     };
     if says("authentication failed") {
-        return Attempt::Forbidden(text);
+        return AttemptFailure::Forbidden(text);
     }
     // A new token would have the same rights.
     if says("permission denied") {
-        return Attempt::Forbidden(text);
+        return AttemptFailure::Forbidden(text);
     }
     let login_may_help = says("user name is empty")
         || says("invalid auth token")
         || says("revision of auth store is old");
     if login_may_help || status.code() == Code::Unauthenticated {
-        return Attempt::Unauthenticated(text);
+        return AttemptFailure::Unauthenticated(text);
     }
     if says("no leader")
         || says("not a primary lessor")
         || says("too many requests")
         || says("not supported for learner")
     {
-        return Attempt::NotCarriedOut(text);
+        return AttemptFailure::NotCarriedOut(text);
     }
     match status.code() {
-        Code::FailedPrecondition => Attempt::NotCarriedOut(text),
+        Code::FailedPrecondition => AttemptFailure::NotCarriedOut(text),
         Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
         | Code::PermissionDenied
         | Code::OutOfRange
         | Code::ResourceExhausted
-        | Code::Unimplemented => Attempt::Rejected(text),
-        _ => Attempt::Ambiguous(text),
+        | Code::Unimplemented => AttemptFailure::Rejected(text),
+        _ => AttemptFailure::Ambiguous(text),
     }
 }
 
@@ -741,7 +745,10 @@ mod tests {
         let refused = Error::GRpcStatus(tonic::Status::from_error(Box::new(tonic::ConnectError(
             "connection refused".into(),
         ))));
-        assert!(matches!(classify(&refused), Attempt::NotCarriedOut(_)));
+        assert!(matches!(
+            classify(&refused),
+            AttemptFailure::NotCarriedOut(_)
+        ));
         for text in [
             "etcdserver: request timed out",
             "etcdserver: request timed out, possibly due to previous leader failure",
@@ -751,49 +758,52 @@ mod tests {
             assert!(
                 matches!(
                     classify(&status(Code::Unavailable, text)),
-                    Attempt::Ambiguous(_)
+                    AttemptFailure::Ambiguous(_)
                 ),
                 "{text}"
             );
         }
         let no_leader = status(Code::Unavailable, "etcdserver: no leader");
-        assert!(matches!(classify(&no_leader), Attempt::NotCarriedOut(_)));
+        assert!(matches!(
+            classify(&no_leader),
+            AttemptFailure::NotCarriedOut(_)
+        ));
     }
 
     #[test]
     fn answers_about_leases_and_logins_are_told_apart() {
         let gone = status(Code::NotFound, "etcdserver: requested lease not found");
-        assert!(matches!(classify(&gone), Attempt::LeaseGone));
+        assert!(matches!(classify(&gone), AttemptFailure::LeaseGone));
         let old = status(
             Code::InvalidArgument,
             "etcdserver: revision of auth store is old",
         );
-        assert!(matches!(classify(&old), Attempt::Unauthenticated(_)));
+        assert!(matches!(classify(&old), AttemptFailure::Unauthenticated(_)));
         let wrong = "etcdserver: authentication failed, invalid user ID or password";
         assert!(matches!(
             classify(&status(Code::InvalidArgument, wrong)),
-            Attempt::Forbidden(_)
+            AttemptFailure::Forbidden(_)
         ));
     }
 
     #[test]
     fn only_the_same_cluster_can_be_behind() {
-        let before = Stamp {
+        let before = HistoryPosition {
             cluster: 1,
             term: 5,
             revision: 10,
         };
         assert!(is_behind(
-            Stamp {
+            HistoryPosition {
                 revision: 9,
                 ..before
             },
             before
         ));
-        assert!(is_behind(Stamp { term: 4, ..before }, before));
+        assert!(is_behind(HistoryPosition { term: 4, ..before }, before));
         assert!(!is_behind(before, before));
         assert!(!is_behind(
-            Stamp {
+            HistoryPosition {
                 cluster: 2,
                 term: 1,
                 revision: 1

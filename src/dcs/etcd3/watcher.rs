@@ -11,15 +11,15 @@ use etcd_client::{
     WatchResponse,
 };
 
-use super::pool::{Failure, Kind, Pool, error};
+use super::pool::{Failure, Pool, RequestKind, error};
 use crate::cluster::Cluster;
 use crate::dcs::copy::{self, Contents, Copy, Stored, Summary};
 use crate::dcs::keys::Keys;
 use crate::types::{Moment, Revision};
 
-/// The delay before a broken watch is restarted. `LATER` applies instead if access was denied.
-const SOON: Duration = Duration::from_millis(250);
-const LATER: Duration = Duration::from_secs(5);
+/// The delay before a broken watch is restarted. `DENIED_RETRY_DELAY` applies instead if access was denied.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads all keys with a linearizable read and updates the copy.
 pub(super) async fn load(
@@ -46,7 +46,7 @@ pub(super) async fn refresh(
     if copy.is_watched() {
         let (begun, prefix) = (copy.mark(), keys.prefix());
         let answer = pool
-            .call(deadline, Kind::Read, |client| async move {
+            .call(deadline, RequestKind::Read, |client| async move {
                 client.kv_client().get(prefix, Some(newest())).await
             })
             .await?;
@@ -84,7 +84,7 @@ pub(super) async fn read(
 ) -> Result<(Contents, u64), Failure> {
     let prefix = keys.prefix();
     let answer = pool
-        .call(deadline, Kind::Read, |client| async move {
+        .call(deadline, RequestKind::Read, |client| async move {
             client.kv_client().get(prefix, Some(everything())).await
         })
         .await?;
@@ -135,7 +135,12 @@ async fn keep_following(pool: &Pool, copy: &Copy, keys: &Keys) {
             Err(error) => tracing::debug!(%error, "the watch cannot be kept up, starting it again"),
         }
         restarted = true;
-        tokio::time::sleep(if forbidden { LATER } else { SOON }).await;
+        tokio::time::sleep(if forbidden {
+            DENIED_RETRY_DELAY
+        } else {
+            RETRY_DELAY
+        })
+        .await;
     }
 }
 

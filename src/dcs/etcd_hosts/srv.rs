@@ -34,10 +34,10 @@ const SERVICES: [(&str, &str); 6] = [
 ];
 
 /// The prefix of the services whose targets are etcd's peer URLs. The peers are then asked for the client URLs.
-const PEERS: &str = "_etcd-server";
+const PEER_SERVICE_PREFIX: &str = "_etcd-server";
 
 /// The timeout of one query to a name server or an etcd peer.
-const TIME_LIMIT: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the client URLs of the first service that has any. The result is empty if none has, or if no name server answers.
 pub(crate) async fn urls(srv: &Srv) -> Vec<String> {
@@ -62,7 +62,7 @@ async fn urls_from(srv: &Srv, servers: &[SocketAddr]) -> Vec<String> {
             .iter()
             .map(|target| format!("{scheme}://{}:{}", target.host, target.port))
             .collect();
-        let urls = if service.starts_with(PEERS) {
+        let urls = if service.starts_with(PEER_SERVICE_PREFIX) {
             clients(&urls).await
         } else {
             urls
@@ -77,7 +77,7 @@ async fn urls_from(srv: &Srv, servers: &[SocketAddr]) -> Vec<String> {
 /// Looks up the targets of one service, in order of preference. A name server that times out is removed from `servers`.
 async fn look_up(name: &str, servers: &mut Vec<SocketAddr>) -> Vec<Target> {
     for server in servers.clone() {
-        match tokio::time::timeout(TIME_LIMIT, ask(server, name)).await {
+        match tokio::time::timeout(QUERY_TIMEOUT, ask(server, name)).await {
             // An empty answer is final too, because the other servers know no more.
             Ok(Ok(mut targets)) => {
                 targets.sort_unstable();
@@ -112,7 +112,7 @@ async fn members(peer: &str) -> anyhow::Result<Vec<String>> {
     let tls = Tls::accepting_any_certificate()?;
     let server = Server::new(peer, 2380, &tls)?;
     let request = Request::new(Method::GET, "/members");
-    let answer = server.ask(clock::now() + TIME_LIMIT, &request).await;
+    let answer = server.ask(clock::now() + QUERY_TIMEOUT, &request).await;
     let answer = answer.map_err(|error| anyhow::anyhow!(error.into_text()))?;
     let members = answer.json().unwrap_or_default();
     let members = members.as_array().map_or(&[][..], Vec::as_slice);

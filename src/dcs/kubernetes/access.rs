@@ -16,7 +16,7 @@ use crate::tls::client::{Identity, Tls, Trust};
 use crate::tls::pem::Pem;
 
 /// The directory where Kubernetes mounts a pod's service account.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// How this node authenticates to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,8 +105,11 @@ impl Access {
             } else {
                 host.clone()
             };
-            let authority = cacert.map_or_else(|| Path::new(ACCOUNT).join("ca.crt"), PathBuf::from);
-            let token = Path::new(ACCOUNT).join("token");
+            let authority = cacert.map_or_else(
+                || Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt"),
+                PathBuf::from,
+            );
+            let token = Path::new(SERVICE_ACCOUNT_DIR).join("token");
             return Self::with_token_file(&format!("https://{host}:{port}"), &token, &authority)
                 .context("kubernetes: the service account of this pod cannot be used");
         }
@@ -194,7 +197,7 @@ impl Access {
 }
 
 /// Settings of a kubeconfig that name files.
-const FILES: [&str; 4] = [
+const KUBECONFIG_FILE_KEYS: [&str; 4] = [
     "certificate-authority",
     "client-certificate",
     "client-key",
@@ -226,7 +229,7 @@ fn merged(environment: &dyn Environment, files: &[PathBuf]) -> anyhow::Result<Va
         ] {
             let mut items = config[list].as_array().cloned().unwrap_or_default();
             for item in &mut items {
-                for name in FILES {
+                for name in KUBECONFIG_FILE_KEYS {
                     if let Some(path) = item[kind][name].as_str() {
                         let path = file.parent().unwrap_or(Path::new("/")).join(path);
                         item[kind][name] = path.to_string_lossy().into();

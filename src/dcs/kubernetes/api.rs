@@ -24,10 +24,10 @@ use crate::types::Moment;
 /// The content type of a patch. Null removes a value, and lists without a merge key are replaced.
 const PATCH: &str = "application/strategic-merge-patch+json";
 /// How long a token from a file is used before the file is read again.
-const TOKEN_AGE: Duration = Duration::from_secs(60);
+const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The objects that list the API servers' addresses. The second one is deprecated. It is for Kubernetes before 1.21, and for a Role that does not
 /// allow the first.
-const SERVERS: [&str; 2] = [
+const API_SERVER_LIST_PATHS: [&str; 2] = [
     "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes",
     "/api/v1/namespaces/default/endpoints/kubernetes",
 ];
@@ -53,7 +53,7 @@ pub(super) enum Failure {
 
 /// Whether a request may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum RequestKind {
     /// Repeating it has no effect beyond the first time.
     Repeatable,
     /// Must not be repeated once it may have arrived.
@@ -148,7 +148,7 @@ impl Api {
         let now = clock::now();
         let mut known = lock(&self.token);
         let read = known.as_ref().and_then(|(_, read)| *read);
-        if read.is_none_or(|read| now.since(read) > TOKEN_AGE) {
+        if read.is_none_or(|read| now.since(read) > TOKEN_REFRESH_INTERVAL) {
             match read_token(file) {
                 Ok(token) => *known = Some((token, Some(now))),
                 Err(error) => tracing::error!("cannot read the token {}: {error}", file.display()),
@@ -213,7 +213,7 @@ impl Api {
     async fn call(
         &self,
         deadline: Moment,
-        kind: Kind,
+        kind: RequestKind,
         make: impl Fn(&Self) -> Request,
     ) -> Result<Answer, Failure> {
         let mut delay = Duration::from_millis(100);
@@ -265,7 +265,7 @@ impl Api {
                             || answer.number("retry-after").is_some() =>
                     {
                         let text = format!("{status}: {}", reason(&answer));
-                        if kind == Kind::Once {
+                        if kind == RequestKind::Once {
                             return Err(Failure::Ambiguous(self.describe(&text)));
                         }
                         pause = pause.max(retry_after(&answer).min(left / 4));
@@ -277,7 +277,7 @@ impl Api {
                 Err(error) => {
                     self.pass_over(&server);
                     match error {
-                        NoAnswer::Unanswered(detail) if kind == Kind::Once => {
+                        NoAnswer::Unanswered(detail) if kind == RequestKind::Once => {
                             return Err(Failure::Ambiguous(self.describe(&detail)));
                         }
                         // Try the next server almost at once.
@@ -311,7 +311,7 @@ impl Api {
         path: &str,
     ) -> Result<Option<Object>, Failure> {
         let make = |api: &Self| api.request(Method::GET, path);
-        match self.call(deadline, Kind::Repeatable, make).await {
+        match self.call(deadline, RequestKind::Repeatable, make).await {
             Ok(answer) => Ok(Some(self.object(&answer)?)),
             Err(Failure::Absent) => Ok(None),
             Err(failure) => Err(failure),
@@ -327,7 +327,7 @@ impl Api {
     ) -> Result<(Vec<Object>, u64), Failure> {
         let target = format!("{path}?labelSelector={}", percent::path_encoded(selector));
         let make = |api: &Self| api.request(Method::GET, target.as_str());
-        let answer = self.call(deadline, Kind::Repeatable, make).await?;
+        let answer = self.call(deadline, RequestKind::Repeatable, make).await?;
         let list = answer.json().unwrap_or_default();
         let Some(version) = version(&list["metadata"]) else {
             return Err(Failure::Unreachable(
@@ -347,7 +347,7 @@ impl Api {
     ) -> Result<Object, Failure> {
         let text = body.to_string();
         let make = |api: &Self| api.request(Method::PATCH, path).body(PATCH, text.as_str());
-        let answer = self.call(deadline, Kind::Once, make).await?;
+        let answer = self.call(deadline, RequestKind::Once, make).await?;
         self.object(&answer)
     }
 
@@ -363,7 +363,7 @@ impl Api {
             api.request(Method::POST, path)
                 .body("application/json", text.as_str())
         };
-        let answer = self.call(deadline, Kind::Once, make).await?;
+        let answer = self.call(deadline, RequestKind::Once, make).await?;
         self.object(&answer)
     }
 
@@ -376,7 +376,7 @@ impl Api {
     ) -> Result<(), Failure> {
         let target = format!("{path}?labelSelector={}", percent::path_encoded(selector));
         let make = |api: &Self| api.request(Method::DELETE, target.as_str());
-        let answer = self.call(deadline, Kind::Repeatable, make).await;
+        let answer = self.call(deadline, RequestKind::Repeatable, make).await;
         answer.map(|_| ())
     }
 
@@ -426,11 +426,14 @@ impl Api {
     /// Looks up the addresses of the API servers, to bypass their Service (`bypass_api_service`). Returns `false` if the lookup is forbidden.
     pub(super) async fn learn_servers(&self) -> bool {
         let mut forbidden = None;
-        for path in SERVERS {
+        for path in API_SERVER_LIST_PATHS {
             let make = |api: &Self| api.request(Method::GET, path);
             let told = match self.ask_the_service(&make(self)).await {
                 Some(answer) => Ok(answer),
-                None => self.call(self.deadline(), Kind::Repeatable, make).await,
+                None => {
+                    self.call(self.deadline(), RequestKind::Repeatable, make)
+                        .await
+                }
             };
             match told {
                 Ok(answer) => {

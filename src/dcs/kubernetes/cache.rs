@@ -119,7 +119,7 @@ impl Cache {
     }
 
     /// Whether the leader's record, as last seen, names a leader and has not expired.
-    pub(super) fn is_led(&self) -> bool {
+    pub(super) fn has_leader(&self) -> bool {
         let state = self.state();
         self.holds_until(&state)
             .is_some_and(|until| clock::now() <= until)
@@ -333,7 +333,7 @@ mod tests {
             cache.ends_at()
         };
         let first = leads("30", "1", 1);
-        assert!(first.is_some() && cache.is_led());
+        assert!(first.is_some() && cache.has_leader());
         assert_eq!(leads("30", "2", 2), first, "a position is no renewal");
         // The record has changed, and its `ttl` is zero.
         assert!(leads("0", "2", 3) < first);
@@ -341,7 +341,7 @@ mod tests {
         assert!(leads(&endless, "2", 4).is_some(), "as if it said nothing");
         let released = json!({ "transitions": "1" });
         cache.put(Kind::State, object("demo-leader", 5, &released), true);
-        assert!(cache.ends_at().is_none() && !cache.is_led());
+        assert!(cache.ends_at().is_none() && !cache.has_leader());
     }
 
     #[test]

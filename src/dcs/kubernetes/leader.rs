@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::api::Failure;
 use super::object::{self, Object, Part, Record};
-use super::{Kubernetes, TRIES, failed, is_as_written};
+use super::{Kubernetes, MAX_ATTEMPTS, failed, is_as_written};
 use crate::clock;
 use crate::cluster::Leader;
 use crate::dcs::{Lease, LeaseToken, Refusal, Write};
@@ -89,7 +89,7 @@ impl Kubernetes {
         change: &Change<'_>,
     ) -> Write<Object> {
         let first = Record::of(&current);
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             let (record, subsets) = change(&current);
             let annotations = record.annotations();
             let patched = self
@@ -144,14 +144,14 @@ impl Kubernetes {
         let deadline = self.api.deadline();
         // The watch may not have reported yet that the key is free, so only a fresh read can show that it is held.
         let found = match self.leader_object(deadline).await {
-            Ok(_) if self.cache.is_led() => self.read(deadline, Part::Leader).await,
+            Ok(_) if self.cache.has_leader() => self.read(deadline, Part::Leader).await,
             found => found,
         };
         let current = match found {
             Ok(current) => current,
             Err(failure) => return failed(failure),
         };
-        if self.cache.is_led() {
+        if self.cache.has_leader() {
             return Write::Refused(Refusal::Precondition);
         }
         let ttl = self.ttl_seconds();
@@ -225,7 +225,7 @@ impl Kubernetes {
             Write::Done(current) => current,
             other => return other.map(|object| lease(&object)),
         };
-        if !self.cache.is_led() {
+        if !self.cache.has_leader() {
             return Write::Refused(Refusal::Precondition);
         }
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
@@ -274,11 +274,11 @@ impl Kubernetes {
         let deadline = self.api.deadline();
         // A lease that has expired by this node's clock has expired for the others too, or is about to. Read the object first, because a renewal
         // whose answer was lost may have been applied.
-        if self.cache.ends_at().is_some() && !self.cache.is_led() {
+        if self.cache.ends_at().is_some() && !self.cache.has_leader() {
             if let Err(failure) = self.read(deadline, Part::Leader).await {
                 return failed(failure);
             }
-            if !self.cache.is_led() {
+            if !self.cache.has_leader() {
                 return Write::Refused(Refusal::Precondition);
             }
         }

@@ -15,14 +15,14 @@ use crate::clock;
 use crate::types::Moment;
 
 /// How long one watch lasts.
-const LASTS: Duration = Duration::from_secs(300);
-/// The delay before a broken watch is restarted. `LATER` applies instead if access was denied.
-const SOON: Duration = Duration::from_millis(250);
-const LATER: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(300);
+/// The delay before a broken watch is restarted. `DENIED_RETRY_DELAY` applies instead if access was denied.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How old the list of API servers may get.
-const SERVERS_AGE: Duration = Duration::from_millis(9500);
+const SERVER_LIST_REFRESH_INTERVAL: Duration = Duration::from_millis(9500);
 /// How long after its planned end a watch is considered dead.
-const GRACE: Duration = Duration::from_secs(3);
+const WATCH_TIMEOUT_MARGIN: Duration = Duration::from_secs(3);
 
 /// Where the objects of one kind are.
 #[derive(Debug, Clone)]
@@ -36,26 +36,26 @@ pub(super) struct Source {
 /// Runs for as long as the store's handle lives.
 pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
     let (mut restarted, mut told) = (false, false);
-    let mut soon = SOON;
+    let mut soon = RETRY_DELAY;
     loop {
         let began = clock::now();
         let ended = follow(&api, &cache, &source, restarted).await;
         cache.set_alive(source.kind, false);
         restarted = true;
         // Back off if watches end quickly. Each start lists everything, which adds load to a server that is already too busy for watches.
-        soon = match clock::now().since(began) > LATER {
-            true => SOON,
-            false => (soon * 2).min(LATER),
+        soon = match clock::now().since(began) > DENIED_RETRY_DELAY {
+            true => RETRY_DELAY,
+            false => (soon * 2).min(DENIED_RETRY_DELAY),
         };
         let pause = match ended {
-            Ok(()) => SOON,
+            Ok(()) => RETRY_DELAY,
             // A denial or rejection does not go away quickly, and an operator has to fix it.
             Err(Failure::Forbidden(detail) | Failure::Rejected(detail)) => {
                 if !told {
                     tracing::warn!("the cluster's objects cannot be watched: {detail}");
                 }
                 told = true;
-                LATER
+                DENIED_RETRY_DELAY
             }
             Err(failure) => {
                 told = false;
@@ -94,14 +94,14 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         departure.mark_unchanged();
         let from = cache.version(source.kind);
         let mut lines = api
-            .watch(&source.path, &source.selector, from, LASTS)
+            .watch(&source.path, &source.selector, from, WATCH_TIMEOUT)
             .await?;
         // A watch that resumes an earlier one without a new list counts as alive only once it has delivered an event.
         if listed {
             cache.set_alive(source.kind, true);
         }
         let mut told = false;
-        let ends = clock::now() + LASTS + GRACE;
+        let ends = clock::now() + WATCH_TIMEOUT + WATCH_TIMEOUT_MARGIN;
         loop {
             let silent = match source.kind {
                 Kind::State => ends.min(clock::now() + api.timings().ttl),
@@ -160,7 +160,7 @@ fn apply(cache: &Cache, kind: Kind, event: &Value) -> Option<()> {
 /// Periodically refreshes the addresses of the API servers, which come and go. Runs as long as the store's handle lives, or until access is denied.
 pub(super) async fn watch_the_servers(api: Arc<Api>) {
     while api.learn_servers().await {
-        tokio::time::sleep(SERVERS_AGE).await;
+        tokio::time::sleep(SERVER_LIST_REFRESH_INTERVAL).await;
     }
 }
 
@@ -172,7 +172,7 @@ pub(super) async fn watch_the_lease(cache: Arc<Cache>) {
         match cache.ends_at().filter(|at| told != Some(*at)) {
             Some(at) => {
                 tokio::time::sleep(clock::now().until(at) + Duration::from_millis(1)).await;
-                if !cache.is_led() {
+                if !cache.has_leader() {
                     told = Some(at);
                     cache.announce();
                 }

@@ -18,17 +18,17 @@ use crate::config::Secret;
 use crate::types::Moment;
 
 /// How long to wait for one node's answer before asking the next node.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout of a connection attempt.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node answers a watch after this time even if nothing has changed. It is shorter than the silence after which a connection counts as dead.
-pub(crate) const WATCH: Duration = Duration::from_millis(1500);
+pub(crate) const WATCH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A client of the nodes at some addresses.
 pub(crate) struct Client {
-    reach: Arc<Reach>,
+    reach: Arc<NodePool>,
     origin: u64,
     requests: AtomicU64,
     watching: OnceLock<(watch::Sender<u64>, AbortHandle)>,
@@ -43,7 +43,7 @@ impl Drop for Client {
 }
 
 /// The nodes, and which one answered last.
-struct Reach {
+struct NodePool {
     addresses: Vec<String>,
     peers: Vec<OnceLock<Peer>>,
     credentials: Arc<dyn Fn() -> Credentials + Send + Sync>,
@@ -62,7 +62,7 @@ impl Client {
             },
             secret: password,
         };
-        let reach = Reach {
+        let reach = NodePool {
             peers: addresses.iter().map(|_| OnceLock::new()).collect(),
             addresses,
             credentials: Arc::new(move || credentials.clone()),
@@ -139,7 +139,7 @@ impl Client {
     }
 }
 
-impl Reach {
+impl NodePool {
     fn peer(&self, turn: usize) -> Option<(&str, Peer)> {
         let index = turn % self.addresses.len().max(1);
         let address = self.addresses.get(index)?;
@@ -149,7 +149,7 @@ impl Reach {
                 dialled: address.clone(),
                 wanted: None,
                 credentials: Arc::clone(&self.credentials),
-                timeout: CONNECT,
+                timeout: CONNECT_TIMEOUT,
                 clock: crate::clock::now,
                 troubles: Arc::clone(&self.troubles),
             });
@@ -175,10 +175,10 @@ impl Reach {
             let Some((address, peer)) = self.peer(turn) else {
                 return Err("no address of a Raft node is configured".to_owned());
             };
-            let attempt = left.min(ATTEMPT);
+            let attempt = left.min(ATTEMPT_TIMEOUT);
             let budget = u64::try_from(attempt.as_millis()).unwrap_or(u64::MAX);
             // Wait a little longer than the node's budget, so that its own explanation of a failure can arrive.
-            let time_limit = left.min(attempt + PAUSE);
+            let time_limit = left.min(attempt + RETRY_DELAY);
             why = match timeout(time_limit, peer.call(&request(budget))).await {
                 Ok(Ok(Reply::Failed(text))) => format!("{address} says: {text}"),
                 Ok(Ok(Reply::NotLeader)) => format!("{address} could not pass the request on"),
@@ -187,12 +187,12 @@ impl Reach {
                 Err(_) => format!("{address} did not answer in time"),
             };
             self.current.store(turn.wrapping_add(1), Ordering::Relaxed);
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn follow(reach: Arc<Reach>, changes: watch::Sender<u64>) {
+async fn follow(reach: Arc<NodePool>, changes: watch::Sender<u64>) {
     let mut seen: Option<(usize, u64)> = None;
     loop {
         let turn = reach.current.load(Ordering::Relaxed);
@@ -201,7 +201,7 @@ async fn follow(reach: Arc<Reach>, changes: watch::Sender<u64>) {
         };
         let after = seen.filter(|(at, _)| *at == turn).map(|(_, number)| number);
         let request = Request::Watch { after };
-        match timeout(WATCH + ATTEMPT, peer.call(&request)).await {
+        match timeout(WATCH_TIMEOUT + ATTEMPT_TIMEOUT, peer.call(&request)).await {
             Ok(Ok(Reply::Changes(number))) => {
                 // The first answer from another node or after a failure also counts as a change, because changes may have been missed.
                 if after != Some(number) {
@@ -218,7 +218,7 @@ async fn follow(reach: Arc<Reach>, changes: watch::Sender<u64>) {
                     Ordering::Relaxed,
                     Ordering::Relaxed,
                 );
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }

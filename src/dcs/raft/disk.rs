@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::pace::Pace;
+use super::pace::FlushLatency;
 use super::state::{Command, Outcome, Renewals, State};
 use crate::mutex::lock;
 use crate::types::Moment;
@@ -44,11 +44,11 @@ pub(crate) type Membership = StoredMembership<NodeId, openraft::BasicNode>;
 type Result<T, E = StorageError<NodeId>> = std::result::Result<T, E>;
 
 /// The most bytes of the log that replication and restart read at once. The entries must fit into one frame.
-const READ_BYTES: usize = 1 << 20;
+const MAX_READ_BYTES: usize = 1 << 20;
 /// Once the log file has grown by this many bytes, it is rewritten with only the records that are still needed.
-const FILE_BYTES: usize = 4 << 20;
+const REWRITE_AFTER_BYTES: usize = 4 << 20;
 const MAGIC: &[u8; 4] = b"HWR1";
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 fn storage_error(
     subject: ErrorSubject<NodeId>,
@@ -180,9 +180,9 @@ fn frame(line: &Line, into: &mut Vec<u8>) -> io::Result<()> {
 
 /// The payload of the record at the beginning of `bytes`, if it is whole.
 fn unframe(bytes: &[u8]) -> Option<&[u8]> {
-    let header = bytes.get(..HEADER)?;
+    let header = bytes.get(..HEADER_BYTES)?;
     let length = u32::from_be_bytes(header.get(4..8)?.try_into().ok()?) as usize;
-    let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
+    let payload = bytes.get(HEADER_BYTES..HEADER_BYTES.checked_add(length)?)?;
     (header.starts_with(MAGIC) && Sha256::digest(payload)[..8] == header[8..16]).then_some(payload)
 }
 
@@ -257,7 +257,7 @@ impl LogMemory {
         frame(&line, &mut bytes)?;
         let shrink = matches!(line, Line::Purge(_));
         self.take(line);
-        if shrink || self.file_bytes + bytes.len() > self.rewritten_bytes + FILE_BYTES {
+        if shrink || self.file_bytes + bytes.len() > self.rewritten_bytes + REWRITE_AFTER_BYTES {
             return Ok((true, self.rewritten()?));
         }
         self.file_bytes += bytes.len();
@@ -274,7 +274,7 @@ fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
     while at < bytes.len() {
         let Some(payload) = unframe(&bytes[at..]) else {
             // A crash cuts off only the last write. An intact record after the damage means that acknowledged data is lost.
-            let whole_after = (at + 1..bytes.len().saturating_sub(HEADER))
+            let whole_after = (at + 1..bytes.len().saturating_sub(HEADER_BYTES))
                 .any(|next| bytes[next..].starts_with(MAGIC) && unframe(&bytes[next..]).is_some());
             if whole_after {
                 return Err(io_corrupt(format!(
@@ -293,7 +293,7 @@ fn read_log(file: &mut File, path: &Path) -> io::Result<LogMemory> {
         let line = serde_json::from_slice(payload)
             .map_err(|error| io_corrupt(format!("{} at byte {at}: {error}", path.display())))?;
         memory.take(line);
-        at += HEADER + payload.len();
+        at += HEADER_BYTES + payload.len();
     }
     file.seek(SeekFrom::Start(at as u64))?;
     memory.file_bytes = at;
@@ -305,7 +305,7 @@ enum Done {
     Other(oneshot::Sender<io::Result<()>>),
 }
 
-struct Job {
+struct WriteJob {
     replaces: bool,
     bytes: Vec<u8>,
     done: Done,
@@ -315,7 +315,7 @@ struct Job {
 #[derive(Clone)]
 pub(crate) struct LogStore {
     memory: Arc<Mutex<LogMemory>>,
-    jobs: mpsc::UnboundedSender<Job>,
+    jobs: mpsc::UnboundedSender<WriteJob>,
     shared: Arc<Shared>,
 }
 
@@ -366,7 +366,7 @@ impl LogStore {
         let mut memory = lock(&self.memory);
         let (replaces, bytes) = memory.next(line)?;
         self.jobs
-            .send(Job {
+            .send(WriteJob {
                 replaces,
                 bytes,
                 done,
@@ -388,7 +388,7 @@ impl LogStore {
 async fn write_log(
     directory: Arc<Directory>,
     file: File,
-    mut queue: mpsc::UnboundedReceiver<Job>,
+    mut queue: mpsc::UnboundedReceiver<WriteJob>,
     shared: Arc<Shared>,
 ) {
     let mut jobs = Vec::new();
@@ -482,7 +482,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries = Vec::new();
         for entry in memory.entries.range(start..end).map(|(_, e)| e) {
             size += weight(entry);
-            if size > READ_BYTES && !entries.is_empty() {
+            if size > MAX_READ_BYTES && !entries.is_empty() {
                 break;
             }
             entries.push(entry.clone());
@@ -590,7 +590,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// The applied state, shared with all its readers.
 pub(crate) struct Shared {
-    applied: Mutex<Position>,
+    applied: Mutex<AppliedState>,
     /// When each entry that is not applied yet was written to this node's log, by index.
     written: Mutex<BTreeMap<u64, (LogId<NodeId>, Moment)>>,
     clock: fn() -> Moment,
@@ -599,7 +599,7 @@ pub(crate) struct Shared {
     /// Index up to which the log is applied.
     pub(crate) index: watch::Sender<u64>,
     /// How long the recent flushes of the log took.
-    pub(crate) pace: watch::Sender<Pace>,
+    pub(crate) pace: watch::Sender<FlushLatency>,
     /// An artificial delay for each write to the log.
     #[cfg(test)]
     pub(crate) lag: Mutex<std::time::Duration>,
@@ -607,7 +607,7 @@ pub(crate) struct Shared {
 
 /// The applied state and its position in the log.
 #[derive(Default)]
-pub(crate) struct Position {
+pub(crate) struct AppliedState {
     pub(crate) state: State,
     /// When keys were renewed, as far as this node knows.
     pub(crate) renewals: Renewals,
@@ -631,7 +631,7 @@ impl Shared {
     }
 
     /// Calls `look` with the state locked, so `look` must be quick.
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&Position) -> T) -> T {
+    pub(crate) fn read<T>(&self, look: impl FnOnce(&AppliedState) -> T) -> T {
         look(&lock(&self.applied))
     }
 
@@ -646,11 +646,11 @@ impl Shared {
 
     /// Changes the position, records renewals and wakes the waiting tasks. `change` returns the number of changes that are visible to readers.
     /// `entries` are the entries that `change` applies, and is empty for a snapshot.
-    fn update(&self, entries: &[LogId<NodeId>], change: impl FnOnce(&mut Position) -> u64) {
+    fn update(&self, entries: &[LogId<NodeId>], change: impl FnOnce(&mut AppliedState) -> u64) {
         let index = {
             let mut position = lock(&self.applied);
             let seen = change(&mut position);
-            let Position {
+            let AppliedState {
                 state,
                 renewals,
                 last,
@@ -705,13 +705,13 @@ impl Machine {
     fn restore(&self, stored: Option<SnapshotFile>) {
         self.shared.update(&[], |position| {
             *position = match stored {
-                Some(stored) => Position {
+                Some(stored) => AppliedState {
                     state: stored.state,
                     renewals: Renewals::default(),
                     last: stored.meta.last_log_id,
                     membership: stored.meta.last_membership,
                 },
-                None => Position::default(),
+                None => AppliedState::default(),
             };
             1
         });
@@ -742,7 +742,7 @@ impl Machine {
 async fn save_snapshot(directory: Arc<Directory>, stored: SnapshotFile) -> io::Result<Vec<u8>> {
     blocking(move || {
         let payload = serde_json::to_vec(&stored)?;
-        let mut bytes = Vec::with_capacity(payload.len() + HEADER);
+        let mut bytes = Vec::with_capacity(payload.len() + HEADER_BYTES);
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(
             &u32::try_from(payload.len())
@@ -1004,7 +1004,7 @@ mod tests {
         append(&log, vec![entry(0, "a")]).await;
         append(&log, vec![entry(1, "b")]).await;
         let mut bytes = std::fs::read(log_path(scratch.path())).unwrap();
-        bytes[HEADER + 3] ^= 1;
+        bytes[HEADER_BYTES + 3] ^= 1;
         std::fs::write(log_path(scratch.path()), bytes).unwrap();
         let error = reopen(scratch.path(), Some((log, machine)))
             .await
@@ -1027,7 +1027,7 @@ mod tests {
             } else {
                 written + bytes.len()
             };
-            assert!(written <= FILE_BYTES + 1024);
+            assert!(written <= REWRITE_AFTER_BYTES + 1024);
         }
     }
 

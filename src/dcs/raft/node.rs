@@ -30,41 +30,41 @@ use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeCo
 use super::messages::{Numbered, Reply, Request, Stage, Status};
 use super::pace::ElectionTimeout;
 use super::peer::{Peer, PeerSettings, ProblemLog};
-use super::state::{Action, Command, Due, Outcome, Record, RequestId};
+use super::state::{Action, Command, Expirations, Outcome, Record, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
 use crate::mutex::lock;
 use crate::obstacle;
 use crate::types::Moment;
 
 /// The timeout of one request to the current leader, on a disk that is fast enough. After it, the leader is looked up again.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two tries.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a departing leader waits for each step of the leadership transfer.
-const DEPARTURE: Duration = Duration::from_millis(600);
+const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a node whose disk has failed waits before it tries again.
-const REVIVE: Duration = Duration::from_secs(5);
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The log is compacted after this many entries.
 const SNAPSHOT_EVERY: u64 = 500;
 /// Entries kept behind the snapshot for followers that lag a little.
 const KEEP_ENTRIES: u64 = 100;
 /// The limit on connections in the handshake. One more replaces the oldest.
-const GREETING: usize = 32;
+const MAX_HANDSHAKES: usize = 32;
 /// The limit on connections that have completed the handshake.
-const CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 /// The limit on concurrent requests per connection.
-const PARALLEL: usize = 64;
+const MAX_REQUESTS_PER_CONNECTION: usize = 64;
 /// An incoming connection is closed after this long without a request.
-const SILENT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parts of a node that other tasks may hold without keeping the node alive.
-struct Who {
+struct NodeInfo {
     settings: Settings,
     id: Mutex<Option<NodeId>>,
     shared: Arc<Shared>,
 }
 
-impl Who {
+impl NodeInfo {
     fn credentials(&self) -> Credentials {
         Credentials {
             introduction: Introduction {
@@ -81,7 +81,7 @@ impl Who {
 
 /// This node's last contact with the other nodes, used to judge whether its own state is recent.
 #[derive(Default)]
-struct Contact {
+struct LastContact {
     /// On a follower: when the leader was last heard, and its commit index at that time.
     leader: Option<(Moment, u64)>,
     /// On the leader: for each node, the term and the send time of the last request that the node acknowledged.
@@ -90,13 +90,13 @@ struct Contact {
 
 /// A node. Its tasks are in [`Running`].
 pub(crate) struct Node {
-    who: Arc<Who>,
+    who: Arc<NodeInfo>,
     clock: fn() -> Moment,
     life: watch::Sender<Option<Raft<TypeConfig>>>,
     founder: Mutex<bool>,
     peers: Mutex<HashMap<(String, Option<NodeId>), Peer>>,
     troubles: Arc<ProblemLog>,
-    contact: Mutex<Contact>,
+    contact: Mutex<LastContact>,
     admission: tokio::sync::Mutex<()>,
     /// Held while this node stands for election to replace a leader that is gone.
     succession: tokio::sync::Mutex<()>,
@@ -149,7 +149,7 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
     }
     let shared = Shared::new(clock);
     let node = Arc::new(Node {
-        who: Arc::new(Who {
+        who: Arc::new(NodeInfo {
             settings,
             id: Mutex::new(file.as_ref().map(|f| f.id)),
             shared,
@@ -264,7 +264,7 @@ impl Node {
                     self.life.send_replace(Some(raft.clone()));
                     let outpaced = tokio::select! {
                         () = self.found(&raft, &me) => false,
-                        () = self.seek_admission(&raft, &me) => false,
+                        () = self.request_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
                         () = self.retire(&raft) => false,
                         () = self.outpaced(&raft, time_limit) => true,
@@ -284,8 +284,8 @@ impl Node {
                 }
                 Err(error) => tracing::error!("raft: this node cannot start: {error:#}"),
             }
-            tracing::info!("raft: trying again in {} s", REVIVE.as_secs());
-            sleep(REVIVE).await;
+            tracing::info!("raft: trying again in {} s", DISK_RETRY_DELAY.as_secs());
+            sleep(DISK_RETRY_DELAY).await;
         }
     }
 
@@ -304,7 +304,7 @@ impl Node {
 
     /// The timeout of one attempt at a request. It is longer on a slow disk, where nothing commits sooner and each retry is one more entry to write.
     fn attempt(&self) -> Duration {
-        ATTEMPT.max(self.time_limit().min)
+        ATTEMPT_TIMEOUT.max(self.time_limit().min)
     }
 
     /// Resolves when Raft must be restarted because its election timeout no longer suits the disk. Raft cannot change the timeout while it runs. A
@@ -345,7 +345,7 @@ impl Node {
         me: &NodeFile,
         time_limit: ElectionTimeout,
     ) -> anyhow::Result<Raft<TypeConfig>> {
-        *lock(&self.contact) = Contact::default();
+        *lock(&self.contact) = LastContact::default();
         let machine = Machine::open(directory, &self.who.shared).await?;
         let log = LogStore::open(directory, &self.who.shared).await?;
         log.resign(me.id);
@@ -414,7 +414,7 @@ impl Node {
                     // Invariant: nothing expires before this node has applied the first entry of its own term. By then it has applied everything that
                     // earlier leaders committed, so it overlooks no acknowledged renewal.
                     if position.last.is_none_or(|last| last.leader_id.term != term) {
-                        return Due::default();
+                        return Expirations::default();
                     }
                     if position.state.identity.is_none() {
                         let identity = format!("{:032x}", rand::random::<u128>());
@@ -435,7 +435,7 @@ impl Node {
                 }
             }
             let wait = match next {
-                Some(next) => (self.clock)().until(next).max(PAUSE / 4),
+                Some(next) => (self.clock)().until(next).max(RETRY_DELAY / 4),
                 None => Duration::from_secs(3600),
             };
             tokio::select! {
@@ -486,19 +486,19 @@ impl Node {
         if voters.len() > 3 {
             // This node and the successor are not a majority, and the others grant no vote until the lease of the last heartbeat has ended.
             raft.runtime_config().heartbeat(false);
-            sleep(self.settings().max_timeout / 2 + PAUSE).await;
+            sleep(self.settings().max_timeout / 2 + RETRY_DELAY).await;
         }
         let complete = metrics.wait_for(|m| {
             let replication = m.replication.as_ref();
             let reached = replication.and_then(|all| all.get(&successor).copied().flatten());
             m.state != ServerState::Leader || reached.map(|at| at.index) == m.last_log_index
         });
-        let _ = timeout(DEPARTURE, complete).await;
+        let _ = timeout(TRANSFER_STEP_TIMEOUT, complete).await;
         tracing::info!("raft: this node stops and asks {address} to lead the store");
         let peer = self.peer(&address, Some(successor));
-        let _ = timeout(DEPARTURE, peer.call(&Request::Stand { term })).await;
+        let _ = timeout(TRANSFER_STEP_TIMEOUT, peer.call(&Request::Stand { term })).await;
         let followed = metrics.wait_for(|m| m.current_leader.is_some_and(|leader| leader != me));
-        if !matches!(timeout(DEPARTURE, followed).await, Ok(Ok(_))) {
+        if !matches!(timeout(TRANSFER_STEP_TIMEOUT, followed).await, Ok(Ok(_))) {
             tracing::info!("raft: {address} does not lead yet; stopping all the same");
         }
     }
@@ -559,7 +559,7 @@ impl Node {
                 }
             }
         };
-        let _ = timeout(PAUSE, news).await;
+        let _ = timeout(RETRY_DELAY, news).await;
     }
 
     /// Has the current leader execute one command. Every attempt carries the same request id, so the command is executed only once.
@@ -868,7 +868,11 @@ impl Node {
             Request::Watch { after } => {
                 let mut changes = self.who.shared.changes.subscribe();
                 if let Some(after) = after {
-                    let _ = timeout(super::client::WATCH, changes.wait_for(|n| *n != after)).await;
+                    let _ = timeout(
+                        super::client::WATCH_TIMEOUT,
+                        changes.wait_for(|n| *n != after),
+                    )
+                    .await;
                 }
                 Reply::Changes(*changes.borrow())
             }
@@ -901,15 +905,15 @@ impl Node {
     async fn listen(self: Arc<Self>, listener: TcpListener) {
         let mut greeting: VecDeque<(u64, tokio::task::AbortHandle)> = VecDeque::new();
         let mut connections = JoinSet::new();
-        let (greeted, mut arrivals) = mpsc::channel::<u64>(GREETING);
-        let slots = Arc::new(Semaphore::new(CONNECTIONS));
+        let (greeted, mut arrivals) = mpsc::channel::<u64>(MAX_HANDSHAKES);
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut number = 0;
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, from)) => {
                         // Silent connections must not lock others out, so drop the oldest one that is still in the handshake.
-                        if greeting.len() >= GREETING
+                        if greeting.len() >= MAX_HANDSHAKES
                             && let Some((_, oldest)) = greeting.pop_front()
                         {
                             oldest.abort();
@@ -920,7 +924,7 @@ impl Node {
                     }
                     Err(error) => {
                         tracing::warn!("raft: cannot accept a connection: {error}");
-                        sleep(PAUSE).await;
+                        sleep(RETRY_DELAY).await;
                     }
                 },
                 Some(done) = arrivals.recv() => greeting.retain(|(number, _)| *number != done),
@@ -979,7 +983,7 @@ impl Node {
         let mut work = JoinSet::new();
         loop {
             tokio::select! {
-                frame = reader.next(), if work.len() < PARALLEL => {
+                frame = reader.next(), if work.len() < MAX_REQUESTS_PER_CONNECTION => {
                     let Some(frame) = frame? else { return Ok(()) };
                     let request: Numbered<Request> = serde_json::from_slice(&frame)?;
                     let node = Arc::clone(self);
@@ -992,7 +996,7 @@ impl Node {
                     let reply = done.map_err(io::Error::other)??;
                     timeout(self.settings().connection_timeout, writer.send(&reply)).await??;
                 }
-                () = sleep(SILENT), if work.is_empty() => return Ok(()),
+                () = sleep(IDLE_TIMEOUT), if work.is_empty() => return Ok(()),
             }
         }
     }

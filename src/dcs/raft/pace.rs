@@ -7,22 +7,22 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The number of recent flushes whose median is used. A single slow flush does not mean a slow disk.
-const LAST: usize = 5;
+const FLUSH_SAMPLES: usize = 5;
 /// The election timeout, in flushes. A candidate waits for two flushes, one of which may have begun earlier, and half as much is added as a margin.
-const FLUSHES: u32 = 3;
+const FLUSHES_PER_ELECTION: u32 = 3;
 /// The limit on the time that an election is assumed to need. More is pointless, because the store would not answer within any `retry_timeout`.
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(10);
 
 /// The durations of the most recent flushes.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct FlushLatency {
     last: VecDeque<Duration>,
 }
 
-impl Pace {
+impl FlushLatency {
     /// Records the duration of a flush.
     pub(crate) fn note(&mut self, took: Duration) {
-        self.last.truncate(LAST - 1);
+        self.last.truncate(FLUSH_SAMPLES - 1);
         self.last.push_front(took);
     }
 
@@ -30,8 +30,8 @@ impl Pace {
     fn needed(&self) -> Duration {
         let mut sorted: Vec<Duration> = self.last.iter().copied().collect();
         sorted.sort_unstable();
-        let middle = sorted.get(LAST / 2).copied().unwrap_or_default();
-        (middle * FLUSHES).min(LONGEST)
+        let middle = sorted.get(FLUSH_SAMPLES / 2).copied().unwrap_or_default();
+        (middle * FLUSHES_PER_ELECTION).min(MAX_ELECTION_TIME)
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct ElectionTimeout {
 
 impl ElectionTimeout {
     /// Returns `usual`, or a longer timeout if the disk is too slow for it.
-    pub(crate) fn with(pace: &Pace, usual: ElectionTimeout) -> ElectionTimeout {
+    pub(crate) fn with(pace: &FlushLatency, usual: ElectionTimeout) -> ElectionTimeout {
         let needed = pace.needed();
         if needed <= usual.min {
             return usual;
@@ -56,7 +56,7 @@ impl ElectionTimeout {
     }
 
     /// Whether this timeout no longer suits the disk: votes come too late, or a lost leader is noticed much later than necessary.
-    pub(crate) fn is_outdated(self, pace: &Pace, usual: ElectionTimeout) -> bool {
+    pub(crate) fn is_outdated(self, pace: &FlushLatency, usual: ElectionTimeout) -> bool {
         let now = ElectionTimeout::with(pace, usual).min;
         now * 2 > self.min * 3 || now * 3 < self.min
     }
@@ -71,7 +71,7 @@ mod tests {
         max: Duration::from_millis(700),
     };
 
-    fn after(pace: &mut Pace, flushes: &[u64]) -> ElectionTimeout {
+    fn after(pace: &mut FlushLatency, flushes: &[u64]) -> ElectionTimeout {
         for flush in flushes {
             pace.note(Duration::from_millis(*flush));
         }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_slow_disk_is_given_time_and_a_slow_flush_is_not() {
-        let mut pace = Pace::default();
+        let mut pace = FlushLatency::default();
         assert_eq!(after(&mut pace, &[]), USUAL);
         assert_eq!(after(&mut pace, &[2, 1300, 5, 900, 3]), USUAL);
         assert!(!USUAL.is_outdated(&pace, USUAL));
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn patience_does_not_follow_every_change() {
-        let mut pace = Pace::default();
+        let mut pace = FlushLatency::default();
         let time_limit = after(&mut pace, &[300; 5]);
         for flushes in [[440; 5], [150; 5], [300; 5]] {
             after(&mut pace, &flushes);

@@ -17,14 +17,14 @@ use crate::dcs::dial;
 use crate::mutex::lock;
 use crate::types::Moment;
 
-/// The first pause after a failed attempt; doubles up to [`LONGEST_PAUSE`].
-const SHORTEST_PAUSE: Duration = Duration::from_millis(50);
+/// The first pause after a failed attempt; doubles up to [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
 /// The longest pause between connection attempts. It limits how late a returning peer is noticed.
-const LONGEST_PAUSE: Duration = Duration::from_millis(800);
+const MAX_BACKOFF: Duration = Duration::from_millis(800);
 /// How often a recurring problem with one address is logged.
-const REPEAT_LOG: Duration = Duration::from_secs(60);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// An unused connection is closed after this time.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why there is no reply.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -101,7 +101,7 @@ impl ProblemLog {
     pub(crate) fn say(&self, subject: &str, text: &str, now: Moment) {
         let mut said = lock(&self.said);
         let fresh = match said.get(subject) {
-            Some((before, at)) => before != text || now.since(*at) >= REPEAT_LOG,
+            Some((before, at)) => before != text || now.since(*at) >= LOG_REPEAT_INTERVAL,
             None => true,
         };
         if fresh {
@@ -147,7 +147,7 @@ impl ProblemLog {
 }
 
 async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
-    let mut pause = SHORTEST_PAUSE;
+    let mut pause = MIN_BACKOFF;
     let mut resume = Moment(Duration::ZERO);
     let mut trouble = String::new();
     while let Some(call) = queue.recv().await {
@@ -160,7 +160,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
         }
         match connect(&settings).await {
             Ok(connection) => {
-                pause = SHORTEST_PAUSE;
+                pause = MIN_BACKOFF;
                 settings.troubles.over(&settings.address);
                 settings.troubles.met(&connection.peer);
                 let error = serve(&settings, connection, call, &mut queue).await;
@@ -183,7 +183,7 @@ async fn run(settings: PeerSettings, mut queue: mpsc::Receiver<Call>) {
                 ))));
                 // Add jitter, so that the nodes do not retry in step.
                 resume = now + pause.mul_f64(rand::random_range(0.7..1.3));
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
         }
     }
@@ -239,7 +239,7 @@ async fn serve(
             waiting.retain(|_, reply| !reply.is_closed());
         }
         let silence = if waiting.is_empty() {
-            IDLE
+            IDLE_TIMEOUT
         } else {
             (settings.clock)().until(heard + settings.timeout)
         };

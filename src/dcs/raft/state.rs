@@ -12,14 +12,14 @@ use crate::types::Moment;
 
 /// How many answered requests are remembered, so that a repeated request is executed only once. A request is repeated if the Raft leader died before
 /// it could answer.
-const REMEMBERED: usize = 512;
+const MAX_REMEMBERED_REQUESTS: usize = 512;
 
 /// The limit on the total size of one command's values, in bytes. Raft holds several copies of a command in memory, and all later commands wait for
 /// it.
-pub(crate) const LARGEST_VALUE: usize = 1 << 20;
+pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The limit on the total size of one command's keys and other names, in bytes.
-const LARGEST_KEYS: usize = 1 << 16;
+const MAX_KEY_BYTES: usize = 1 << 16;
 
 /// Identifies one request of one process. A retry carries the same id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,16 +75,16 @@ impl Command {
             }
         }
         let size = |texts: &[&String]| texts.iter().map(|text| text.len()).sum::<usize>();
-        if size(&names) > LARGEST_KEYS {
+        if size(&names) > MAX_KEY_BYTES {
             let size = size(&names);
             return Some(format!(
-                "the names of the keys have {size} bytes; the embedded store takes up to {LARGEST_KEYS}"
+                "the names of the keys have {size} bytes; the embedded store takes up to {MAX_KEY_BYTES}"
             ));
         }
-        if size(&values) > LARGEST_VALUE {
+        if size(&values) > MAX_VALUE_BYTES {
             let (key, size) = (names.last().map_or("", |key| key.as_str()), size(&values));
             return Some(format!(
-                "{key} has {size} bytes; the embedded store takes up to {LARGEST_VALUE}"
+                "{key} has {size} bytes; the embedded store takes up to {MAX_VALUE_BYTES}"
             ));
         }
         None
@@ -206,7 +206,7 @@ impl State {
         }
         let applied = self.act(index, command.action);
         self.answered.push_back((command.request, applied.outcome));
-        while self.answered.len() > REMEMBERED {
+        while self.answered.len() > MAX_REMEMBERED_REQUESTS {
             self.answered.pop_front();
         }
         applied
@@ -350,8 +350,8 @@ impl Renewals {
     }
 
     /// Returns the keys that a Raft leader must expire at `now`, and when to check again.
-    pub(crate) fn due(&self, state: &State, now: Moment) -> Due {
-        let mut due = Due::default();
+    pub(crate) fn due(&self, state: &State, now: Moment) -> Expirations {
+        let mut due = Expirations::default();
         for (key, record) in &state.records {
             let Some(ttl) = record.ttl else { continue };
             let start = match self.seen.get(key) {
@@ -371,7 +371,7 @@ impl Renewals {
 
 /// See [`Renewals::due`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Due {
+pub(crate) struct Expirations {
     /// The keys to expire, each with the log index of its last renewal.
     pub(crate) expired: Vec<(String, u64)>,
     /// The earliest deadline of the keys that have not expired.

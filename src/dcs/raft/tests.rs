@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::state::LARGEST_VALUE;
+use super::state::MAX_VALUE_BYTES;
 use super::*;
 use crate::cluster::Initialize;
 use crate::types::MemberName;
@@ -716,7 +716,7 @@ async fn a_large_document_is_refused_and_a_big_one_travels() {
     let store = nodes.store(leader, "a");
     store.set_timings(LIMIT, LIMIT);
     let text = |size: usize| format!(r#"{{"x":"{}"}}"#, "y".repeat(size));
-    let outcome = history(&store, &text(LARGEST_VALUE)).await;
+    let outcome = history(&store, &text(MAX_VALUE_BYTES)).await;
     assert!(
         matches!(outcome, Write::Refused(Refusal::Rejected(_))),
         "{outcome:?}"
@@ -732,7 +732,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
     let store = nodes.store(0, "a");
     written(&store, r#"{"optime":1}"#).await;
     let stranger = ExternalClient::new(nodes.addresses.clone(), None);
-    let large = "x".repeat(LARGEST_VALUE + 1);
+    let large = "x".repeat(MAX_VALUE_BYTES + 1);
     for (key, value) in [("/service/demo/config", large.as_str()), (&large, "x")] {
         let began = crate::clock::now();
         let refusal = stranger.put(key, value).await.unwrap_err();
@@ -758,7 +758,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
 async fn what_is_stored_above_the_limit_is_kept() {
     let mut nodes = Nodes::start(1).await;
     written(&nodes.store(0, "a"), r#"{"optime":1}"#).await;
-    let value = format!(r#"{{"x":"{}"}}"#, "y".repeat(LARGEST_VALUE * 2));
+    let value = format!(r#"{{"x":"{}"}}"#, "y".repeat(MAX_VALUE_BYTES * 2));
     let put = Change::Put {
         key: "/service/demo/config".to_owned(),
         value: value.clone(),
@@ -779,7 +779,7 @@ async fn what_is_stored_above_the_limit_is_kept() {
     let config = store.load(Freshness::Latest).await.unwrap().config.unwrap();
     assert_eq!(
         config.data["x"].as_str().map(str::len),
-        Some(LARGEST_VALUE * 2)
+        Some(MAX_VALUE_BYTES * 2)
     );
     // An oversized document can be replaced with a smaller one.
     let put = store.put(Document::Config, "{}", Expect::At(config.revision));

@@ -27,15 +27,15 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
 use self::frames::{FrameReader, FrameWriter, split};
-use self::noise::Agreement;
-use self::proofs::{Matter, hex, unhex};
+use self::noise::KeyAgreement;
+use self::proofs::{ProofInput, hex, unhex};
 use super::disk::NodeId;
 use crate::config::Secret;
 
 /// The protocol name that opens a connection. It is the same in both protocols.
 const PROTOCOL: &str = "howdah-raft/1";
 /// Why a proof is refused.
-const ANOTHER_SECRET: &str = "its secret (raft.password) is another one";
+const SECRET_MISMATCH: &str = "its secret (raft.password) is another one";
 
 /// What one side says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +163,7 @@ impl Credentials {
         mine.wanted = wanted;
         let mut agreement = None;
         if self.secret.is_some() {
-            let (begun, message) = Agreement::call()?;
+            let (begun, message) = KeyAgreement::call()?;
             mine.agreement = Some(hex(&message));
             agreement = Some(begun);
         }
@@ -187,7 +187,7 @@ impl Credentials {
         let mut session = None;
         if let Some(secret) = &self.secret {
             let (first, second) = (&first, &second);
-            let matter = Matter {
+            let matter = ProofInput {
                 secret,
                 first,
                 second,
@@ -231,7 +231,7 @@ impl Credentials {
         if self.secret.is_some()
             && let Some(call) = &peer.agreement
         {
-            let (begun, message) = Agreement::answer(&unhex(call)?)?;
+            let (begun, message) = KeyAgreement::answer(&unhex(call)?)?;
             mine.agreement = Some(hex(&message));
             agreement = Some(begun);
         }
@@ -239,7 +239,7 @@ impl Credentials {
         let mut session = None;
         if let Some(secret) = &self.secret {
             let (first, second) = (&first, &second);
-            let matter = Matter {
+            let matter = ProofInput {
                 secret,
                 first,
                 second,
@@ -248,7 +248,7 @@ impl Credentials {
             let begun = match matter.examine(agreement, &proof) {
                 Ok(begun) => begun,
                 Err(error) => {
-                    let told = Answer::Refused(ANOTHER_SECRET.to_owned());
+                    let told = Answer::Refused(SECRET_MISMATCH.to_owned());
                     writer.greet(&told).await?;
                     return Err(refused(format!("{:?}: {error}", printable(&peer.address))));
                 }

@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
 
-use super::proto::{Code, EVENT, Header, Reply, Request, Session, header};
+use super::proto::{Code, Header, NOTIFICATION_XID, Reply, Request, Session, header};
 use crate::clock;
 use crate::config::Secret;
 use crate::dcs::dial;
@@ -22,10 +22,10 @@ use crate::tls::client::Tls;
 use crate::types::Moment;
 
 /// The maximum length of a frame. A longer one cannot come from ZooKeeper, whose own limit is one megabyte.
-const FRAME_LIMIT: usize = 8 << 20;
+const MAX_FRAME_BYTES: usize = 8 << 20;
 
-trait Wire: AsyncRead + AsyncWrite + Send {}
-impl<T: AsyncRead + AsyncWrite + Send> Wire for T {}
+trait Stream: AsyncRead + AsyncWrite + Send {}
+impl<T: AsyncRead + AsyncWrite + Send> Stream for T {}
 
 /// Where the servers are and how to talk to them.
 pub(super) struct Servers {
@@ -46,7 +46,7 @@ pub(super) enum NotConnected {
 }
 
 /// The answer to a request: the zxid of the change that it saw or made, and its result.
-pub(super) type Answered = (i64, Result<Reply, Code>);
+pub(super) type Response = (i64, Result<Reply, Code>);
 
 impl Servers {
     pub(super) fn new(
@@ -156,7 +156,7 @@ impl Servers {
             read: Vec::new(),
             fired: false,
         };
-        let lost = |lost: Lost| NotConnected::Unreachable(lost.0);
+        let lost = |lost: ConnectionLost| NotConnected::Unreachable(lost.0);
         connection
             .write(&session.connect(seen))
             .await
@@ -186,7 +186,7 @@ impl Servers {
         Ok(connection)
     }
 
-    async fn wire(&self, address: &str, time_limit: Duration) -> io::Result<Pin<Box<dyn Wire>>> {
+    async fn wire(&self, address: &str, time_limit: Duration) -> io::Result<Pin<Box<dyn Stream>>> {
         let (host, port) = dial::parts(address)?;
         let tcp = dial::dial(host, port, time_limit).await?;
         tcp.set_nodelay(true)?;
@@ -202,10 +202,10 @@ impl Servers {
 
 /// The connection broke. The requests may have been carried out.
 #[derive(Debug)]
-pub(super) struct Lost(pub(super) String);
+pub(super) struct ConnectionLost(pub(super) String);
 
 pub(super) struct Connection {
-    wire: Pin<Box<dyn Wire>>,
+    wire: Pin<Box<dyn Stream>>,
     address: String,
     session: Session,
     next: i32,
@@ -229,7 +229,10 @@ impl Connection {
     }
 
     /// Sends all requests at once and waits for their answers, which come in order.
-    pub(super) async fn exchange(&mut self, requests: &[Request]) -> Result<Vec<Answered>, Lost> {
+    pub(super) async fn exchange(
+        &mut self,
+        requests: &[Request],
+    ) -> Result<Vec<Response>, ConnectionLost> {
         let mut numbers = Vec::with_capacity(requests.len());
         let mut bytes = Vec::new();
         for request in requests {
@@ -245,12 +248,15 @@ impl Connection {
         {
             let frame = self.frame().await?;
             let Some((head, body)) = header(&frame) else {
-                return Err(Lost("a truncated answer".to_owned()));
+                return Err(ConnectionLost("a truncated answer".to_owned()));
             };
             match head {
-                Header { number: EVENT, .. } => self.fired = true,
+                Header {
+                    number: NOTIFICATION_XID,
+                    ..
+                } => self.fired = true,
                 Header { number: got, .. } if got != *number => {
-                    return Err(Lost("answers out of order".to_owned()));
+                    return Err(ConnectionLost("answers out of order".to_owned()));
                 }
                 Header {
                     failure: Some(code),
@@ -259,7 +265,8 @@ impl Connection {
                 } => answers.push((zxid, Err(code))),
                 Header { zxid, .. } => {
                     let answer = request.answer(body);
-                    let answer = answer.ok_or_else(|| Lost("a truncated answer".to_owned()))?;
+                    let answer =
+                        answer.ok_or_else(|| ConnectionLost("a truncated answer".to_owned()))?;
                     answers.push((zxid, answer));
                 }
             }
@@ -268,33 +275,41 @@ impl Connection {
     }
 
     /// Waits for a watch notification. It is safe to cancel at any time.
-    pub(super) async fn listen(&mut self) -> Result<(), Lost> {
+    pub(super) async fn listen(&mut self) -> Result<(), ConnectionLost> {
         let frame = self.frame().await?;
         match header(&frame) {
-            Some((Header { number: EVENT, .. }, _)) => {
+            Some((
+                Header {
+                    number: NOTIFICATION_XID,
+                    ..
+                },
+                _,
+            )) => {
                 self.fired = true;
                 Ok(())
             }
-            _ => Err(Lost("an answer to no question".to_owned())),
+            _ => Err(ConnectionLost("an answer to no question".to_owned())),
         }
     }
 
-    async fn write(&mut self, bytes: &[u8]) -> Result<(), Lost> {
+    async fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionLost> {
         let written = self.wire.write_all(bytes).await;
-        written.map_err(|error| Lost(error.to_string()))?;
+        written.map_err(|error| ConnectionLost(error.to_string()))?;
         self.wire
             .flush()
             .await
-            .map_err(|error| Lost(error.to_string()))
+            .map_err(|error| ConnectionLost(error.to_string()))
     }
 
     /// The next whole frame, without its length.
-    async fn frame(&mut self) -> Result<Vec<u8>, Lost> {
+    async fn frame(&mut self) -> Result<Vec<u8>, ConnectionLost> {
         loop {
             if let Some((length, rest)) = self.read.split_first_chunk::<4>() {
                 let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
-                if length > FRAME_LIMIT {
-                    return Err(Lost("not the answer of a ZooKeeper server".to_owned()));
+                if length > MAX_FRAME_BYTES {
+                    return Err(ConnectionLost(
+                        "not the answer of a ZooKeeper server".to_owned(),
+                    ));
                 }
                 if let Some(frame) = rest.get(..length) {
                     let frame = frame.to_vec();
@@ -304,9 +319,13 @@ impl Connection {
             }
             let mut buffer = [0; 4096];
             match self.wire.read(&mut buffer).await {
-                Ok(0) => return Err(Lost("the server has closed the connection".to_owned())),
+                Ok(0) => {
+                    return Err(ConnectionLost(
+                        "the server has closed the connection".to_owned(),
+                    ));
+                }
                 Ok(count) => self.read.extend_from_slice(&buffer[..count]),
-                Err(error) => return Err(Lost(error.to_string())),
+                Err(error) => return Err(ConnectionLost(error.to_string())),
             }
         }
     }

@@ -26,9 +26,9 @@ pub struct Settings {
 }
 
 /// How long one Exhibitor may take to answer.
-const TIME_LIMIT: Duration = Duration::from_millis(3100);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(3100);
 /// The delay before the next round if no Exhibitor has answered.
-const PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Opens the store. No server is known until an Exhibitor has answered. Needs a running tokio runtime.
 ///
@@ -51,7 +51,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<s
 async fn discover(servers: Arc<Servers>, settings: Settings, tls: Arc<Tls>) {
     let mut known: Vec<String> = Vec::new();
     loop {
-        let mut pause = PAUSE;
+        let mut pause = RETRY_DELAY;
         let mut failure = String::new();
         for hosts in [known.clone(), settings.hosts.clone()] {
             match ask_any(&hosts, settings.port, &tls).await {
@@ -99,7 +99,7 @@ async fn ask(host: &str, port: u16, tls: &Arc<Tls>) -> Result<(Vec<String>, u16)
     let server = Server::new(&format!("http://{host}:{port}"), port, tls)
         .map_err(|error| error.to_string())?;
     let request = Request::new(Method::GET, "/exhibitor/v1/cluster/list");
-    let answer = server.ask(clock::now() + TIME_LIMIT, &request).await;
+    let answer = server.ask(clock::now() + REQUEST_TIMEOUT, &request).await;
     let answer = answer.map_err(super::super::http::NoAnswer::into_text)?;
     list(&answer.body).ok_or_else(|| format!("{}: {}", answer.status, answer.text()))
 }

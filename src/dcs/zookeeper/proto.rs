@@ -42,7 +42,7 @@ impl Code {
 const ROLLED_BACK: i32 = -2;
 
 /// The version that matches any version of a node.
-pub(super) const ANY: i32 = -1;
+pub(super) const ANY_VERSION: i32 = -1;
 
 /// One entry of a node's access control list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,14 +158,14 @@ impl Request {
     }
 
     pub(super) fn frame(&self, number: i32) -> Vec<u8> {
-        let mut out = Out::default();
+        let mut out = Encoder::default();
         out.int(number);
         out.int(self.opcode());
         self.body(&mut out);
         out.frame()
     }
 
-    fn body(&self, out: &mut Out) {
+    fn body(&self, out: &mut Encoder) {
         match self {
             Request::Create {
                 path,
@@ -225,7 +225,7 @@ impl Request {
 
     /// Decodes the body of a successful answer to this request. Returns `None` if it is truncated.
     pub(super) fn answer(&self, bytes: &[u8]) -> Option<Result<Reply, Code>> {
-        let mut input = In(bytes);
+        let mut input = Decoder(bytes);
         Some(Ok(match self {
             Request::Get { .. } => {
                 let data = input.text()?;
@@ -253,11 +253,11 @@ pub(super) struct Header {
 }
 
 /// The ID (xid) of a watch notification, which the server sends unasked.
-pub(super) const EVENT: i32 = -1;
+pub(super) const NOTIFICATION_XID: i32 = -1;
 
 /// Splits a frame's bytes into header and body.
 pub(super) fn header(bytes: &[u8]) -> Option<(Header, &[u8])> {
-    let mut input = In(bytes);
+    let mut input = Decoder(bytes);
     let header = Header {
         number: input.int()?,
         zxid: input.long()?,
@@ -297,7 +297,7 @@ impl Session {
 
     /// Builds the frame that opens a connection on this session. `seen` is the newest zxid that this client has seen.
     pub(super) fn connect(&self, seen: i64) -> Vec<u8> {
-        let mut out = Out::default();
+        let mut out = Encoder::default();
         out.int(0);
         out.long(seen);
         out.int(self.timeout);
@@ -309,7 +309,7 @@ impl Session {
 
     /// Decodes the answer to [`Session::connect`]. Returns `Some(None)` if the session has expired, and `None` if the answer is truncated.
     pub(super) fn connected(bytes: &[u8]) -> Option<Option<Session>> {
-        let mut input = In(bytes);
+        let mut input = Decoder(bytes);
         input.int()?;
         let timeout = input.int()?;
         let id = input.long()?;
@@ -323,9 +323,9 @@ impl Session {
 }
 
 #[derive(Default)]
-struct Out(Vec<u8>);
+struct Encoder(Vec<u8>);
 
-impl Out {
+impl Encoder {
     fn int(&mut self, value: i32) {
         self.0.extend(value.to_be_bytes());
     }
@@ -348,15 +348,15 @@ impl Out {
     }
 
     fn frame(self) -> Vec<u8> {
-        let mut frame = Out(Vec::with_capacity(self.0.len() + 4));
+        let mut frame = Encoder(Vec::with_capacity(self.0.len() + 4));
         frame.bytes(&self.0);
         frame.0
     }
 }
 
-struct In<'a>(&'a [u8]);
+struct Decoder<'a>(&'a [u8]);
 
-impl<'a> In<'a> {
+impl<'a> Decoder<'a> {
     fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_failed_transaction_tells_the_step_that_failed() {
-        let mut out = Out::default();
+        let mut out = Encoder::default();
         for error in [0, -110, ROLLED_BACK] {
             out.int(-1);
             out.flag(false);
@@ -466,7 +466,7 @@ mod tests {
 
     #[test]
     fn an_expired_session_is_told() {
-        let mut out = Out::default();
+        let mut out = Encoder::default();
         out.int(0);
         out.int(0);
         out.long(0);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::connection::{Connection, Lost, NotConnected, Servers};
+use super::connection::{Connection, ConnectionLost, NotConnected, Servers};
 use super::proto::{Code, Reply, Request, Session};
 use crate::clock;
 use crate::cluster::Cluster;
@@ -16,20 +16,20 @@ use crate::dcs::keys::{self, MEMBERS};
 use crate::types::Moment;
 
 /// A read request for the reader: its deadline, and the channel for the result or the error.
-pub(super) type Asked = (Moment, Answer);
+pub(super) type ReadRequest = (Moment, ReplyChannel);
 
-pub(super) enum Answer {
+pub(super) enum ReplyChannel {
     Cluster(oneshot::Sender<Result<Cluster, String>>),
     /// Every Citus group.
     Groups(oneshot::Sender<Result<BTreeMap<u32, Cluster>, String>>),
 }
 
-impl Answer {
+impl ReplyChannel {
     /// Replies with an error. The caller may already have given up.
     fn fail(self, detail: String) {
         let _gone = match self {
-            Answer::Cluster(answer) => answer.send(Err(detail)).is_err(),
-            Answer::Groups(answer) => answer.send(Err(detail)).is_err(),
+            ReplyChannel::Cluster(answer) => answer.send(Err(detail)).is_err(),
+            ReplyChannel::Groups(answer) => answer.send(Err(detail)).is_err(),
         };
     }
 }
@@ -62,11 +62,11 @@ const DOCUMENTS: [&str; 10] = [
 ];
 
 /// A failed read is not retried if less than this time is left.
-const LEAST_TRY: Duration = Duration::from_millis(200);
+const MIN_TIME_FOR_RETRY: Duration = Duration::from_millis(200);
 
 impl Reader {
     /// Serves read requests until their channel is closed.
-    pub(super) async fn run(self, mut asked: mpsc::Receiver<Asked>) {
+    pub(super) async fn run(self, mut asked: mpsc::Receiver<ReadRequest>) {
         let mut restarted = false;
         let mut waiting = None;
         while self
@@ -83,8 +83,8 @@ impl Reader {
     /// served by the next connection.
     async fn serve(
         &self,
-        asked: &mut mpsc::Receiver<Asked>,
-        waiting: &mut Option<Asked>,
+        asked: &mut mpsc::Receiver<ReadRequest>,
+        waiting: &mut Option<ReadRequest>,
         restarted: bool,
     ) -> Option<()> {
         let mut watches = self.watches.clone();
@@ -139,7 +139,7 @@ impl Reader {
                 // Use only half of the time, so that another server can be tried if this one is silent.
                 let half = clock::now() + clock::now().until(deadline) / 2;
                 if let Err((lost, answer)) = self.answer(&mut connection, half, answer).await {
-                    if clock::now().until(deadline) < LEAST_TRY {
+                    if clock::now().until(deadline) < MIN_TIME_FOR_RETRY {
                         answer.fail(lost.0);
                     } else {
                         *waiting = Some((deadline, answer));
@@ -191,7 +191,7 @@ impl Reader {
     /// Waits for a connection. If connecting fails, all queued requests get that error. Returns `None` if the request channel is closed.
     async fn while_asked(
         &self,
-        asked: &mut mpsc::Receiver<Asked>,
+        asked: &mut mpsc::Receiver<ReadRequest>,
         connecting: impl Future<Output = Result<Connection, NotConnected>>,
     ) -> Option<Result<Connection, String>> {
         let outcome = connecting.await.map_err(|failure| match failure {
@@ -212,22 +212,22 @@ impl Reader {
         &self,
         connection: &mut Connection,
         deadline: Moment,
-        answer: Answer,
-    ) -> Result<(), (Lost, Answer)> {
+        answer: ReplyChannel,
+    ) -> Result<(), (ConnectionLost, ReplyChannel)> {
         match answer {
-            Answer::Cluster(answer) => match self.read(connection, deadline).await {
+            ReplyChannel::Cluster(answer) => match self.read(connection, deadline).await {
                 Ok(cluster) => {
                     let _ = answer.send(Ok(cluster));
                     Ok(())
                 }
-                Err(lost) => Err((lost, Answer::Cluster(answer))),
+                Err(lost) => Err((lost, ReplyChannel::Cluster(answer))),
             },
-            Answer::Groups(answer) => match self.read_groups(connection, deadline).await {
+            ReplyChannel::Groups(answer) => match self.read_groups(connection, deadline).await {
                 Ok(groups) => {
                     let _ = answer.send(Ok(groups));
                     Ok(())
                 }
-                Err(lost) => Err((lost, Answer::Groups(answer))),
+                Err(lost) => Err((lost, ReplyChannel::Groups(answer))),
             },
         }
     }
@@ -237,7 +237,7 @@ impl Reader {
         &self,
         connection: &mut Connection,
         deadline: Moment,
-    ) -> Result<BTreeMap<u32, Cluster>, Lost> {
+    ) -> Result<BTreeMap<u32, Cluster>, ConnectionLost> {
         let reading = async {
             let above = &self.above_groups;
             let list = Request::Children {
@@ -270,18 +270,27 @@ impl Reader {
         };
         match tokio::time::timeout(clock::now().until(deadline), reading).await {
             Ok(read) => read,
-            Err(_) => Err(Lost("no answer in time".to_owned())),
+            Err(_) => Err(ConnectionLost("no answer in time".to_owned())),
         }
     }
 
     /// Reads all of the cluster's keys after syncing with ZooKeeper's leader, and updates the copy.
-    async fn read(&self, connection: &mut Connection, deadline: Moment) -> Result<Cluster, Lost> {
+    async fn read(
+        &self,
+        connection: &mut Connection,
+        deadline: Moment,
+    ) -> Result<Cluster, ConnectionLost> {
         let begun = self.copy.mark();
         let reading = self.consistent(connection);
         let (contents, zxid) =
             match tokio::time::timeout(clock::now().until(deadline), reading).await {
                 Ok(read) => read?,
-                Err(_) => return Err(Lost(format!("{}: no answer in time", connection.address()))),
+                Err(_) => {
+                    return Err(ConnectionLost(format!(
+                        "{}: no answer in time",
+                        connection.address()
+                    )));
+                }
             };
         let cluster = copy::assemble(&contents);
         let index = u64::try_from(zxid).unwrap_or(0);
@@ -290,7 +299,10 @@ impl Reader {
     }
 
     /// Repeats the read until nothing changes during a pass, or until two passes in a row find the same leader key.
-    async fn consistent(&self, connection: &mut Connection) -> Result<(Contents, i64), Lost> {
+    async fn consistent(
+        &self,
+        connection: &mut Connection,
+    ) -> Result<(Contents, i64), ConnectionLost> {
         let mut before: Option<(Contents, i64)> = None;
         loop {
             let (contents, first, last) = self.once(connection, &self.base, self.watches()).await?;
@@ -310,7 +322,7 @@ impl Reader {
         connection: &mut Connection,
         base: &str,
         watch: bool,
-    ) -> Result<(Contents, i64, i64), Lost> {
+    ) -> Result<(Contents, i64, i64), ConnectionLost> {
         let at = |relative: &str| format!("{base}/{relative}");
         let members = at(MEMBERS.trim_end_matches('/'));
         let children = |path: &str| Request::Children {
@@ -367,10 +379,13 @@ impl Reader {
     }
 }
 
-fn unexpected(connection: &Connection, answer: Option<&super::connection::Answered>) -> Lost {
+fn unexpected(
+    connection: &Connection,
+    answer: Option<&super::connection::Response>,
+) -> ConnectionLost {
     let detail = match answer {
         Some((_, Err(code))) => format!("{code:?}"),
         other => format!("an unexpected answer: {other:?}"),
     };
-    Lost(format!("{}: {detail}", connection.address()))
+    ConnectionLost(format!("{}: {detail}", connection.address()))
 }

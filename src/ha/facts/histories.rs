@@ -247,7 +247,7 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
     if let Some(mark) = turn.obs.postgres.half_rewound.clone() {
         return Some(Why::HalfRewound { mark });
     }
-    if turn.memory.has_left_the_remote() {
+    if turn.memory.has_diverged_from_remote() {
         return None;
     }
     let from = turn.memory.history.diverged.clone()?;

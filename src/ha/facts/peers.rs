@@ -10,7 +10,7 @@ use super::super::observation::PeerAnswer;
 use super::super::turn::Turn;
 
 /// How long a living member may take to answer (spec/ha.md §6.2).
-pub(in crate::ha) const TIME_LIMIT: Duration = Duration::from_secs(2);
+pub(in crate::ha) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member whose key is gone may take to answer. It is most likely dead, and the election waits for it.
 const ABSENT_MEMBER_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -40,7 +40,7 @@ impl Turn<'_> {
             name: member.name.clone(),
             api_url: member.api_url.clone()?,
             time_limit: if alive {
-                TIME_LIMIT
+                MEMBER_TIMEOUT
             } else {
                 ABSENT_MEMBER_TIMEOUT
             },
@@ -49,7 +49,7 @@ impl Turn<'_> {
 
     /// Whether the peer is a standby with another system identifier, from before or after an upgrade. Its position and timeline are then not
     /// comparable, and it cannot continue the local history.
-    pub(in crate::ha) fn is_of_other_data(&self, answer: &PeerAnswer) -> bool {
+    pub(in crate::ha) fn has_other_system_id(&self, answer: &PeerAnswer) -> bool {
         let mine = self.system_id().zip(answer.system_id.as_ref());
         answer.in_recovery && mine.is_some_and(|(mine, theirs)| mine != theirs)
     }
@@ -64,7 +64,7 @@ impl Turn<'_> {
         for asked in whom {
             let peer = peers.iter().find(|peer| peer.name == asked.name)?;
             if let Some(answer) = &peer.answer
-                && !self.is_of_other_data(answer)
+                && !self.has_other_system_id(answer)
             {
                 answers.push((peer.name.clone(), answer.clone()));
             }

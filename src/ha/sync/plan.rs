@@ -115,7 +115,7 @@ pub(in crate::ha) enum Style {
 
 /// The planner's input: the current state and the wanted one.
 #[derive(Debug, Clone)]
-pub(in crate::ha) struct Situation {
+pub(in crate::ha) struct PlanInput {
     pub(in crate::ha) state: State,
     pub(in crate::ha) style: Style,
     /// How many standbys should confirm a commit.
@@ -144,7 +144,7 @@ pub(in crate::ha) enum Change {
 }
 
 /// Returns the next change.
-pub(in crate::ha) fn next(situation: &Situation) -> Change {
+pub(in crate::ha) fn next(situation: &PlanInput) -> Change {
     let state = &situation.state;
     if state.leader != state.me {
         return take_over(situation);
@@ -189,7 +189,7 @@ fn publish(quorum: usize, voters: Nodes) -> Change {
 
 /// Takes over a document that names another leader. In quorum mode, that leader and its voters remain the voters. This member's
 /// `synchronous_standby_names` was already set accordingly before its promotion.
-fn take_over(situation: &Situation) -> Change {
+fn take_over(situation: &PlanInput) -> Change {
     let state = &situation.state;
     let mut voters = state.voters.clone();
     voters.remove(&state.me);
@@ -213,7 +213,7 @@ fn nobody_left(state: &State) -> Change {
 }
 
 /// In priority mode, before a listed standby is dropped, publishes only the standbys that confirm every commit both before and after the change.
-fn reduce(situation: &Situation) -> Change {
+fn reduce(situation: &PlanInput) -> Change {
     let state = &situation.state;
     let kept: Nodes = state
         .voters
@@ -253,7 +253,7 @@ fn tighten(state: &State, wanted: usize, active: &Nodes) -> Change {
 }
 
 /// In priority mode, once the list is as wanted, publishes every standby that is up to date.
-fn publish_ready(situation: &Situation) -> Change {
+fn publish_ready(situation: &PlanInput) -> Change {
     let state = &situation.state;
     let voters: Nodes = situation
         .active
@@ -274,7 +274,7 @@ fn publish_ready(situation: &Situation) -> Change {
 
 /// In quorum mode, once the list is as wanted, publishes the voters. A candidate must ask enough of them that one has every commit, including those
 /// acknowledged under earlier lists. So either enough voters are known to have those commits, or it asks no fewer of the old voters than before.
-fn publish_voters(situation: &Situation) -> Change {
+fn publish_voters(situation: &PlanInput) -> Change {
     let (state, active) = (&situation.state, &situation.active);
     if active.is_empty() {
         return if state.voters.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::plan::{Change, Node, Nodes, Situation, State, Style, next};
+use super::plan::{Change, Node, Nodes, PlanInput, State, Style, next};
 use super::*;
 use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Member, Tags, WalLink};
 use crate::ha::decision::Job;
@@ -164,7 +164,7 @@ fn every_plan_keeps_the_invariant_and_arrives() {
 }
 
 fn arrives(start: &State, active: &Nodes, wanted: usize, style: Style, strict: bool) {
-    let mut situation = Situation {
+    let mut situation = PlanInput {
         state: start.clone(),
         style,
         wanted,
@@ -782,12 +782,12 @@ fn nobody_is_published_while_a_checkpoint_keeps_commits_from_waiting() {
     assert_eq!(world.names, "ANY 1 (\"Node-1\",\"Node-2\")");
     assert!(world.sync.standbys.is_empty() && world.memory.waits_for_checkpointer());
     // The agent briefly delays its own checkpoint for the new synchronous standbys.
-    assert!(world.memory.names_settle(world.now));
-    assert!(!(world.memory).names_settle(world.now + Duration::from_secs(2)));
+    assert!(world.memory.sync_names_pending(world.now));
+    assert!(!(world.memory).sync_names_pending(world.now + Duration::from_secs(2)));
     world.checkpointing = false;
     whys(&mut world, 2);
     assert_eq!(world.sync.standbys, [name(1), name(2)]);
-    assert!(!world.memory.names_settle(world.now));
+    assert!(!world.memory.sync_names_pending(world.now));
     // Commits already wait, so another list takes effect without the checkpointer.
     assert!(!world.memory.waits_for_checkpointer());
     world.checkpointing = true;
@@ -992,7 +992,7 @@ fn a_standby_asks_to_be_released_before_it_stops() {
         (asked.step, asked.why),
         (Step::Rest, Why::LeavingSynchronousDuty)
     );
-    assert!(asked.memory.leaves_synchronous_duty());
+    assert!(asked.memory.requests_nosync());
     // The standby stops once it is released or its wait has timed out.
     let mut released = obs.clone();
     if let StoreView::Fresh(cluster) = &mut released.store {

@@ -11,10 +11,10 @@ use super::{ControlData, wal_file};
 use crate::types::{Lsn, PgVersion};
 
 /// The size of a page, unless PostgreSQL was compiled with another one.
-const PAGE: u64 = 8192;
+const PAGE_BYTES: u64 = 8192;
 /// The size of a record header from 9.5 on. It holds the length, the transaction ID, the previous record's position, two bytes for the type, and a
 /// checksum.
-const HEAD: usize = 24;
+const HEADER_BYTES: usize = 24;
 const ALIGNMENT: u64 = 8;
 
 /// The record types that matter for finding the end of a history.
@@ -27,7 +27,7 @@ pub(super) enum Kind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Head {
+pub(super) struct RecordHeader {
     pub(super) kind: Kind,
     pub(super) previous: Lsn,
     /// Where the next record begins, or `None` if that is not on the same page.
@@ -41,24 +41,24 @@ pub(super) fn head(
     control: &ControlData,
     at: Lsn,
     version: PgVersion,
-) -> Option<Head> {
-    let on_page = at.0 % PAGE;
-    if !version.at_least(10) || on_page + HEAD as u64 > PAGE {
+) -> Option<RecordHeader> {
+    let on_page = at.0 % PAGE_BYTES;
+    if !version.at_least(10) || on_page + HEADER_BYTES as u64 > PAGE_BYTES {
         return None;
     }
     let name = wal_file(control.timeline, at, control.wal_segment_size);
     let file = File::open(data_dir.join("pg_wal").join(name)).ok()?;
-    let mut bytes = [0; HEAD];
+    let mut bytes = [0; HEADER_BYTES];
     let offset = at.0 % u64::from(control.wal_segment_size.max(1));
     file.read_exact_at(&mut bytes, offset).ok()?;
     decode(&bytes, at)
 }
 
-fn decode(bytes: &[u8; HEAD], at: Lsn) -> Option<Head> {
+fn decode(bytes: &[u8; HEADER_BYTES], at: Lsn) -> Option<RecordHeader> {
     let length = u64::from(u32::from_ne_bytes(bytes[..4].try_into().ok()?));
     let previous = Lsn(u64::from_ne_bytes(bytes[8..16].try_into().ok()?));
     // This is not a record. The file may be another server's, or have another page size.
-    if length < HEAD as u64 || previous >= at {
+    if length < HEADER_BYTES as u64 || previous >= at {
         return None;
     }
     // The low four bits of the info byte are flags that any record may have.
@@ -68,10 +68,10 @@ fn decode(bytes: &[u8; HEAD], at: Lsn) -> Option<Head> {
         _ => Kind::Other,
     };
     let end = (at.0 + length).next_multiple_of(ALIGNMENT);
-    Some(Head {
+    Some(RecordHeader {
         kind,
         previous,
-        end: (end / PAGE == at.0 / PAGE).then_some(Lsn(end)),
+        end: (end / PAGE_BYTES == at.0 / PAGE_BYTES).then_some(Lsn(end)),
     })
 }
 
@@ -79,8 +79,8 @@ fn decode(bytes: &[u8; HEAD], at: Lsn) -> Option<Head> {
 mod tests {
     use super::*;
 
-    fn record(length: u32, previous: u64, info: u8, manager: u8) -> [u8; HEAD] {
-        let mut bytes = [0; HEAD];
+    fn record(length: u32, previous: u64, info: u8, manager: u8) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(&length.to_ne_bytes());
         bytes[8..16].copy_from_slice(&previous.to_ne_bytes());
         (bytes[16], bytes[17]) = (info, manager);
@@ -107,6 +107,6 @@ mod tests {
             decode(&record(114, 1, 0, 0), Lsn(0x150_1F90)).unwrap().end,
             None
         );
-        assert_eq!(decode(&[0; HEAD], at), None);
+        assert_eq!(decode(&[0; HEADER_BYTES], at), None);
     }
 }

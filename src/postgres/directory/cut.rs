@@ -12,11 +12,14 @@ use crate::types::Revision;
 use crate::postgres::directory::with_suffix;
 use crate::postgres::files::write::{FileError, sync_directory};
 
-const BESIDE: &str = ".cut";
-const INSIDE: &str = ".howdah-cut";
+const MARKER_SUFFIX: &str = ".cut";
+const MARKER_FILE: &str = ".howdah-cut";
 
 fn places(data_dir: &Path) -> [PathBuf; 2] {
-    [data_dir.join(INSIDE), with_suffix(data_dir, BESIDE)]
+    [
+        data_dir.join(MARKER_FILE),
+        with_suffix(data_dir, MARKER_SUFFIX),
+    ]
 }
 
 /// Durably records the revision of `sync` at which the standby was cut off.

@@ -16,15 +16,15 @@ use crate::postgres::files::write::{FileError, sync_directory};
 use crate::postgres::{Settings, files::render};
 use crate::types::{MemberName, Timeline};
 
-const MARK: &str = ".howdah-former-primary";
-const OPENER: &str = ".howdah-opener";
+const MARKER_FILE: &str = ".howdah-former-primary";
+const OPENER_FILE: &str = ".howdah-opener";
 
 /// Durably records the timeline on which this member was a primary.
 ///
 /// # Errors
 /// The data directory cannot be written to.
 pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
-    put(&data_dir.join(MARK), me, timeline)?;
+    put(&data_dir.join(MARKER_FILE), me, timeline)?;
     sync_directory(data_dir).map_err(FileError::wrap("write", data_dir))
 }
 
@@ -33,7 +33,7 @@ pub fn write(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(),
 /// # Errors
 /// The data directory cannot be written to.
 pub fn write_opener(data_dir: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
-    put(&data_dir.join(OPENER), me, timeline)
+    put(&data_dir.join(OPENER_FILE), me, timeline)
 }
 
 fn put(mark: &Path, me: &MemberName, timeline: Timeline) -> Result<(), FileError> {
@@ -57,13 +57,13 @@ fn get(mark: &Path) -> Option<(Timeline, MemberName)> {
 /// The last timeline that was opened in this data directory's history, and the member that opened it.
 #[must_use]
 pub fn read_opener(data_dir: &Path) -> Option<(Timeline, MemberName)> {
-    get(&data_dir.join(OPENER))
+    get(&data_dir.join(OPENER_FILE))
 }
 
 /// The timeline on which this member was a primary before its server was started for reads.
 #[must_use]
 pub fn read(data_dir: &Path, me: &MemberName) -> Option<Timeline> {
-    let (timeline, name) = get(&data_dir.join(MARK))?;
+    let (timeline, name) = get(&data_dir.join(MARKER_FILE))?;
     (name == *me).then_some(timeline)
 }
 
@@ -72,7 +72,7 @@ pub fn read(data_dir: &Path, me: &MemberName) -> Option<Timeline> {
 /// # Errors
 /// Fails if the marker cannot be removed durably.
 pub fn remove(data_dir: &Path) -> Result<(), FileError> {
-    let mark = data_dir.join(MARK);
+    let mark = data_dir.join(MARKER_FILE);
     if !mark.exists() {
         return Ok(());
     }

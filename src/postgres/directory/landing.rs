@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 
 use crate::clock;
 use crate::postgres::directory::lock;
-use crate::postgres::directory::outside::{self, STAGE, entries};
-use crate::postgres::directory::{self, Filling, Removal, free_space, remove, size};
+use crate::postgres::directory::outside::{self, STAGING_DIR, entries};
+use crate::postgres::directory::{self, FillMethod, Removal, free_space, remove, size};
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::postgres::sql::{Session, Target};
 use crate::types::PgVersion;
 
 /// The directory, inside a WAL or tablespace location, that keeps the files left there by a lost data directory.
-const REMAINS: &str = "howdah-remains";
+const LEFTOVERS_DIR: &str = "howdah-remains";
 
 /// The WAL and tablespace locations of one clone.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct Landing {
+pub(in crate::postgres) struct CloneLocations {
     places: Vec<PathBuf>,
     /// pg_basebackup's options, rewritten to use the staging directories.
     pub(in crate::postgres) options: Vec<String>,
@@ -47,7 +47,7 @@ pub(in crate::postgres) enum LandingError {
     File(#[from] FileError),
 }
 
-impl Landing {
+impl CloneLocations {
     /// Prepares each location for the clone. `source` is asked for its tablespaces; if it does not answer, their locations must be empty. Files left
     /// by a lost data directory are moved aside, or removed if `given_up` is set.
     pub(in crate::postgres) async fn prepare(
@@ -55,12 +55,12 @@ impl Landing {
         source: Option<&Target>,
         version: PgVersion,
         given_up: bool,
-    ) -> Result<Landing, LandingError> {
+    ) -> Result<CloneLocations, LandingError> {
         let session = match source {
             Some(target) => target.connect().await.map_err(|error| error.to_string()),
             None => Err("it was not asked".to_owned()),
         };
-        let mut landing = Landing::default();
+        let mut landing = CloneLocations::default();
         let mut mappings = Vec::new();
         for option in options {
             if let Some((name @ ("--waldir" | "--xlogdir"), place)) = option.split_once('=') {
@@ -110,9 +110,9 @@ impl Landing {
             return Ok(());
         }
         // A copy whose parts are only half moved must not count as complete.
-        directory::mark_incomplete(data_dir, Filling::Clone)?;
+        directory::mark_incomplete(data_dir, FillMethod::Clone)?;
         for part in outside::parts(data_dir)? {
-            let place = |place: &&PathBuf| part.place == place.join(STAGE);
+            let place = |place: &&PathBuf| part.place == place.join(STAGING_DIR);
             let Some(place) = self.places.iter().find(place) else {
                 continue;
             };
@@ -134,7 +134,7 @@ impl Landing {
 
     /// Removes the staging directories of a failed copy.
     pub(in crate::postgres) fn clear(&self) -> Result<(), FileError> {
-        let mut stages = self.places.iter().map(|place| place.join(STAGE));
+        let mut stages = self.places.iter().map(|place| place.join(STAGING_DIR));
         stages.try_for_each(|stage| remove(&stage, Removal::CloneStaging))
     }
 }
@@ -156,12 +156,12 @@ impl Destination {
         version: PgVersion,
         given_up: bool,
     ) -> Result<PathBuf, LandingError> {
-        let stage = self.path.join(STAGE);
+        let stage = self.path.join(STAGING_DIR);
         remove(&stage, Removal::CloneStaging)?;
         let mut left = entries(&self.path)?;
         left.retain(|path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            !matches!(&*name, "lost+found" | REMAINS) && (self.in_the_way)(&name, version)
+            !matches!(&*name, "lost+found" | LEFTOVERS_DIR) && (self.in_the_way)(&name, version)
         });
         if left.is_empty() {
             return Ok(stage);
@@ -182,12 +182,12 @@ impl Destination {
             why,
         };
         let session = source.as_ref().map_err(|why| unknown(why.clone()))?;
-        let stage = self.path.join(STAGE);
+        let stage = self.path.join(STAGING_DIR);
         let sign = format!("{:x}", clock::now().0.as_nanos());
         let made = stage.join(&sign);
         fs::create_dir_all(&made).map_err(FileError::wrap("create", &made))?;
         let seen = format!(
-            "SELECT (pg_catalog.pg_stat_file('{}/{STAGE}/{sign}', true)).isdir",
+            "SELECT (pg_catalog.pg_stat_file('{}/{STAGING_DIR}/{sign}', true)).isdir",
             self.on_source
         );
         let seen = session.simple(&seen).await;
@@ -204,7 +204,7 @@ impl Destination {
                 .iter()
                 .try_for_each(|path| remove(path, Removal::OrphanedAndReinitialised))?);
         }
-        let remains = self.path.join(REMAINS);
+        let remains = self.path.join(LEFTOVERS_DIR);
         let used: u64 = left.iter().map(|path| size(path)).sum();
         let free = free_space(&self.path).map_err(FileError::wrap("read", &self.path))?;
         // The copy will need about as much space as the old files.

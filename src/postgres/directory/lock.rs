@@ -19,7 +19,7 @@ use crate::postgres::Settings;
 use crate::postgres::directory::outside;
 use crate::postgres::directory::with_suffix;
 use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::process::{self, Identity, Process};
+use crate::postgres::process::{self, DirectoryId, Process};
 
 /// The suffix of the lock file beside the data directory.
 const SUFFIX: &str = ".lock";
@@ -36,7 +36,7 @@ pub struct DirectoryLock(Arc<Mutex<Vec<LockTarget>>>);
 struct LockTarget {
     /// The directory that this lock protects, for messages.
     name: PathBuf,
-    identity: Identity,
+    identity: DirectoryId,
     /// A close-on-exec descriptor of the lock. Only an agent has one, which distinguishes it from the programs that it started.
     own: File,
     /// A descriptor of the lock that every program started by this process inherits.
@@ -52,7 +52,8 @@ impl DirectoryLock {
     /// [`ErrorKind::WouldBlock`] if another container or agent holds the lock. The message says what to do.
     pub async fn take(&self, settings: &Settings) -> io::Result<()> {
         while !self.lock(&settings.data_dir) {
-            let places: Vec<Identity> = self.places().iter().map(|place| place.identity).collect();
+            let places: Vec<DirectoryId> =
+                self.places().iter().map(|place| place.identity).collect();
             let taken = self
                 .places()
                 .iter()
@@ -102,7 +103,7 @@ impl DirectoryLock {
         let mut places = self.places();
         let mut before = std::mem::take(&mut *places);
         let mut keep = |path: &Path, name: &Path, open: fn(&Path) -> io::Result<File>| {
-            let identity = Identity::of(path);
+            let identity = DirectoryId::of(path);
             let is_same = |place: &LockTarget| Some(place.identity) == identity;
             match before.iter().position(is_same) {
                 Some(known) => places.push(before.swap_remove(known)),
@@ -132,7 +133,7 @@ impl LockTarget {
     fn new(name: &Path, own: File) -> io::Result<LockTarget> {
         Ok(LockTarget {
             name: name.to_owned(),
-            identity: Identity::of_open(&own)?,
+            identity: DirectoryId::of_open(&own)?,
             _inherited: rustix::io::dup(&own)?,
             own,
             is_held: false,
@@ -177,23 +178,23 @@ enum Holder {
 }
 
 impl Holder {
-    fn find(settings: &Settings, places: &[Identity]) -> Holder {
+    fn find(settings: &Settings, places: &[DirectoryId]) -> Holder {
         let server = matches!(pidfile::find(settings), Found::Postmaster(_));
         let mut holder = match server || !process::survivors(settings).is_empty() {
             true => Holder::Remains,
             false => Holder::Unseen,
         };
         for process in process::all() {
-            match Hold::of(process.pid(), places) {
+            match LockOrigin::of(process.pid(), places) {
                 None => {}
-                Some(Hold::Own) => return Holder::Agent(process),
-                Some(Hold::Inherited) if !server && works_in(settings, &process) => {
+                Some(LockOrigin::Own) => return Holder::Agent(process),
+                Some(LockOrigin::Inherited) if !server && works_in(settings, &process) => {
                     holder = Holder::Tool(process);
                 }
-                Some(Hold::Inherited) if matches!(holder, Holder::Unseen) => {
+                Some(LockOrigin::Inherited) if matches!(holder, Holder::Unseen) => {
                     holder = Holder::Remains;
                 }
-                Some(Hold::Inherited) => {}
+                Some(LockOrigin::Inherited) => {}
             }
         }
         holder
@@ -202,16 +203,16 @@ impl Holder {
 
 /// How a process got the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Hold {
+enum LockOrigin {
     /// The process took the lock itself.
     Own,
     /// The process inherited the lock from its parent.
     Inherited,
 }
 
-impl Hold {
+impl LockOrigin {
     /// Returns `None` if the process holds none of these locks, or belongs to another user.
-    fn of(pid: i32, places: &[Identity]) -> Option<Hold> {
+    fn of(pid: i32, places: &[DirectoryId]) -> Option<LockOrigin> {
         let mut found = None;
         for entry in fs::read_dir(format!("/proc/{pid}/fdinfo")).ok()?.flatten() {
             let Ok(text) = fs::read_to_string(entry.path()) else {
@@ -226,15 +227,15 @@ impl Hold {
                 .join(pid.to_string())
                 .join("fd")
                 .join(number);
-            if !Identity::of(&open).is_some_and(|identity| places.contains(&identity)) {
+            if !DirectoryId::of(&open).is_some_and(|identity| places.contains(&identity)) {
                 continue;
             }
             let flags = text.lines().find_map(|line| line.strip_prefix("flags:"));
             let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok());
             if flags.is_some_and(|flags| flags & OFlags::CLOEXEC.bits() != 0) {
-                return Some(Hold::Own);
+                return Some(LockOrigin::Own);
             }
-            found = Some(Hold::Inherited);
+            found = Some(LockOrigin::Inherited);
         }
         found
     }

@@ -11,7 +11,7 @@ use crate::postgres::control;
 use crate::postgres::files::write::FileError;
 
 /// The staging directory of a running clone, inside a tablespace or WAL location. It may be removed whenever it is found.
-pub(in crate::postgres) const STAGE: &str = ".howdah-copy";
+pub(in crate::postgres) const STAGING_DIR: &str = ".howdah-copy";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
@@ -26,7 +26,7 @@ pub struct Part {
 impl Part {
     /// Whether `place` contains only this data directory's files.
     #[must_use]
-    pub fn has_place_alone(&self) -> bool {
+    pub fn owns_location(&self) -> bool {
         let all_own = |entries: fs::ReadDir| {
             entries
                 .flatten()
@@ -55,7 +55,7 @@ pub fn parts(data_dir: &Path) -> Result<Vec<Part>, FileError> {
         if name.bytes().all(|b| b.is_ascii_digit())
             && let Some(place) = target(&link)?
         {
-            let own = if place.ends_with(STAGE) {
+            let own = if place.ends_with(STAGING_DIR) {
                 vec![place.clone()]
             } else {
                 own_versions(data_dir, &place)?

@@ -11,7 +11,7 @@ use crate::postgres::directory::is_standby;
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::pidfile::PidFile;
 
-const MARK: &str = ".howdah-promotion";
+const MARKER_FILE: &str = ".howdah-promotion";
 
 /// The postmaster's PID and start time, from its lock file.
 fn postmaster(data_dir: &Path) -> Option<String> {
@@ -24,7 +24,7 @@ fn postmaster(data_dir: &Path) -> Option<String> {
 /// # Errors
 /// The data directory cannot be written to.
 pub fn write(data_dir: &Path) -> Result<(), FileError> {
-    let mark = data_dir.join(MARK);
+    let mark = data_dir.join(MARKER_FILE);
     let name = postmaster(data_dir).unwrap_or_default();
     fs::write(&mark, name).map_err(FileError::wrap("write", &mark))
 }
@@ -32,13 +32,13 @@ pub fn write(data_dir: &Path) -> Result<(), FileError> {
 /// Whether the local postmaster was asked to leave recovery and has not done so yet.
 #[must_use]
 pub fn is_pending(data_dir: &Path) -> bool {
-    let told = fs::read_to_string(data_dir.join(MARK)).ok();
+    let told = fs::read_to_string(data_dir.join(MARKER_FILE)).ok();
     told.is_some() && told == postmaster(data_dir) && is_standby(data_dir)
 }
 
 /// Removes the marker once it is obsolete.
 pub fn remove(data_dir: &Path) {
-    if let Err(error) = fs::remove_file(data_dir.join(MARK)) {
+    if let Err(error) = fs::remove_file(data_dir.join(MARKER_FILE)) {
         tracing::debug!("the mark of a promotion: {error}");
     }
 }

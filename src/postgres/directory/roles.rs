@@ -34,9 +34,9 @@ pub fn superusers(data_dir: &Path) -> Option<Superusers> {
 
 /// Looks up a table's file number in the contents of `pg_filenode.map`.
 fn file_of(map: &[u8], table: u32) -> Option<u32> {
-    const MAGIC: u32 = 0x0059_2717;
+    const RELMAPPER_MAGIC: u32 = 0x0059_2717;
     let map = Fields(map);
-    let count = map.u32(4).filter(|_| map.u32(0) == Some(MAGIC))?;
+    let count = map.u32(4).filter(|_| map.u32(0) == Some(RELMAPPER_MAGIC))?;
     let entries = (0..usize::try_from(count).ok()?).map(|n| 8 + n * 8);
     let mut files = entries.map_while(|at| Some((map.u32(at)?, map.u32(at + 4)?)));
     files.find(|(oid, _)| *oid == table).map(|(_, file)| file)
@@ -64,11 +64,11 @@ fn rows(table: &[u8]) -> Vec<Role> {
 }
 
 fn rows_of_page(bytes: &[u8]) -> Vec<Role> {
-    const HEADER: usize = 24;
-    const NORMAL: u32 = 1;
+    const PAGE_HEADER_BYTES: usize = 24;
+    const LP_NORMAL: u32 = 1;
     let page = Fields(bytes);
     let end = page.u16(12).map_or(0, usize::from);
-    (HEADER..end)
+    (PAGE_HEADER_BYTES..end)
         .step_by(4)
         .filter_map(|at| {
             let pointer = page.u32(at)?;
@@ -79,7 +79,7 @@ fn rows_of_page(bytes: &[u8]) -> Vec<Role> {
             };
             let offset = usize::try_from(offset).ok()?;
             let end = offset + usize::try_from(length).ok()?;
-            let row = bytes.get(offset..end).filter(|_| flags == NORMAL)?;
+            let row = bytes.get(offset..end).filter(|_| flags == LP_NORMAL)?;
             role(&Fields(row))
         })
         .collect()

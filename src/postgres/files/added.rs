@@ -6,7 +6,7 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::config::server_files::{self, END};
+use crate::config::server_files::{self, GENERATED_END_MARKER};
 use crate::postgres::Settings;
 use crate::postgres::files::place::{FileError, ManagedFiles, place_bytes};
 use crate::postgres::files::render;
@@ -16,7 +16,7 @@ use crate::postgres::files::version_rules;
 #[must_use]
 pub fn sealed(text: &str, include: &str) -> String {
     let digest = digest(text);
-    format!("{text}{END} ({digest}); your own settings belong into {include}\n")
+    format!("{text}{GENERATED_END_MARKER} ({digest}); your own settings belong into {include}\n")
 }
 
 /// The generated part of `text`, without the end marker. Returns the whole text if it has no marker.
@@ -27,7 +27,7 @@ pub fn generated(text: &str) -> &str {
 
 /// Splits `text` into the generated part, the end marker, and what follows it.
 fn parts(text: &str) -> Option<(&str, &str, &str)> {
-    let at = text.find(&format!("\n{END}"))? + 1;
+    let at = text.find(&format!("\n{GENERATED_END_MARKER}"))? + 1;
     let (generated, rest) = text.split_at(at);
     let (end, added) = rest.split_once('\n').unwrap_or((rest, ""));
     text.starts_with(render::HEADER)

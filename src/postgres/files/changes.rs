@@ -200,7 +200,7 @@ pub fn pending_from_server(
 
 /// What a standby needs so that its recovery settings take effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
+pub enum RequiredAction {
     /// The running settings are the wanted ones.
     Nothing,
     /// A reload is enough.
@@ -226,7 +226,11 @@ pub struct RunningRecovery<'a> {
 
 /// Compares the wanted recovery settings of a standby with the running ones (spec/postgres-management.md §6.4).
 #[must_use]
-pub fn recovery_need(wanted: &Parameters, running: &RunningRecovery<'_>, major: PgVersion) -> Need {
+pub fn recovery_need(
+    wanted: &Parameters,
+    running: &RunningRecovery<'_>,
+    major: PgVersion,
+) -> RequiredAction {
     const IGNORED: [&str; 4] = [
         "pause_at_recovery_target",
         "recovery_target_inclusive",
@@ -241,9 +245,9 @@ pub fn recovery_need(wanted: &Parameters, running: &RunningRecovery<'_>, major: 
         "restore_command",
     ];
     if !running.has_signal {
-        return Need::Restart;
+        return RequiredAction::Restart;
     }
-    let mut need = Need::Nothing;
+    let mut need = RequiredAction::Nothing;
     for name in version_rules::recovery_names().filter(|name| !IGNORED.contains(name)) {
         let row = running
             .rows
@@ -281,15 +285,15 @@ pub fn recovery_need(wanted: &Parameters, running: &RunningRecovery<'_>, major: 
     need
 }
 
-fn need_of(name: &str, row: Option<&SettingRow>, major: PgVersion) -> Need {
+fn need_of(name: &str, row: Option<&SettingRow>, major: PgVersion) -> RequiredAction {
     let by_version = match name {
-        _ if !major.at_least(12) => Need::Restart,
-        "primary_conninfo" | "primary_slot_name" if !major.at_least(13) => Need::Restart,
-        "restore_command" if !major.at_least(14) => Need::Restart,
-        _ => Need::Reload,
+        _ if !major.at_least(12) => RequiredAction::Restart,
+        "primary_conninfo" | "primary_slot_name" if !major.at_least(13) => RequiredAction::Restart,
+        "restore_command" if !major.at_least(14) => RequiredAction::Restart,
+        _ => RequiredAction::Reload,
     };
     match row {
-        Some(row) if row.context == "postmaster" => Need::Restart,
+        Some(row) if row.context == "postmaster" => RequiredAction::Restart,
         _ => by_version,
     }
 }
@@ -497,7 +501,7 @@ mod tests {
         change: impl FnOnce(&mut Vec<SettingRow>),
         receiver: Option<(&str, &str)>,
         major: u32,
-    ) -> Need {
+    ) -> RequiredAction {
         let mut rows = standby_rows();
         change(&mut rows);
         let mut all = parameters(&[
@@ -520,15 +524,15 @@ mod tests {
     #[test]
     fn a_standby_that_follows_the_wanted_node_needs_nothing() {
         let wanted = [("primary_conninfo", CONNINFO), ("primary_slot_name", "me")];
-        assert_eq!(need(&wanted, |_| {}, None, 15), Need::Nothing);
+        assert_eq!(need(&wanted, |_| {}, None, 15), RequiredAction::Nothing);
         let live = format!("{CONNINFO} dbname=replication password=********");
         assert_eq!(
             need(&wanted, |_| {}, Some((&live, "me")), 17),
-            Need::Nothing
+            RequiredAction::Nothing
         );
         assert_eq!(
             need(&wanted, |_| {}, Some(("host=other", "me")), 15),
-            Need::Reload
+            RequiredAction::Reload
         );
     }
 
@@ -538,9 +542,13 @@ mod tests {
             ("primary_conninfo", "user=rep host=b port=5432"),
             ("primary_slot_name", "me"),
         ];
-        assert_eq!(need(&wanted, |_| {}, None, 15), Need::Reload);
-        assert_eq!(need(&wanted, |_| {}, None, 12), Need::Restart);
-        assert_eq!(need(&[], |_| {}, None, 15), Need::Reload, "follow nobody");
+        assert_eq!(need(&wanted, |_| {}, None, 15), RequiredAction::Reload);
+        assert_eq!(need(&wanted, |_| {}, None, 12), RequiredAction::Restart);
+        assert_eq!(
+            need(&[], |_| {}, None, 15),
+            RequiredAction::Reload,
+            "follow nobody"
+        );
         assert_eq!(
             need(
                 &[("primary_conninfo", CONNINFO), ("restore_command", "cp")],
@@ -548,7 +556,7 @@ mod tests {
                 None,
                 13
             ),
-            Need::Restart
+            RequiredAction::Restart
         );
     }
 
@@ -563,15 +571,15 @@ mod tests {
         };
         assert_eq!(
             need(&wanted, set_restore("/d/conf.d/x.conf"), None, 15),
-            Need::Nothing
+            RequiredAction::Nothing
         );
         assert_eq!(
             need(&wanted, set_restore("/d/postgresql.conf"), None, 15),
-            Need::Reload
+            RequiredAction::Reload
         );
         assert_eq!(
             need(&wanted, |rows| rows[3].setting = "2026".into(), None, 15),
-            Need::Restart
+            RequiredAction::Restart
         );
     }
 
@@ -586,7 +594,7 @@ mod tests {
         };
         assert_eq!(
             recovery_need(&Parameters::new(), &running, PgVersion(150_000)),
-            Need::Restart
+            RequiredAction::Restart
         );
     }
 }

@@ -42,7 +42,7 @@ const KEYS: [&str; 25] = [
 ];
 
 /// The keys added to libpq after 9.3, each with the first version that supports it. Servers and tools reject unknown keys.
-const SINCE: [(&str, u32); 8] = [
+const KEY_MIN_VERSIONS: [(&str, u32); 8] = [
     ("passfile", 10),
     ("target_session_attrs", 10),
     ("gssencmode", 12),
@@ -326,7 +326,7 @@ fn is_space(c: char) -> bool {
 }
 
 fn is_supported(key: &str, version: PgVersion) -> bool {
-    SINCE
+    KEY_MIN_VERSIONS
         .iter()
         .all(|(k, since)| *k != key || version.at_least(*since))
 }

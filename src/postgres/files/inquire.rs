@@ -78,7 +78,7 @@ pub async fn value_by_files(settings: &Settings, name: &str) -> Result<String, T
 }
 
 /// The query for `pg_settings`, with its columns in the order of the fields of [`SettingRow`].
-pub const COLUMNS: &str = "SELECT name, setting, unit, vartype, context, sourcefile, \
+pub const SETTINGS_SQL: &str = "SELECT name, setting, unit, vartype, context, sourcefile, \
      source IN ('global', 'database', 'user', 'database user', 'client', 'session') FROM pg_catalog.pg_settings";
 
 /// The rows of `pg_settings` for these names (in any case), plus the other rows that `changes::compare` needs.
@@ -91,7 +91,7 @@ pub async fn rows(
 ) -> Result<Vec<SettingRow>, tokio_postgres::Error> {
     let mut names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase()).collect();
     names.extend(["shared_buffers", "wal_segment_size"].map(str::to_owned));
-    let statement = format!("{COLUMNS} WHERE pg_catalog.lower(name) = ANY($1)");
+    let statement = format!("{SETTINGS_SQL} WHERE pg_catalog.lower(name) = ANY($1)");
     client
         .query(&statement, &[&names])
         .await?
@@ -109,7 +109,7 @@ pub async fn pending_restart(
     settings: &Settings,
 ) -> Result<PendingRestart, tokio_postgres::Error> {
     let found = client
-        .query(&format!("{COLUMNS} WHERE pending_restart"), &[])
+        .query(&format!("{SETTINGS_SQL} WHERE pending_restart"), &[])
         .await?;
     let rows = found.iter().map(row).collect::<Result<Vec<_>, _>>()?;
     let mut new_values = BTreeMap::new();

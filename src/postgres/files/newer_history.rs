@@ -5,21 +5,21 @@
 //! standby had received from it, or from a restored copy that archived to the same place. A server that is past the start of such a timeline does not
 //! start ("requested timeline … is not a child of this server's history"). Any other server stops following its leader.
 //!
-//! A standby's `restore_command` therefore fetches no history file newer than the one named in [`LIMIT`], which is updated as the cluster's timeline
+//! A standby's `restore_command` therefore fetches no history file newer than the one named in [`LIMIT_FILE`], which is updated as the cluster's timeline
 //! advances. That needs neither a restart nor a reload, in any PostgreSQL release.
 
 use crate::types::Timeline;
 
 /// The file that names the newest history file to restore. It is in the data directory, where PostgreSQL runs the command. If it is missing, there is
 /// no limit.
-pub(in crate::postgres) const LIMIT: &str = "howdah.newest_history";
+pub(in crate::postgres) const LIMIT_FILE: &str = "howdah.newest_history";
 
 /// Prefixes a `restore_command` with the check of the limit. An exit status above 125, as from a missing or killed program, becomes an ordinary
 /// failure. It would otherwise stop the server, which may well be able to stream from its leader.
 #[must_use]
 pub fn limited(restore_command: &str) -> String {
     format!(
-        r#"trap '[ $? -le 125 ] || exit 1' EXIT; case %f in *.history) if [ -r {LIMIT} ] && read -r newest <{LIMIT} && [ %f ">" "$newest" ]; then exit 1; fi;; esac; {restore_command}"#
+        r#"trap '[ $? -le 125 ] || exit 1' EXIT; case %f in *.history) if [ -r {LIMIT_FILE} ] && read -r newest <{LIMIT_FILE} && [ %f ">" "$newest" ]; then exit 1; fi;; esac; {restore_command}"#
     )
 }
 
@@ -63,7 +63,7 @@ mod tests {
         let files = ["00000009.history", "0000000A.history", "0000000B.history"];
         let restored = || files.map(|file| restores(dir.path(), file));
         assert_eq!(restored(), [true; 3], "without a limit");
-        std::fs::write(dir.path().join(LIMIT), file_name(Timeline(10))).unwrap();
+        std::fs::write(dir.path().join(LIMIT_FILE), file_name(Timeline(10))).unwrap();
         assert_eq!(restored(), [true, true, false]);
         assert!(
             restores(dir.path(), "0000000B0000000000000001"),

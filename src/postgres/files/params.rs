@@ -9,7 +9,7 @@ use crate::postgres::control::Limits;
 use crate::postgres::files::newer_history;
 use crate::postgres::files::quantity;
 use crate::postgres::files::version_rules::{self, Problem, Verdict};
-use crate::slots::AWAITED_SLOTS;
+use crate::slots::SYNCHRONIZED_STANDBY_SLOTS;
 use crate::types::PgVersion;
 
 /// What strict synchronous mode puts into `synchronous_standby_names` when no standby may acknowledge commits.
@@ -72,7 +72,7 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Parameters {
 
 /// The values that a controlled setting accepts.
 #[derive(Debug, Clone, Copy)]
-enum Valid {
+enum Constraint {
     /// The value does not come from `parameters`.
     NotSettable,
     WalLevel,
@@ -85,7 +85,7 @@ enum Valid {
 struct Controlled {
     name: &'static str,
     default: &'static str,
-    valid: Valid,
+    valid: Constraint,
     since: PgVersion,
     command_line: bool,
 }
@@ -93,7 +93,7 @@ struct Controlled {
 const fn controlled(
     name: &'static str,
     default: &'static str,
-    valid: Valid,
+    valid: Constraint,
     since: u32,
 ) -> Controlled {
     Controlled {
@@ -107,26 +107,36 @@ const fn controlled(
 
 /// The controlled settings (spec/configuration.md §5.1), in the order of the postmaster's arguments.
 const CONTROLLED: [Controlled; 15] = [
-    controlled("listen_addresses", "", Valid::NotSettable, 0),
-    controlled("port", "5432", Valid::NotSettable, 0),
-    controlled("cluster_name", "", Valid::NotSettable, 90_500),
-    controlled("wal_level", "hot_standby", Valid::WalLevel, 0),
-    controlled("hot_standby", "on", Valid::True, 0),
-    controlled("max_connections", "100", Valid::AtLeast(25), 0),
-    controlled("max_wal_senders", "10", Valid::AtLeast(3), 0),
-    controlled("wal_keep_segments", "8", Valid::AtLeast(1), 0),
+    controlled("listen_addresses", "", Constraint::NotSettable, 0),
+    controlled("port", "5432", Constraint::NotSettable, 0),
+    controlled("cluster_name", "", Constraint::NotSettable, 90_500),
+    controlled("wal_level", "hot_standby", Constraint::WalLevel, 0),
+    controlled("hot_standby", "on", Constraint::True, 0),
+    controlled("max_connections", "100", Constraint::AtLeast(25), 0),
+    controlled("max_wal_senders", "10", Constraint::AtLeast(3), 0),
+    controlled("wal_keep_segments", "8", Constraint::AtLeast(1), 0),
     controlled(
         "wal_keep_size",
         "128MB",
-        Valid::AtLeastMegabytes(16),
+        Constraint::AtLeastMegabytes(16),
         130_000,
     ),
-    controlled("max_prepared_transactions", "0", Valid::AtLeast(0), 0),
-    controlled("max_locks_per_transaction", "64", Valid::AtLeast(32), 0),
-    controlled("track_commit_timestamp", "off", Valid::Bool, 90_500),
-    controlled("max_replication_slots", "10", Valid::AtLeast(4), 90_400),
-    controlled("max_worker_processes", "8", Valid::AtLeast(2), 90_400),
-    controlled("wal_log_hints", "on", Valid::Bool, 90_400),
+    controlled("max_prepared_transactions", "0", Constraint::AtLeast(0), 0),
+    controlled(
+        "max_locks_per_transaction",
+        "64",
+        Constraint::AtLeast(32),
+        0,
+    ),
+    controlled("track_commit_timestamp", "off", Constraint::Bool, 90_500),
+    controlled(
+        "max_replication_slots",
+        "10",
+        Constraint::AtLeast(4),
+        90_400,
+    ),
+    controlled("max_worker_processes", "8", Constraint::AtLeast(2), 90_400),
+    controlled("wal_log_hints", "on", Constraint::Bool, 90_400),
 ];
 
 impl Controlled {
@@ -231,9 +241,9 @@ pub fn server_settings(inputs: &ServerInputs<'_>) -> ServerSettings {
     if inputs.force_feedback {
         parameters.set("hot_standby_feedback", "on");
     }
-    if let Some(slots) = parameters.get(AWAITED_SLOTS) {
+    if let Some(slots) = parameters.get(SYNCHRONIZED_STANDBY_SLOTS) {
         let others = crate::slots::awaited_by(inputs.own_slot, slots);
-        parameters.set(AWAITED_SLOTS, others);
+        parameters.set(SYNCHRONIZED_STANDBY_SLOTS, others);
     }
     if let SynchronousNames::Managed {
         current,
@@ -300,21 +310,21 @@ fn controlled_settings(inputs: &ServerInputs<'_>, problems: &mut Vec<Problem>) -
 }
 
 /// The value to write, or `None` if it is not acceptable for this controlled setting.
-fn normalised(valid: Valid, value: &str) -> Option<String> {
+fn normalised(valid: Constraint, value: &str) -> Option<String> {
     match valid {
-        Valid::NotSettable => None,
-        Valid::WalLevel => {
+        Constraint::NotSettable => None,
+        Constraint::WalLevel => {
             let level = value.to_ascii_lowercase();
             ["hot_standby", "replica", "logical"]
                 .contains(&level.as_str())
                 .then_some(level)
         }
-        Valid::True => (quantity::parse_bool(value) == Some(true)).then(|| value.to_owned()),
-        Valid::Bool => quantity::parse_bool(value).map(|_| value.to_owned()),
-        Valid::AtLeast(min) => quantity::parse_integer(value, None)
+        Constraint::True => (quantity::parse_bool(value) == Some(true)).then(|| value.to_owned()),
+        Constraint::Bool => quantity::parse_bool(value).map(|_| value.to_owned()),
+        Constraint::AtLeast(min) => quantity::parse_integer(value, None)
             .filter(|n| *n >= min)
             .map(|n| n.to_string()),
-        Valid::AtLeastMegabytes(min) => quantity::parse_integer(value, Some("MB"))
+        Constraint::AtLeastMegabytes(min) => quantity::parse_integer(value, Some("MB"))
             .filter(|n| *n >= min)
             .map(|_| value.to_owned()),
     }
@@ -763,9 +773,14 @@ mod tests {
 
     #[test]
     fn logical_replication_waits_for_the_other_members_alone() {
-        let configured: Parameters = [(AWAITED_SLOTS, "n1, n2, n3")].into_iter().collect();
+        let configured: Parameters = [(SYNCHRONIZED_STANDBY_SLOTS, "n1, n2, n3")]
+            .into_iter()
+            .collect();
         let settings = server_settings(&inputs(&configured, 170_000));
-        assert_eq!(settings.parameters.get(AWAITED_SLOTS), Some("n2,n3"));
+        assert_eq!(
+            settings.parameters.get(SYNCHRONIZED_STANDBY_SLOTS),
+            Some("n2,n3")
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::config::value;
 
 /// Memory units, largest first, in bytes.
-const MEMORY: [(&str, f64); 5] = [
+const MEMORY_UNITS: [(&str, f64); 5] = [
     ("TB", 1_099_511_627_776.0),
     ("GB", 1_073_741_824.0),
     ("MB", 1_048_576.0),
@@ -16,7 +16,7 @@ const MEMORY: [(&str, f64); 5] = [
 ];
 
 /// Time units, largest first, in microseconds.
-const TIME: [(&str, f64); 6] = [
+const TIME_UNITS: [(&str, f64); 6] = [
     ("d", 86_400_000_000.0),
     ("h", 3_600_000_000.0),
     ("min", 60_000_000.0),
@@ -73,10 +73,12 @@ fn base_of(base: &str) -> Option<(&'static [(&'static str, f64)], f64)> {
         base[..digits].parse().ok()?
     };
     let unit = &base[digits..];
-    [&MEMORY[..], &TIME[..]].into_iter().find_map(|table| {
-        let (_, size) = table.iter().find(|(name, _)| *name == unit)?;
-        Some((table, multiplier * size))
-    })
+    [&MEMORY_UNITS[..], &TIME_UNITS[..]]
+        .into_iter()
+        .find_map(|table| {
+            let (_, size) = table.iter().find(|(name, _)| *name == unit)?;
+            Some((table, multiplier * size))
+        })
 }
 
 #[cfg(test)]

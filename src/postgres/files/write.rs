@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use crate::config::Secret;
 use crate::postgres::Settings;
 use crate::postgres::files::added;
-use crate::postgres::files::changes::Need;
+use crate::postgres::files::changes::RequiredAction;
 use crate::postgres::files::newer_history;
 use crate::postgres::files::params::{Parameters, RecoverySettings, Signal};
 use crate::postgres::files::place::{owner_to_give, place, place_over, remove_if_exists, replace};
@@ -36,7 +36,7 @@ pub enum Recovery {
 
 /// Everything that goes into the managed files.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Wanted {
+pub struct DesiredFiles {
     /// Data directory's major; decides where recovery settings go.
     pub major: PgVersion,
     pub parameters: Parameters,
@@ -70,14 +70,14 @@ pub struct Written {
 impl Written {
     /// What the running server needs to pick up the files. The module `changes` decides whether a changed setting also needs a restart.
     #[must_use]
-    pub fn need(self) -> Need {
+    pub fn need(self) -> RequiredAction {
         if self.recovery {
-            Need::Restart
+            RequiredAction::Restart
         } else if self.postgresql_conf || self.auto_conf || self.hba || self.ident || self.passwords
         {
-            Need::Reload
+            RequiredAction::Reload
         } else {
-            Need::Nothing
+            RequiredAction::Nothing
         }
     }
 }
@@ -86,7 +86,7 @@ impl Written {
 ///
 /// # Errors
 /// Fails at the first file that cannot be written. The files before it are in place.
-pub fn write(settings: &Settings, wanted: &Wanted) -> Result<Written, FileError> {
+pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, FileError> {
     let mut stands = take_over(settings, wanted.custom_conf.as_deref())?;
     let files = ManagedFiles::of(settings);
     let mut written = Written::default();
@@ -207,7 +207,7 @@ pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
 
 /// Creates an empty included file if it is missing, because the server would not start otherwise. A base backup of a node with another layout lacks
 /// it.
-fn ensure_include(files: &ManagedFiles, wanted: &Wanted) -> Result<(), FileError> {
+fn ensure_include(files: &ManagedFiles, wanted: &DesiredFiles) -> Result<(), FileError> {
     if wanted
         .custom_conf
         .as_deref()
@@ -240,7 +240,7 @@ pub(crate) fn clean_auto_conf(settings: &Settings) -> Result<bool, FileError> {
     }
 }
 
-fn place_recovery(settings: &Settings, wanted: &Wanted) -> Result<bool, FileError> {
+fn place_recovery(settings: &Settings, wanted: &DesiredFiles) -> Result<bool, FileError> {
     let in_data = |name: &str| settings.data_dir.join(name);
     let (standby, recovery, old) = (
         in_data("standby.signal"),
@@ -356,7 +356,7 @@ pub fn bring_to_config_dir(settings: &Settings) -> Result<(), FileError> {
 }
 
 /// The fallback pg_hba.conf. It accepts MD5 and SCRAM passwords from any host, and trusts the local socket.
-const OPEN_TO_PASSWORDS: &str =
+const FALLBACK_HBA: &str =
     "local all all trust\nhost replication all all md5\nhost all all all md5\n";
 
 /// Writes the fallback pg_hba.conf if none is configured and the file is missing, and then returns its path. Other images keep the file outside the
@@ -364,17 +364,20 @@ const OPEN_TO_PASSWORDS: &str =
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn supply_hba(settings: &Settings, wanted: &Wanted) -> Result<Option<PathBuf>, FileError> {
+pub fn supply_hba(
+    settings: &Settings,
+    wanted: &DesiredFiles,
+) -> Result<Option<PathBuf>, FileError> {
     let hba = ManagedFiles::of(settings).hba;
     let is_elsewhere = wanted.hba.is_some() || wanted.parameters.get("hba_file").is_some();
     if is_elsewhere || wanted.bootstrap_hba.is_some() || hba.exists() {
         return Ok(None);
     }
-    place(settings, &hba, OPEN_TO_PASSWORDS)?;
+    place(settings, &hba, FALLBACK_HBA)?;
     Ok(Some(hba))
 }
 
-/// Restores the pg_hba.conf that a custom bootstrap replaced for its recovery ([`Wanted::bootstrap_hba`]), from the copy that [`back_up`] made.
+/// Restores the pg_hba.conf that a custom bootstrap replaced for its recovery ([`DesiredFiles::bootstrap_hba`]), from the copy that [`back_up`] made.
 ///
 /// # Errors
 /// Fails if the copy cannot be read or the file cannot be written.
@@ -415,7 +418,7 @@ pub fn remove_trigger_file(
 /// # Errors
 /// The file cannot be written or removed.
 pub fn limit_histories(settings: &Settings, newest: Option<Timeline>) -> Result<(), FileError> {
-    let path = settings.data_dir.join(newer_history::LIMIT);
+    let path = settings.data_dir.join(newer_history::LIMIT_FILE);
     match newest {
         Some(newest) => {
             place_bytes(settings, &path, newer_history::file_name(newest).as_bytes()).map(|_| ())
@@ -457,8 +460,8 @@ pub(in crate::postgres) mod tests {
         }
     }
 
-    fn wanted(major: u32, recovery: Recovery) -> Wanted {
-        Wanted {
+    fn wanted(major: u32, recovery: Recovery) -> DesiredFiles {
+        DesiredFiles {
             major: PgVersion(major),
             parameters: [("work_mem", "4MB")].into_iter().collect(),
             custom_conf: None,
@@ -499,7 +502,7 @@ pub(in crate::postgres) mod tests {
         assert!(
             first.postgresql_conf && first.auto_conf && first.hba && first.recovery && !first.ident
         );
-        assert_eq!(first.need(), Need::Restart);
+        assert_eq!(first.need(), RequiredAction::Restart);
         assert_eq!(
             fs::read_to_string(data.join("postgresql.base.conf")).unwrap(),
             "original\n"
@@ -515,7 +518,10 @@ pub(in crate::postgres) mod tests {
         );
         assert!(data.join("standby.signal").exists());
         assert_eq!(mode(&data.join("postgresql.conf")), 0o600);
-        assert_eq!(write(&settings, &wanted).unwrap().need(), Need::Nothing);
+        assert_eq!(
+            write(&settings, &wanted).unwrap().need(),
+            RequiredAction::Nothing
+        );
         assert_eq!(
             fs::read_to_string(data.join("postgresql.base.conf")).unwrap(),
             "original\n"
@@ -542,9 +548,15 @@ pub(in crate::postgres) mod tests {
         if let Recovery::Set(recovery) = &mut other.recovery {
             recovery.parameters.set("primary_conninfo", "host=b");
         }
-        assert_eq!(write(&settings, &other).unwrap().need(), Need::Reload);
+        assert_eq!(
+            write(&settings, &other).unwrap().need(),
+            RequiredAction::Reload
+        );
         let primary = wanted(150_000, Recovery::Removed);
-        assert_eq!(write(&settings, &primary).unwrap().need(), Need::Restart);
+        assert_eq!(
+            write(&settings, &primary).unwrap().need(),
+            RequiredAction::Restart
+        );
         assert!(!settings.data_dir.join("standby.signal").exists());
     }
 
@@ -554,10 +566,16 @@ pub(in crate::postgres) mod tests {
         let settings = settings_in(root.path());
         write(&settings, &wanted(150_000, standby())).unwrap();
         let untouched = wanted(150_000, Recovery::Untouched);
-        assert_eq!(write(&settings, &untouched).unwrap().need(), Need::Nothing);
+        assert_eq!(
+            write(&settings, &untouched).unwrap().need(),
+            RequiredAction::Nothing
+        );
         let mut changed = untouched;
         changed.parameters.set("work_mem", "8MB");
-        assert_eq!(write(&settings, &changed).unwrap().need(), Need::Reload);
+        assert_eq!(
+            write(&settings, &changed).unwrap().need(),
+            RequiredAction::Reload
+        );
         let text = fs::read_to_string(settings.config_file()).unwrap();
         assert!(
             text.contains("work_mem = '8MB'")
@@ -593,7 +611,10 @@ pub(in crate::postgres) mod tests {
         if let Recovery::Set(recovery) = &mut target.recovery {
             recovery.signal = Signal::Recovery;
         }
-        assert_eq!(write(&settings, &target).unwrap().need(), Need::Restart);
+        assert_eq!(
+            write(&settings, &target).unwrap().need(),
+            RequiredAction::Restart
+        );
         assert!(settings.data_dir.join("recovery.signal").exists());
         assert!(!settings.data_dir.join("standby.signal").exists());
     }

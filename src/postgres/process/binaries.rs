@@ -176,7 +176,7 @@ pub async fn run_until(
     let mut kill_guard = held;
     tokio::select! {
         result = &mut output => {
-            kill_guard.let_go();
+            kill_guard.disarm();
             result.map_err(|source| ToolError::Unstartable { program, source })
         }
         () = cancelled => {
@@ -200,13 +200,13 @@ async fn output_of(child: &mut Child) -> io::Result<ToolOutput> {
 }
 
 /// A guard that keeps a child from outliving the future that waits for it. A cancelled job is dropped at an await, and its programs would otherwise
-/// keep running beside the next job, in the same directory. If the guard is dropped before [`KillOnDrop::let_go`] or [`KillOnDrop::end`], it kills
+/// keep running beside the next job, in the same directory. If the guard is dropped before [`KillOnDrop::disarm`] or [`KillOnDrop::end`], it kills
 /// the child and all its descendants at once.
 pub(in crate::postgres) struct KillOnDrop(Option<Process>);
 
 impl KillOnDrop {
     /// How long the drop waits for the killed processes to exit.
-    const GONE: Duration = Duration::from_millis(200);
+    const EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Guards a child that has just been started.
     pub(in crate::postgres) fn of(child: &Child) -> KillOnDrop {
@@ -215,7 +215,7 @@ impl KillOnDrop {
     }
 
     /// Disarms the guard after the child has exited. Processes that the child left in the background keep running.
-    pub(in crate::postgres) fn let_go(&mut self) {
+    pub(in crate::postgres) fn disarm(&mut self) {
         self.0 = None;
     }
 
@@ -224,14 +224,14 @@ impl KillOnDrop {
         if let Some(process) = &self.0 {
             end(process, grace).await;
         }
-        self.let_go();
+        self.disarm();
     }
 }
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Some(process) = self.0.take() {
-            process::kill_tree_now(&process, KillOnDrop::GONE);
+            process::kill_tree_now(&process, KillOnDrop::EXIT_TIMEOUT);
         }
     }
 }

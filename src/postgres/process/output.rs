@@ -15,9 +15,9 @@ pub(in crate::postgres) struct Kept {
 
 impl Kept {
     /// The size of each part for output that the agent parses, such as lists of backups, roles and files.
-    pub(in crate::postgres) const ANSWER: usize = 8 << 20;
+    pub(in crate::postgres) const MAX_PARSED_BYTES: usize = 8 << 20;
     /// The size of each part for output that is shown to users.
-    pub(in crate::postgres) const MESSAGE: usize = 4 << 10;
+    pub(in crate::postgres) const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
     pub(in crate::postgres) fn new(share: usize) -> Kept {
         Kept {
@@ -28,7 +28,7 @@ impl Kept {
 
     /// Reads a stream to its end, however little is kept, because the program would otherwise block. If `from` is `None`, the result is empty.
     pub(super) async fn read(from: Option<impl AsyncRead + Unpin>) -> io::Result<Kept> {
-        let mut kept = Kept::new(Kept::ANSWER);
+        let mut kept = Kept::new(Kept::MAX_PARSED_BYTES);
         let Some(mut from) = from else {
             return Ok(kept);
         };
@@ -74,7 +74,7 @@ impl Kept {
 /// Trims and shortens a program's output for use in a message.
 #[must_use]
 pub fn in_message(output: &str) -> String {
-    let mut kept = Kept::new(Kept::MESSAGE);
+    let mut kept = Kept::new(Kept::MAX_MESSAGE_BYTES);
     kept.push(output.trim().as_bytes());
     kept.into_text().1
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Pid, test_kill_process};
 
 use crate::postgres::Settings;
-use crate::postgres::process::{Identity, Postmaster, Process, Stat, executable, is_server};
+use crate::postgres::process::{DirectoryId, Postmaster, Process, Stat, executable, is_server};
 
 /// How many seconds the recorded start time may differ from the process's own (spec §3.1).
 const START_TIME_TOLERANCE: i64 = 3;
@@ -178,10 +178,10 @@ fn is_ours(settings: &Settings, file: &PidFile, process: &Process) -> bool {
         .zip(start_time(pid))
         .is_some_and(|(recorded, actual)| (recorded - actual).abs() < START_TIME_TOLERANCE);
     let server = executable(pid).map(|program| is_server(settings, &program));
-    let directory = Identity::of(Path::new(&format!("/proc/{pid}/cwd")));
+    let directory = DirectoryId::of(Path::new(&format!("/proc/{pid}/cwd")));
     match (directory, server) {
         (Some(directory), server) => {
-            Identity::of(&settings.data_dir) == Some(directory)
+            DirectoryId::of(&settings.data_dir) == Some(directory)
                 && (same_start || server == Some(true))
         }
         (None, Some(true)) if !same_start => {

@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::postgres::files::write::FileError;
 
 /// Files that are not copied, because they belong to the old server or describe its current state.
-const LEFT: [&str; 8] = [
+const EXCLUDED_FILES: [&str; 8] = [
     "PG_VERSION",
     "backup_label",
     "backup_label.old",
@@ -46,7 +46,7 @@ pub fn carry(
             continue;
         }
         let is_mark = shown.starts_with(".howdah-") || shown.ends_with(".signal");
-        if !path.is_file() || is_mark || LEFT.contains(&shown.as_ref()) {
+        if !path.is_file() || is_mark || EXCLUDED_FILES.contains(&shown.as_ref()) {
             continue;
         }
         // The copy keeps the permissions, which matter for a private key.

@@ -11,19 +11,22 @@ use crate::postgres::files::write::{FileError, sync_directory};
 use crate::types::SystemId;
 
 /// The file with the system identifier from before the upgrade. A copy of the directory inherits it.
-const SUCCEEDS: &str = ".howdah-succeeds";
+const PREDECESSOR_FILE: &str = ".howdah-succeeds";
 /// A marker that exists until the first start after the upgrade.
-const UNUSED: &str = ".howdah-upgraded";
+const NOT_STARTED_MARKER: &str = ".howdah-upgraded";
 
 /// The path of the control file, and the name to which `pg_upgrade --link` renames it so that the old server cannot be started.
-const CONTROL: [&str; 2] = ["global/pg_control", "global/pg_control.old"];
+const CONTROL_FILES: [&str; 2] = ["global/pg_control", "global/pg_control.old"];
 
 /// Marks the directory as upgraded from the cluster with the identifier `before`, and as not yet started.
 ///
 /// # Errors
 /// A marker could not be written.
 pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
-    for (name, text) in [(SUCCEEDS, before.as_str()), (UNUSED, "")] {
+    for (name, text) in [
+        (PREDECESSOR_FILE, before.as_str()),
+        (NOT_STARTED_MARKER, ""),
+    ] {
         let mark = dir.join(name);
         fs::File::create(&mark)
             .and_then(|mut file| {
@@ -38,14 +41,14 @@ pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
 /// The system identifier that these data had before their upgrade, if there was one.
 #[must_use]
 pub fn predecessor(data_dir: &Path) -> Option<SystemId> {
-    let text = fs::read_to_string(data_dir.join(SUCCEEDS)).ok()?;
+    let text = fs::read_to_string(data_dir.join(PREDECESSOR_FILE)).ok()?;
     text.trim().parse().ok()
 }
 
 /// Whether these data were upgraded, and no server has been started on them.
 #[must_use]
 pub fn is_unused(data_dir: &Path) -> bool {
-    data_dir.join(UNUSED).exists()
+    data_dir.join(NOT_STARTED_MARKER).exists()
 }
 
 /// Removes the marker before a server is started here. From then on the upgrade cannot be reverted.
@@ -53,7 +56,7 @@ pub fn is_unused(data_dir: &Path) -> bool {
 /// # Errors
 /// The marker could not be removed.
 pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
-    let mark = data_dir.join(UNUSED);
+    let mark = data_dir.join(NOT_STARTED_MARKER);
     match fs::remove_file(&mark) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed
@@ -67,7 +70,7 @@ pub fn mark_started(data_dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// The file could not be renamed.
 pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
-    let [name, disabled] = CONTROL.map(|name| dir.join(name));
+    let [name, disabled] = CONTROL_FILES.map(|name| dir.join(name));
     if name.exists() || !disabled.exists() {
         return Ok(());
     }

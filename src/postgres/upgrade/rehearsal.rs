@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::clock;
 use crate::postgres::Settings;
-use crate::postgres::collations::{self, Stale};
+use crate::postgres::collations::{self, StaleObjects};
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries;
 use crate::postgres::process::pidfile::{self, Found};
@@ -16,12 +16,12 @@ use crate::postgres::sql::Target;
 use crate::types::PgVersion;
 
 use super::sorting::{self, CollationReindex};
-use super::{CONFIGURATION, UpgradeError, report_of};
+use super::{CONFIG_FILE, UpgradeError, report_of};
 
 /// How long the empty server may take to start.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between attempts to connect to the starting server.
-const PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The port of the rehearsal server. It appears only in the name of its Unix socket.
 const PORT: u16 = 50432;
 
@@ -30,7 +30,7 @@ pub(super) struct Rehearsed {
     /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
     /// The work needed for text that the new binaries sort differently, and the affected objects.
-    pub(super) sorting: (Vec<CollationReindex>, Vec<Stale>),
+    pub(super) sorting: (Vec<CollationReindex>, Vec<StaleObjects>),
 }
 
 /// Restores the schema of the running server into the new cluster `empty`, which is of no use afterwards. `work` is the directory with both servers'
@@ -65,7 +65,7 @@ pub(super) async fn rehearse(
     let mut command = inside.tool("postgres");
     command.current_dir(work).arg("-D").arg(&inside.data_dir);
     for option in [
-        &format!("config_file={CONFIGURATION}"),
+        &format!("config_file={CONFIG_FILE}"),
         "hba_file=access.conf",
         &format!("unix_socket_directories={}", work.display()),
         "listen_addresses=",
@@ -105,13 +105,13 @@ async fn write(
     schema: &Path,
     version: PgVersion,
 ) -> Result<String, UpgradeError> {
-    let until = clock::now() + START;
+    let until = clock::now() + START_TIMEOUT;
     let target = Target::local(inside).named("Patroni");
     while let Err(error) = target.connect().await {
         if clock::now() > until {
             return Err(error.into());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(CONNECT_RETRY_DELAY).await;
     }
     let mut restore = inside.client("dbname", "psql", "postgres", version);
     restore

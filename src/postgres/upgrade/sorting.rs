@@ -9,22 +9,22 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::postgres::Settings;
-use crate::postgres::collations::{self, Rules, Stale};
+use crate::postgres::collations::{self, CollationVersion, StaleObjects};
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries;
 use crate::postgres::sql::{SqlError, Target};
 use crate::types::PgVersion;
 
-use super::{CONFIGURATION, UpgradeError, report_of};
+use super::{CONFIG_FILE, UpgradeError, report_of};
 
 /// The file with the SQL statements for the single-user server.
-const STATEMENTS: &str = "sorting.sql";
+const STATEMENTS_FILE: &str = "sorting.sql";
 /// Records the current collation versions, after the indexes have been rebuilt with them.
-const REFRESH: &str =
+const REFRESH_VERSIONS_SQL: &str =
     "UPDATE pg_catalog.pg_collation SET collversion = pg_catalog.pg_collation_actual_version(oid)
     WHERE collversion <> pg_catalog.pg_collation_actual_version(oid)";
 /// Records the current version of the database's default collation. It needs PostgreSQL 15 or later.
-const REFRESH_DATABASE: &str = "UPDATE pg_catalog.pg_database SET datcollversion = pg_catalog.pg_database_collation_actual_version(oid)
+const REFRESH_DATABASE_VERSION_SQL: &str = "UPDATE pg_catalog.pg_database SET datcollversion = pg_catalog.pg_database_collation_actual_version(oid)
     WHERE datname = pg_catalog.current_database()";
 
 /// The statements that rebuild the affected indexes of one database.
@@ -42,8 +42,8 @@ pub(super) struct CollationReindex {
 /// Returns the work for each database and the affected objects. `inside` is a server of the new version that has the schema.
 pub(super) async fn predict(
     inside: &Settings,
-    rules: &[Rules],
-) -> Result<(Vec<CollationReindex>, Vec<Stale>), SqlError> {
+    rules: &[CollationVersion],
+) -> Result<(Vec<CollationReindex>, Vec<StaleObjects>), SqlError> {
     let target = Target::local(inside).named("Patroni");
     let version = target.connect().await?.version().await?;
     for rule in rules {
@@ -64,9 +64,16 @@ pub(super) async fn predict(
     Ok((work.collect(), found))
 }
 
-fn reindex_collations(stale: &Stale, rules: &[Rules], version: PgVersion) -> CollationReindex {
+fn reindex_collations(
+    stale: &StaleObjects,
+    rules: &[CollationVersion],
+    version: PgVersion,
+) -> CollationReindex {
     let ours = (rules.iter()).filter(|rule| rule.database() == stale.database);
-    let refresh = [(0, REFRESH), (15, REFRESH_DATABASE)];
+    let refresh = [
+        (0, REFRESH_VERSIONS_SQL),
+        (15, REFRESH_DATABASE_VERSION_SQL),
+    ];
     let refresh = (refresh.iter()).filter(|(since, _)| version.at_least(*since));
     CollationReindex {
         database: stale.database.clone(),
@@ -110,14 +117,14 @@ impl CollationReindex {
         archives: bool,
         statements: &[&String],
     ) -> Result<(), UpgradeError> {
-        let path = work.join(STATEMENTS);
+        let path = work.join(STATEMENTS_FILE);
         // With `-j`, a semicolon followed by an empty line ends a statement.
         let text: String = statements.iter().map(|it| format!("{it};\n\n")).collect();
         fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
         let statements = fs::File::open(&path).map_err(FileError::wrap("read", &path))?;
         let mut command = new.tool("postgres");
         command.args(["--single", "-j", "-D"]).arg(&new.data_dir);
-        let configuration = format!("config_file={}", work.join(CONFIGURATION).display());
+        let configuration = format!("config_file={}", work.join(CONFIG_FILE).display());
         let archive_mode = if archives { "on" } else { "off" };
         for option in [
             configuration.as_str(),

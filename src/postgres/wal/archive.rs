@@ -83,7 +83,7 @@ pub async fn archive_ready(
 
 /// The name under which a server's last, unfinished segment is archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Last {
+pub enum LastSegment {
     /// The segment's own name, because no server will write to it again.
     Whole,
     /// The name with `.partial`, as PostgreSQL does it. Another member may continue the segment, and an archive accepts each name only once.
@@ -99,7 +99,7 @@ pub async fn archive_until(
     settings: &Settings,
     version: PgVersion,
     archive_command: &str,
-    (last, name): (&str, Last),
+    (last, name): (&str, LastSegment),
     cancelled: impl Future<Output = ()>,
 ) -> Result<Vec<String>, ArchiveError> {
     let mut cancelled = std::pin::pin!(cancelled);
@@ -114,11 +114,11 @@ pub async fn archive_until(
         return Ok(failed);
     }
     let archived = match name {
-        Last::Whole => last.to_owned(),
-        Last::Partial => format!("{last}.partial"),
+        LastSegment::Whole => last.to_owned(),
+        LastSegment::Partial => format!("{last}.partial"),
     };
     let partial = wal.join(&archived);
-    if name == Last::Partial {
+    if name == LastSegment::Partial {
         // An earlier attempt may have left the link.
         let _ = fs::remove_file(&partial);
         fs::hard_link(wal.join(last), &partial).map_err(FileError::wrap("link", &partial))?;
@@ -131,7 +131,7 @@ pub async fn archive_until(
         cancelled.as_mut(),
     )
     .await;
-    if name == Last::Partial {
+    if name == LastSegment::Partial {
         fs::remove_file(&partial).map_err(FileError::wrap("remove", &partial))?;
     }
     if !taken? {
@@ -162,7 +162,7 @@ async fn archive_one(
 }
 
 /// Settings that say where a server's WAL goes.
-const COMMANDS: [&str; 4] = [
+const ARCHIVE_SETTINGS: [&str; 4] = [
     "archive_mode",
     "archive_command",
     "archive_library",
@@ -188,7 +188,11 @@ pub fn forget_commands(settings: &Settings) -> Result<(), FileError> {
         };
         let is_command = |line: &&str| {
             let name = line.trim_start().split([' ', '\t', '=']).next();
-            name.is_some_and(|name| COMMANDS.iter().any(|it| it.eq_ignore_ascii_case(name)))
+            name.is_some_and(|name| {
+                ARCHIVE_SETTINGS
+                    .iter()
+                    .any(|it| it.eq_ignore_ascii_case(name))
+            })
         };
         if text.lines().any(|line| is_command(&line)) {
             let left: String = (text.split_inclusive('\n'))
@@ -330,7 +334,7 @@ mod tests {
             &settings,
             PgVersion(150_000),
             &command,
-            (last, Last::Whole),
+            (last, LastSegment::Whole),
             std::future::pending(),
         )
         .await
@@ -346,7 +350,7 @@ mod tests {
             &settings,
             PgVersion(150_000),
             &command,
-            (open, Last::Partial),
+            (open, LastSegment::Partial),
             std::future::pending(),
         )
         .await

@@ -6,7 +6,7 @@ use crate::clock;
 use crate::postgres::sql::{Session, SqlError};
 
 /// The interval between checks of the archiver.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why waiting for the archive to catch up failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +75,6 @@ pub async fn catch_up(session: &Session, limit: Duration) -> Result<(), CatchUpE
             let waiting = waiting(session).await?;
             return Err(CatchUpError::Stalled { waiting, limit });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

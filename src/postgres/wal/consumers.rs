@@ -14,12 +14,12 @@ use crate::postgres::process::Process;
 use crate::postgres::sql::{SqlError, Target};
 
 /// The timeout for listing the consumers, since the server may hang.
-const ASK_LIMIT: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long consumers get to confirm in an ordinary stop. An up-to-date consumer confirms within milliseconds of the last record. Any other receives
 /// the unconfirmed changes again from its slot.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long consumers get to catch up before a major upgrade, which migrates a slot only if all its changes were confirmed.
-pub const BEFORE_UPGRADE: Duration = Duration::from_secs(60);
+pub const UPGRADE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The consumers of logical slots that are connected when a stop begins.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct Sender {
 impl Consumers {
     /// Lists the running server's consumers, or none if it does not answer. `time_limit` is how long they get to confirm what they are sent.
     pub async fn find(settings: &Settings, time_limit: Duration) -> Consumers {
-        let asked = tokio::time::timeout(ASK_LIMIT, ask(settings)).await;
+        let asked = tokio::time::timeout(QUERY_TIMEOUT, ask(settings)).await;
         let senders = match asked.unwrap_or(Err(SqlError::Timeout("ask for consumers"))) {
             Ok(senders) => senders,
             Err(error) => {

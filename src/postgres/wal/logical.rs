@@ -82,7 +82,7 @@ pub struct Readiness {
 
 /// The result of checking the leader's slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seen {
+pub enum SlotCheck {
     /// The slots that have become ready.
     Ready(Vec<String>),
     /// The leader's physical slot for this node holds no catalog rows back: feedback has not arrived.
@@ -120,9 +120,9 @@ impl Readiness {
         on_leader: &BTreeMap<String, Option<u32>>,
         feedback_slot: &str,
         present: &[PresentSlot],
-    ) -> Seen {
+    ) -> SlotCheck {
         let Some(Some(held)) = on_leader.get(feedback_slot) else {
-            return Seen::NoFeedback;
+            return SlotCheck::NoFeedback;
         };
         for (name, remembered) in &mut self.waiting {
             if remembered.is_none() {
@@ -146,7 +146,7 @@ impl Readiness {
             self.waiting.remove(name);
             self.ready.insert(name.clone());
         }
-        Seen::Ready(ready)
+        SlotCheck::Ready(ready)
     }
 }
 
@@ -182,14 +182,14 @@ mod tests {
         assert_eq!(waiting(&readiness), ["p"]);
         assert_eq!(
             readiness.look(&leader(None, 700), "me", &local(700)),
-            Seen::NoFeedback
+            SlotCheck::NoFeedback
         );
         assert_eq!(
             readiness.look(&leader(Some(650), 700), "other", &local(700)),
-            Seen::NoFeedback
+            SlotCheck::NoFeedback
         );
         // Feedback has arrived, so the slot's horizon on the leader is recorded.
-        let none = Seen::Ready(vec![]);
+        let none = SlotCheck::Ready(vec![]);
         assert_eq!(
             readiness.look(&leader(Some(650), 700), "me", &local(700)),
             none
@@ -199,7 +199,7 @@ mod tests {
             readiness.look(&leader(Some(720), 800), "me", &local(710)),
             none
         );
-        let ready = Seen::Ready(vec!["p".to_owned()]);
+        let ready = SlotCheck::Ready(vec!["p".to_owned()]);
         assert_eq!(
             readiness.look(&leader(Some(720), 800), "me", &local(720)),
             ready
@@ -224,7 +224,7 @@ mod tests {
         let near_end = u32::MAX - 5;
         assert_eq!(
             readiness.look(&leader(Some(3), near_end), "me", &local(10)),
-            Seen::Ready(vec!["p".to_owned()])
+            SlotCheck::Ready(vec!["p".to_owned()])
         );
     }
 }

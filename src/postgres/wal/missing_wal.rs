@@ -14,11 +14,11 @@ use crate::postgres::wal::older_wal::segment_number;
 use crate::types::{Lsn, PgVersion, Timeline};
 
 /// The size of a WAL page. A page begins with magic, flags, timeline and its own position (`XLogPageHeaderData` in PostgreSQL's `xlog_internal.h`).
-const PAGE: u64 = 8192;
+const PAGE_BYTES: u64 = 8192;
 
 /// WAL that a standby needs and its upstream has removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Missing {
+pub struct MissingWal {
     /// The standby's position when the gap was found. Once the standby has advanced, nothing is missing.
     pub at: Lsn,
     /// The segment that the standby needs next.
@@ -33,7 +33,7 @@ pub async fn look(
     settings: &Settings,
     version: PgVersion,
     upstream: &Upstream,
-) -> Result<Option<Missing>, SqlError> {
+) -> Result<Option<MissingWal>, SqlError> {
     // Before PostgreSQL 10, the directory and the functions have other names.
     if !version.at_least(10) {
         return Ok(None);
@@ -60,7 +60,7 @@ pub async fn look(
     let timeline = here.latest_timeline();
     let wal = settings.data_dir.join("pg_wal");
     let next = next_segment(&wal, timeline, at, size);
-    let missing = is_gone(&names, next, size).then(|| Missing {
+    let missing = is_gone(&names, next, size).then(|| MissingWal {
         at,
         segment: wal_file(timeline, Lsn(next * u64::from(size)), size),
     });
@@ -93,7 +93,7 @@ fn next_segment(wal: &Path, timeline: Timeline, at: Lsn, size: u32) -> u64 {
 
 /// Whether the file's last page was written for this segment. The length proves nothing, because WAL files are preallocated and recycled.
 fn is_whole(path: &Path, number: u64, size: u64) -> bool {
-    let last = size.saturating_sub(PAGE);
+    let last = size.saturating_sub(PAGE_BYTES);
     let read = || -> std::io::Result<[u8; 16]> {
         let mut header = [0; 16];
         let mut file = File::open(path)?;
@@ -134,8 +134,8 @@ mod tests {
         let size = u64::from(SIZE);
         let write = |number: u64, written_for: u64| {
             let mut bytes = vec![0; SIZE as usize];
-            let last = (size - PAGE) as usize;
-            let position = written_for * size + size - PAGE;
+            let last = (size - PAGE_BYTES) as usize;
+            let position = written_for * size + size - PAGE_BYTES;
             bytes[last + 8..last + 16].copy_from_slice(&position.to_ne_bytes());
             let name = wal_file(Timeline(1), Lsn(number * size), SIZE);
             std::fs::write(dir.path().join(name), bytes).unwrap();

@@ -19,11 +19,11 @@ use crate::postgres::{directory, files::write};
 use crate::types::Lsn;
 
 /// The most WAL that is fetched, in bytes. A slot that needs more is copied once its consumer has advanced.
-const LIMIT: u64 = 1 << 30;
+const MAX_FETCH_BYTES: u64 = 1 << 30;
 /// How many bytes are read per query.
-const CHUNK: u32 = 4 << 20;
-const DRAFT: &str = "xlogtemp.howdah.";
-const UNFINISHED: &str = "xlogtemp.howdah-unfinished";
+const CHUNK_BYTES: u32 = 4 << 20;
+const TEMP_FILE_PREFIX: &str = "xlogtemp.howdah.";
+const UNFINISHED_FILE: &str = "xlogtemp.howdah-unfinished";
 
 /// The range of WAL that decoding needs and this server may lack. It ends at the last checkpoint, since the server could not start without the WAL
 /// after that.
@@ -56,7 +56,7 @@ impl Span {
         let size = u64::from(self.segment_size);
         let present: BTreeSet<u64> = names
             .iter()
-            .map(|name| name.strip_prefix(DRAFT).unwrap_or(name))
+            .map(|name| name.strip_prefix(TEMP_FILE_PREFIX).unwrap_or(name))
             .filter_map(|name| self.number_of(name))
             .collect();
         (self.from.0 / size..=self.redo.0 / size)
@@ -67,7 +67,7 @@ impl Span {
     /// Checks that the missing segments fit within both the limit and half of the `free` bytes.
     fn check_size(&self, missing: &BTreeSet<u64>, free: u64) -> Result<(), WalError> {
         let bytes = missing.len() as u64 * u64::from(self.segment_size);
-        let limit = LIMIT.min(free / 2);
+        let limit = MAX_FETCH_BYTES.min(free / 2);
         if bytes > limit {
             let from = self.from;
             return Err(WalError::TooMuch { from, bytes, limit });
@@ -193,7 +193,7 @@ async fn fetch_one(
     size: u32,
     mode: u32,
 ) -> Result<bool, WalError> {
-    let path = wal.join(UNFINISHED);
+    let path = wal.join(UNFINISHED_FILE);
     let wrap = |action| FileError::wrap(action, &path);
     let mut file = tokio::fs::OpenOptions::new()
         .write(true)
@@ -205,8 +205,8 @@ async fn fetch_one(
         .map_err(wrap("create"))?;
     let statement =
         format!("SELECT pg_catalog.pg_read_binary_file('pg_wal/{name}', $1, $2, false)");
-    for offset in (0..size).step_by(CHUNK as usize) {
-        let length = CHUNK.min(size - offset);
+    for offset in (0..size).step_by(CHUNK_BYTES as usize) {
+        let length = CHUNK_BYTES.min(size - offset);
         let row = session
             .query_one(&statement, &[&i64::from(offset), &i64::from(length)])
             .await?;
@@ -217,7 +217,7 @@ async fn fetch_one(
         file.write_all(chunk).await.map_err(wrap("write"))?;
     }
     file.sync_all().await.map_err(wrap("sync"))?;
-    let draft = wal.join(format!("{DRAFT}{name}"));
+    let draft = wal.join(format!("{TEMP_FILE_PREFIX}{name}"));
     fs::rename(&path, &draft).map_err(wrap("rename"))?;
     Ok(true)
 }
@@ -232,7 +232,7 @@ pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
     let status = wal.join("archive_status");
     let mut placed = false;
     for name in names_in(&wal)? {
-        let Some(segment) = name.strip_prefix(DRAFT) else {
+        let Some(segment) = name.strip_prefix(TEMP_FILE_PREFIX) else {
             continue;
         };
         let (draft, place) = (wal.join(&name), wal.join(segment));
@@ -260,7 +260,7 @@ pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
 pub fn discard(data_dir: &Path) -> Result<(), FileError> {
     let wal = data_dir.join("pg_wal");
     for name in names_in(&wal)? {
-        if name.starts_with(DRAFT) || name == UNFINISHED {
+        if name.starts_with(TEMP_FILE_PREFIX) || name == UNFINISHED_FILE {
             let path = wal.join(name);
             fs::remove_file(&path).map_err(FileError::wrap("remove", &path))?;
         }
@@ -356,10 +356,10 @@ mod tests {
         let wal = dir.path().join("pg_wal");
         fs::create_dir_all(wal.join("archive_status")).unwrap();
         let (new, there) = ("000000010000000000000002", "000000010000000000000003");
-        fs::write(wal.join(format!("{DRAFT}{new}")), "fetched").unwrap();
-        fs::write(wal.join(format!("{DRAFT}{there}")), "fetched").unwrap();
+        fs::write(wal.join(format!("{TEMP_FILE_PREFIX}{new}")), "fetched").unwrap();
+        fs::write(wal.join(format!("{TEMP_FILE_PREFIX}{there}")), "fetched").unwrap();
         fs::write(wal.join(there), "own").unwrap();
-        fs::write(wal.join(UNFINISHED), "half").unwrap();
+        fs::write(wal.join(UNFINISHED_FILE), "half").unwrap();
         put_in_place(dir.path()).unwrap();
         discard(dir.path()).unwrap();
         let mut names = names_in(&wal).unwrap();

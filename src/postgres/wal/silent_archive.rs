@@ -13,19 +13,19 @@ use crate::postgres::process::{Postmaster, Process};
 use crate::postgres::promote::titled;
 
 /// The timeout for a file, until one has timed out. A responsive archive needs a fraction of it.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each file after the first timeout.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two checks.
-const PERIOD: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Terminates restore commands that wait too long for the archive, until the future is dropped. `is_ours` recognises, by its command line, the
 /// process that may be sent SIGTERM. The shell around that process must turn the signal into an ordinary failure, or the server exits too.
 pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) -> Infallible {
-    let mut time_limit = TIME_LIMIT;
+    let mut time_limit = FILE_TIMEOUT;
     let mut waiting: Option<(Process, crate::types::Moment)> = None;
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let startup = titled(postmaster, "startup");
         let mut commands = startup.iter().flat_map(Process::descendants);
         let found = commands.find(|it| it.command_line().is_some_and(|line| is_ours(&line)));

@@ -28,14 +28,14 @@ use crate::slots::LogicalSlot;
 use crate::types::{Lsn, PgVersion};
 
 /// Snapshots of at least this many bytes are not copied. A normal one has a few kilobytes.
-const SNAPSHOT_LIMIT: usize = 16 << 20;
+const SNAPSHOT_SIZE_LIMIT: usize = 16 << 20;
 
 /// The interval between checks of the replay position. The first check usually succeeds.
-const REPLAY_PERIOD: Duration = Duration::from_millis(20);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A slot as the leader has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Copy {
+pub struct SlotCopy {
     pub name: String,
     /// The content of its state file.
     pub state: Vec<u8>,
@@ -69,7 +69,7 @@ pub async fn read(
     leader: &Upstream,
     wanted: &BTreeMap<String, LogicalSlot>,
     here: &ControlData,
-) -> Result<Vec<Copy>, CopyError> {
+) -> Result<Vec<SlotCopy>, CopyError> {
     let session = ask_leader(settings, version, leader).await?;
     if session.is_in_recovery().await? {
         return Err(CopyError::InRecovery);
@@ -84,7 +84,7 @@ pub async fn read(
     let statement = format!(
         "SELECT slot_name::text, database::text, plugin::text, restart_lsn::text, \
          pg_catalog.pg_read_binary_file('pg_replslot/' || slot_name || '/state'), \
-         pg_catalog.pg_read_binary_file('pg_logical/snapshots/' || {snapshot} || '.snap', 0, {SNAPSHOT_LIMIT}, true), \
+         pg_catalog.pg_read_binary_file('pg_logical/snapshots/' || {snapshot} || '.snap', 0, {SNAPSHOT_SIZE_LIMIT}, true), \
          coalesce(confirmed_flush_lsn, restart_lsn)::text \
          FROM pg_catalog.pg_replication_slots \
          WHERE slot_type = 'logical' AND NOT temporary AND restart_lsn IS NOT NULL AND slot_name::text = ANY($1) {failover}"
@@ -110,12 +110,12 @@ pub async fn read(
         let snapshot: Option<Vec<u8>> = row.try_get(5).map_err(field)?;
         let consumed: &str = row.try_get(6).map_err(field)?;
         match older_wal::fetch(&session, &settings.data_dir, Span::new(from, here)).await {
-            Ok(()) => copies.push(Copy {
+            Ok(()) => copies.push(SlotCopy {
                 name,
                 state: row.try_get(4).map_err(field)?,
                 from,
                 consumed: consumed.parse().unwrap_or(from),
-                snapshot: snapshot.filter(|content| content.len() < SNAPSHOT_LIMIT),
+                snapshot: snapshot.filter(|content| content.len() < SNAPSHOT_SIZE_LIMIT),
             }),
             Err(WalError::Sql(error)) => return Err(error.into()),
             Err(error @ (WalError::File(_) | WalError::TooMuch { .. } | WalError::Gone { .. })) => {
@@ -137,7 +137,7 @@ pub fn snapshot_name(position: &str) -> String {
 ///
 /// # Errors
 /// The server does not answer.
-pub async fn await_replay(settings: &Settings, copies: &[Copy]) -> Result<(), CopyError> {
+pub async fn await_replay(settings: &Settings, copies: &[SlotCopy]) -> Result<(), CopyError> {
     let Some(consumed) = copies.iter().map(|copy| copy.consumed).max() else {
         return Ok(());
     };
@@ -145,7 +145,7 @@ pub async fn await_replay(settings: &Settings, copies: &[Copy]) -> Result<(), Co
     let is_there =
         format!("SELECT coalesce(pg_catalog.pg_last_wal_replay_lsn() >= '{consumed}', false)");
     while session.simple(&is_there).await? != [[Some("t".to_owned())]] {
-        tokio::time::sleep(REPLAY_PERIOD).await;
+        tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -157,7 +157,7 @@ pub async fn await_replay(settings: &Settings, copies: &[Copy]) -> Result<(), Co
 /// Fails if a file or directory cannot be written. Partly written files have names that PostgreSQL removes when it starts.
 pub fn install<'a>(
     data_dir: &Path,
-    copies: &'a [Copy],
+    copies: &'a [SlotCopy],
     here: &ControlData,
 ) -> Result<Vec<&'a str>, FileError> {
     older_wal::put_in_place(data_dir)?;
@@ -177,7 +177,7 @@ pub fn install<'a>(
     Ok(installed)
 }
 
-fn place(data_dir: &Path, copy: &Copy) -> Result<(), FileError> {
+fn place(data_dir: &Path, copy: &SlotCopy) -> Result<(), FileError> {
     let file_mode = write::file_mode(data_dir);
     if let Some(content) = &copy.snapshot {
         let snapshots = data_dir.join("pg_logical/snapshots");
@@ -251,7 +251,7 @@ mod tests {
         // Left over from an attempt that was interrupted.
         fs::create_dir_all(data.join("pg_replslot/p.tmp/state")).unwrap();
         fs::create_dir_all(data.join("pg_logical/snapshots")).unwrap();
-        let copy = Copy {
+        let copy = SlotCopy {
             name: "p".into(),
             state: b"new".to_vec(),
             from: Lsn(0x1_0174_27E8),

@@ -3,11 +3,11 @@
 use super::*;
 
 /// How long a client has to disconnect after it is refused or sent the reason why its session ends.
-const FAREWELL: Duration = Duration::from_secs(2);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Forwarder {
     /// Ends a session whose port no longer leads to its server.
-    pub(super) fn depose(&mut self, key: Key, member: &MemberName) {
+    pub(super) fn close_unrouted(&mut self, key: Key, member: &MemberName) {
         let Some(session) = self.sessions.get(key) else {
             return;
         };
@@ -17,11 +17,17 @@ impl Forwarder {
             }
             Port::Replica => format!("terminating connection: {member} has left the cluster"),
         };
-        self.dismiss(key, Refusal::Deposed, &text, Ending::Deposed);
+        self.close_with_reason(key, Refusal::Deposed, &text, CloseReason::Deposed);
     }
 
     /// Ends a session, and sends the client the reason if possible.
-    pub(super) fn dismiss(&mut self, key: Key, refusal: Refusal, text: &str, ending: Ending) {
+    pub(super) fn close_with_reason(
+        &mut self,
+        key: Key,
+        refusal: Refusal,
+        text: &str,
+        ending: CloseReason,
+    ) {
         // Forward PostgreSQL's own last messages first.
         self.carry(key, Side::Server);
         self.leave_server(key);
@@ -29,20 +35,20 @@ impl Forwarder {
             return;
         };
         let client = &mut session.client;
-        if !session.dialogue.takes_a_message() || client.is_behind() {
+        if !session.dialogue.can_insert_message() || client.is_behind() {
             return self.end(key, ending);
         }
         let _ = client.send(&refusal.message(text));
         // Closing at once would cause a reset if the client sends more. The reset can overtake this message and an answer before it.
         let _ = client.stream.shutdown(Shutdown::Write);
         session.stage = Stage::Parting(ending);
-        self.is_no_client(key);
-        self.set_due(key, Some(clock::now() + FAREWELL));
+        self.release_client_slot(key);
+        self.set_due(key, Some(clock::now() + DISCONNECT_TIMEOUT));
         self.finish_forwarding(key, ending);
     }
 
     /// Discards the input of a client that was sent the reason for the end, until it disconnects.
-    pub(super) fn finish_forwarding(&mut self, key: Key, ending: Ending) {
+    pub(super) fn finish_forwarding(&mut self, key: Key, ending: CloseReason) {
         while let Some(session) = self.sessions.get(key) {
             match (&session.client.stream).read(&mut self.buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
@@ -55,7 +61,7 @@ impl Forwarder {
 
     /// Refuses a session. The error is sent once the client has sent a packet that can be answered with one.
     pub(super) fn refuse(&mut self, key: Key, refusal: Refusal) {
-        self.is_no_client(key);
+        self.release_client_slot(key);
         let wait = self.limits.wait.as_secs_f64();
         let connections = self.limits.connections;
         let Some(session) = self.sessions.get(key) else {
@@ -78,7 +84,7 @@ impl Forwarder {
                 if session.client.send(b"N").is_err() {
                     return self.give_up(key);
                 }
-                self.set_due(key, Some(clock::now() + FAREWELL));
+                self.set_due(key, Some(clock::now() + DISCONNECT_TIMEOUT));
             }
             Opening::Startup => {
                 let _ = session.client.send(&refusal.message(&text));
@@ -93,9 +99,9 @@ impl Forwarder {
     pub(super) fn give_up(&mut self, key: Key) {
         let ending = match self.sessions.get(key).map(|session| session.stage) {
             Some(Stage::Parting(ending)) => ending,
-            Some(Stage::Refused(Refusal::TooMany)) => Ending::TooMany,
-            Some(Stage::Refused(_)) => Ending::NoServer,
-            _ => Ending::Broken,
+            Some(Stage::Refused(Refusal::TooMany)) => CloseReason::TooMany,
+            Some(Stage::Refused(_)) => CloseReason::NoServer,
+            _ => CloseReason::Broken,
         };
         self.end(key, ending);
     }

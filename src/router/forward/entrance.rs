@@ -3,9 +3,9 @@
 use super::*;
 
 /// How long a client has to send its first packet.
-const GREETING: Duration = Duration::from_secs(15);
+const FIRST_PACKET_TIMEOUT: Duration = Duration::from_secs(15);
 /// The connections allowed beyond the client limit, for those that have not sent their first packet or are being closed.
-const VISITORS: usize = 64;
+const MAX_EXTRA_CONNECTIONS: usize = 64;
 
 impl Forwarder {
     pub(super) fn accept(&mut self, at: usize) {
@@ -19,7 +19,7 @@ impl Forwarder {
                 Err(Errno::INTR | Errno::CONNABORTED) => continue,
                 Err(error) => {
                     tracing::warn!("cannot accept a connection: {error}");
-                    let (place, number) = (at as u32, LISTENER);
+                    let (place, number) = (at as u32, LISTENER_KEY_NUMBER);
                     self.due
                         .insert((clock::now() + AGAIN, Key { place, number }));
                     return;
@@ -31,16 +31,16 @@ impl Forwarder {
             add(&counts.open, 1);
             let key = self.sessions.insert(Session::new(port, client));
             if self.watch(key, Side::Client).is_err() {
-                self.end(key, Ending::Broken);
+                self.end(key, CloseReason::Broken);
                 continue;
             }
-            self.set_due(key, Some(clock::now() + GREETING));
+            self.set_due(key, Some(clock::now() + FIRST_PACKET_TIMEOUT));
         }
     }
 
     /// Makes room for one more connection. Of those that do not count as clients, the one with the earliest deadline is closed.
     fn make_room(&mut self) {
-        while self.sessions.len() >= self.limits.connections + VISITORS {
+        while self.sessions.len() >= self.limits.connections + MAX_EXTRA_CONNECTIONS {
             let (mut due, sessions) = (self.due.iter(), &mut self.sessions);
             let visitor = due.find_map(|(_, key)| {
                 let session = sessions.get(*key)?;
@@ -66,7 +66,7 @@ impl Forwarder {
         };
         loop {
             match (&session.client.stream).read(&mut self.buffer) {
-                Ok(0) => return self.end(key, Ending::Client),
+                Ok(0) => return self.end(key, CloseReason::Client),
                 Ok(count) => {
                     (session.unanswered).extend_from_slice(&self.buffer[..count]);
                     if protocol::opening(&session.unanswered) != Opening::Unfinished {
@@ -75,7 +75,7 @@ impl Forwarder {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return self.end(key, Ending::Broken),
+                Err(_) => return self.end(key, CloseReason::Broken),
             }
         }
         if protocol::opening(&session.unanswered) == Opening::Cancel {
@@ -108,13 +108,13 @@ impl Forwarder {
         };
         let is_over = clock::now().since(since) >= self.limits.silence;
         if is_over {
-            self.end(longest, Ending::Broken);
+            self.end(longest, CloseReason::Broken);
         }
         is_over
     }
 
     /// Stops counting the session against the client limit, because it is ending.
-    pub(super) fn is_no_client(&mut self, key: Key) {
+    pub(super) fn release_client_slot(&mut self, key: Key) {
         if let Some(session) = self.sessions.get(key)
             && std::mem::take(&mut session.is_client)
         {

@@ -6,22 +6,22 @@ use super::*;
 use crate::router::tcp_health::TcpHealth;
 
 /// The key in `due` that marks the timer of the next round instead of a session.
-pub(super) const ROUND: Key = Key {
+pub(super) const ROUND_TIMER_KEY: Key = Key {
     place: u32::MAX,
-    number: LISTENER,
+    number: LISTENER_KEY_NUMBER,
 };
 /// The number of rounds within the time after which a silent host counts as gone.
-const ROUNDS: u32 = 5;
+const ROUNDS_PER_TIMEOUT: u32 = 5;
 /// Each round moves one in this many of the read-only sessions that could use a replica, because each of them has to reconnect.
-const SHARE: usize = 10;
+const REBALANCE_DIVISOR: usize = 10;
 
 impl Forwarder {
     /// Schedules the next round, unless one is scheduled. Rounds continue while there are open sessions.
-    pub(super) fn expect_round(&mut self) {
+    pub(super) fn schedule_round(&mut self) {
         if !self.makes_rounds {
             self.makes_rounds = true;
-            let pause = self.limits.silence / ROUNDS;
-            self.due.insert((clock::now() + pause, ROUND));
+            let pause = self.limits.silence / ROUNDS_PER_TIMEOUT;
+            self.due.insert((clock::now() + pause, ROUND_TIMER_KEY));
         }
     }
 
@@ -55,12 +55,12 @@ impl Forwarder {
             } else {
                 (session.is_leaving, session.turns) = (false, 0);
             }
-            self.expect_round();
+            self.schedule_round();
         }
         // Sessions with the fewest turns come first, and among them those that have been idle the longest.
         misplaced.sort_unstable();
         let mut encrypted = Vec::new();
-        for (.., key) in &misplaced[..misplaced.len().div_ceil(SHARE)] {
+        for (.., key) in &misplaced[..misplaced.len().div_ceil(REBALANCE_DIVISOR)] {
             let Some(session) = self.sessions.get(*key) else {
                 continue;
             };
@@ -92,7 +92,7 @@ impl Forwarder {
         let member = session.member.as_ref().map_or("", MemberName::as_str);
         let text =
             format!("terminating connection: {member} is the primary, and there is a replica");
-        self.dismiss(key, Refusal::Deposed, &text, Ending::Deposed);
+        self.close_with_reason(key, Refusal::Deposed, &text, CloseReason::Deposed);
     }
 
     /// Ends a session whose server's host is gone.
@@ -103,6 +103,6 @@ impl Forwarder {
         let member = session.member.as_ref();
         let member = member.map_or("the server", MemberName::as_str);
         let text = format!("terminating connection: the host of {member} does not answer any more");
-        self.dismiss(key, Refusal::Lost, &text, Ending::Broken);
+        self.close_with_reason(key, Refusal::Lost, &text, CloseReason::Broken);
     }
 }

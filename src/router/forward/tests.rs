@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use super::*;
-use crate::router::report::{Availability, Listed, Report, Seen};
+use crate::router::report::{Availability, ClusterSnapshot, ListedMember, Report};
 use crate::router::routing::{RoutingState, Rules};
 use crate::types::Revision;
 
@@ -53,7 +53,7 @@ impl Router {
     fn know(&mut self, members: &[(&str, &TcpListener)]) {
         let listed = |(at, (name, server)): (usize, &(&str, &TcpListener))| {
             let address = server.local_addr().unwrap();
-            Listed {
+            ListedMember {
                 name: MemberName::new(*name).unwrap(),
                 address: Some((address.ip().to_string(), address.port())),
                 api_url: None,
@@ -66,10 +66,10 @@ impl Router {
                 },
             }
         };
-        let members: Vec<Listed> = members.iter().enumerate().map(listed).collect();
+        let members: Vec<ListedMember> = members.iter().enumerate().map(listed).collect();
         self.revision += 1;
         let (name, itself) = (members[0].name.clone(), members[0].availability);
-        let cluster = Some(Seen {
+        let cluster = Some(ClusterSnapshot {
             leader: Some((name.clone(), Revision(self.revision))),
             system_ids: None,
             members,
@@ -114,7 +114,7 @@ impl Router {
 const LIMITS: Limits = Limits {
     wait: Duration::from_secs(20),
     connections: 2,
-    silence: SILENCE,
+    silence: DEAD_HOST_TIMEOUT,
 };
 /// PostgreSQL waits for the next statement, outside of a transaction.
 const READY: &[u8] = b"Z\0\0\0\x05I";
@@ -169,7 +169,7 @@ fn a_client_waits_while_its_connections_are_accepted_and_closed() {
     let (proxy, next) = (server(), server());
     let client = router.client(STARTUP);
     router.lead_to("a", &proxy);
-    for _ in 0..LOST {
+    for _ in 0..MAX_LOST_CONNECTIONS {
         drop(session(&proxy, STARTUP));
     }
     client.set_read_timeout(Some(AGAIN)).unwrap();

@@ -39,8 +39,8 @@ fn id(number: u64) -> SystemId {
 }
 
 /// A snapshot of the store with the members a, b and c. `leader` is the holder of the key and the key's revision.
-fn store(leader: Option<(&str, u64)>) -> Option<Seen> {
-    let listed = |member| Listed {
+fn store(leader: Option<(&str, u64)>) -> Option<ClusterSnapshot> {
+    let listed = |member| ListedMember {
         name: name(member),
         address: Some((member.to_owned(), 5432)),
         api_url: Some(format!("http://{member}:8008/patroni")),
@@ -50,14 +50,19 @@ fn store(leader: Option<(&str, u64)>) -> Option<Seen> {
             REPLICA
         },
     };
-    Some(Seen {
+    Some(ClusterSnapshot {
         leader: leader.map(|(leader, revision)| (name(leader), Revision(revision))),
         system_ids: Some(vec![id(1)]),
         members: ["a", "b", "c"].map(listed).into(),
     })
 }
 
-fn say(routing: &mut RoutingState, member: &str, itself: Availability, cluster: Option<Seen>) {
+fn say(
+    routing: &mut RoutingState,
+    member: &str,
+    itself: Availability,
+    cluster: Option<ClusterSnapshot>,
+) {
     let report = Report {
         scope: "demo".to_owned(),
         member: name(member),
@@ -147,24 +152,24 @@ fn api_url(member: &str) -> String {
 #[test]
 fn nobody_is_sent_to_an_address_that_somebody_else_has() {
     let mut routing = healthy();
-    let owner = |scope: &str, name: &str, number| Introduction {
+    let owner = |scope: &str, name: &str, number| ReportedIdentity {
         scope: Some(scope.to_owned()),
         name: Some(name.to_owned()),
         system_id: Some(id(number).to_string()),
     };
     for member in ["a", "b"] {
         routing.lose(member);
-        routing.hear_owner(&api_url(member), owner("other", member, 1));
+        routing.record_identity(&api_url(member), owner("other", member, 1));
     }
     assert_eq!(
         (primary(&routing), &*replicas(&routing, RULES)),
         (None, "c")
     );
     for (scope, name, number) in [("demo", "b", 1), ("demo", "a", 2)] {
-        routing.hear_owner(&api_url("a"), owner(scope, name, number));
+        routing.record_identity(&api_url("a"), owner(scope, name, number));
         assert_eq!(primary(&routing), None, "{scope} {name} {number}");
     }
-    routing.hear_owner(&api_url("a"), owner("demo", "a", 1));
+    routing.record_identity(&api_url("a"), owner("demo", "a", 1));
     assert_eq!(primary(&routing).as_deref(), Some("a"), "it is back");
     // Another member of this cluster has got the address.
     let report = Report {
@@ -279,12 +284,12 @@ fn what_is_known_outlives_the_agents_and_the_store() {
 #[test]
 fn the_store_alone_is_enough() {
     let mut routing = RoutingState::default();
-    routing.hear_store(store(Some(("b", 3))));
+    routing.record_store_snapshot(store(Some(("b", 3))));
     assert_eq!(primary(&routing).as_deref(), Some("b"));
     assert_eq!(replicas(&routing, RULES), "a c");
-    routing.hear_store(None);
+    routing.record_store_snapshot(None);
     assert_eq!(primary(&routing).as_deref(), Some("b"), "it is silent");
-    routing.hear_store(store(Some(("c", 4))));
+    routing.record_store_snapshot(store(Some(("c", 4))));
     assert_eq!(writers(&routing), "c");
 }
 
@@ -382,7 +387,7 @@ fn a_primary_that_drains_is_told_from_none() {
 #[test]
 fn a_member_that_has_yet_to_learn_a_new_clusters_identifier_is_not_called_a_stranger() {
     let mut routing = healthy();
-    let before = store(None).map(|seen| Seen {
+    let before = store(None).map(|seen| ClusterSnapshot {
         system_ids: Some(Vec::new()),
         ..seen
     });

@@ -12,7 +12,7 @@ use howdah::ha::decision::Write;
 use howdah::ha::ledger::{Grantor, Holder, Limit};
 use howdah::ha::observation::{Peer, PeerAnswer, Position, Process, StoreView};
 use howdah::ha::{Memory, Observation, Step, decide};
-use howdah::lease::{FREEZE_LEAD, SHORTEST_MEMBERS_TIMEOUT};
+use howdah::lease::{FREEZE_LEAD, MIN_SILENCE_FAILOVER_TIMEOUT};
 use howdah::types::{Lsn, MemberName, Moment, PgState, Revision, Role};
 
 use crate::observation;
@@ -250,7 +250,7 @@ impl Model {
             instance: None,
             heard_by: listed.map(name).collect(),
             edition: self.cluster.tenure.as_ref().map_or(1, |it| it.edition + 1),
-            timeout: SHORTEST_MEMBERS_TIMEOUT * if self.rng.per_mille(200) { 2 } else { 1 },
+            timeout: MIN_SILENCE_FAILOVER_TIMEOUT * if self.rng.per_mille(200) { 2 } else { 1 },
             revoked: None,
         };
         if !self.has(Planted::UnansweredWriteDoesNotCount) {

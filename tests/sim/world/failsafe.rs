@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use howdah::ha::decision::Asked;
 use howdah::ha::observation::{FailsafeView, Outcome, Promise, StoreView};
-use howdah::ha::{ATTEMPTS, Listener, objection};
+use howdah::ha::{ATTEMPTS, Recipient, objection};
 use howdah::types::{MemberName, Moment, Role};
 
 use super::agent::{AgentEvent, Phase};
@@ -234,7 +234,7 @@ impl World {
                 api_url: &promise.api_url,
                 refused: request.refused,
             };
-            let listener = Listener {
+            let listener = Recipient {
                 me: &n.name,
                 tags: &n.tags,
                 cluster,

@@ -11,12 +11,12 @@ use tokio::process::Command;
 use crate::postgres::loader::Loader;
 use crate::postgres::process::binaries;
 
-use super::{Copy, rows};
+use super::{Importer, rows};
 
 /// The owner of each table and check constraint of a database, by catalog and OID as the dump's list has them.
 pub(super) type Owners = BTreeMap<(u32, u32), String>;
 
-impl Copy<'_> {
+impl Importer<'_> {
     /// Reads the owners of a database's tables and check constraints from the source.
     pub(super) async fn owners(&self, database: &str) -> anyhow::Result<Owners> {
         let query = "SELECT 0::pg_catalog.oid, oid, pg_catalog.pg_get_userbyid(relowner) FROM pg_catalog.pg_class WHERE relkind IN ('r', 'p') \

@@ -22,11 +22,11 @@ use crate::types::{Moment, SystemId};
 use super::program;
 
 /// How long a member waits for a missing directory before it creates a new stanza at that path.
-const TIME_LIMIT: Duration = Duration::from_secs(3600);
+const MISSING_DIRECTORY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A directory as it was when it held this cluster's stanza.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Seen {
+struct KnownDirectory {
     path: PathBuf,
     /// Distinguishes the directory from the empty mount point that is left when it is unmounted.
     inode: u64,
@@ -43,13 +43,13 @@ struct Identity {
 }
 
 /// The remembered directories, by repository number.
-type Directories = BTreeMap<u32, Seen>;
+type Directories = BTreeMap<u32, KnownDirectory>;
 
 /// The repositories whose directory is missing, and since when.
 #[derive(Debug, Default)]
-pub(super) struct Away(BTreeMap<u32, Moment>);
+pub(super) struct MissingRepositories(BTreeMap<u32, Moment>);
 
-impl Away {
+impl MissingRepositories {
     /// Compares the directories with those that this member remembers, and marks the missing ones as unusable in `inventory`.
     pub(super) async fn look(
         &mut self,
@@ -91,8 +91,8 @@ impl Away {
             };
             let since = *self.0.entry(there.number).or_insert(now);
             let waited = now.since(since);
-            if waited < TIME_LIMIT {
-                let left = (TIME_LIMIT - waited).as_secs().div_ceil(60);
+            if waited < MISSING_DIRECTORY_TIMEOUT {
+                let left = (MISSING_DIRECTORY_TIMEOUT - waited).as_secs().div_ceil(60);
                 there.trouble = Some(format!(
                     "{} is not the directory that has the backups: is it mounted? Without it this member begins anew there in {left} min",
                     path.display()
@@ -104,7 +104,9 @@ impl Away {
     /// Whether this member is still waiting for any directory. If so, no stanza may be created, because that acts on all repositories at once.
     pub(super) fn is_any(&self) -> bool {
         let now = clock::now();
-        self.0.values().any(|since| now.since(*since) < TIME_LIMIT)
+        self.0
+            .values()
+            .any(|since| now.since(*since) < MISSING_DIRECTORY_TIMEOUT)
     }
 }
 
@@ -139,7 +141,7 @@ fn compare(
     let mut away = BTreeMap::new();
     for (number, path, has_place) in directories {
         let inode = fs::metadata(&path).ok().map(|it| it.ino());
-        let is_known = |seen: &Seen| {
+        let is_known = |seen: &KnownDirectory| {
             let id = &seen.cluster;
             seen.path == path
                 && (*id == cluster.system_id || Some(id) == cluster.predecessor.as_ref())
@@ -151,7 +153,7 @@ fn compare(
                 let cluster = cluster.system_id.clone();
                 known.insert(
                     number,
-                    Seen {
+                    KnownDirectory {
                         path,
                         inode,
                         cluster,

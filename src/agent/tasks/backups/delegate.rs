@@ -18,15 +18,15 @@ use crate::peers::{Client, Members};
 use crate::postgres::Settings;
 
 use super::program;
-use super::standby::SILENCE;
-use super::tls_identity::lay_out;
+use super::standby::LEADER_POLL_TIMEOUT;
+use super::tls_identity::write_tls_files;
 
 /// The first and the longest interval between two requests for progress. The first is short because the backup may be small.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// The timeout of a request for progress.
-const ANSWER: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long it may take until files that another host wrote to a shared directory are visible here.
-const SHOWN: Duration = Duration::from_secs(90);
+const FILE_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What the leader needs to find and reach the replicas.
 #[derive(Clone)]
@@ -105,7 +105,7 @@ impl Delegate {
             backup, settings, ..
         } = spec;
         let address = Address::of(backup, &settings.data_dir);
-        let files = lay_out(tls_identity, &replica.certificate, &settings.data_dir).await;
+        let files = write_tls_files(tls_identity, &replica.certificate, &settings.data_dir).await;
         let files = files.map_err(said)?;
         let has_ipv6 = tokio::fs::read_to_string("/proc/net/if_inet6").await;
         let has_ipv6 = has_ipv6.is_ok_and(|interfaces| !interfaces.is_empty());
@@ -155,7 +155,7 @@ fn said(error: impl Display) -> String {
 /// Asks the replica to begin the backup, and polls until it is done.
 async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
     let mut heard = clock::now();
-    let mut pause = PAUSE.0;
+    let mut pause = POLL_INTERVALS.0;
     loop {
         let body = serde_json::to_string(&task).map_err(said)?;
         let asking = replica.client.call(
@@ -163,7 +163,7 @@ async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
             &replica.api_url,
             "replica_backup",
             Some(&body),
-            ANSWER,
+            REQUEST_TIMEOUT,
         );
         let silent = match asking.await {
             Ok(answer) if answer.status == 200 => {
@@ -183,11 +183,11 @@ async fn follow(replica: &Replica, mut task: Task) -> Result<(), String> {
             Ok(answer) => Some(answer.body),
             Err(error) => Some(said(error)),
         };
-        if let Some(reason) = silent.filter(|_| clock::now().since(heard) > SILENCE) {
+        if let Some(reason) = silent.filter(|_| clock::now().since(heard) > LEADER_POLL_TIMEOUT) {
             return Err(reason);
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE.1);
+        pause = (pause * 2).min(POLL_INTERVALS.1);
     }
 }
 
@@ -198,7 +198,7 @@ async fn await_new(address: &Address, before: &Repository) -> Result<(), String>
         there.number == before.number
             && backups.any(|made| before.backups().iter().all(|it| it.label != made.label))
     };
-    let until = clock::now() + SHOWN;
+    let until = clock::now() + FILE_VISIBILITY_TIMEOUT;
     loop {
         let there = program::info(address).await;
         if there.is_ok_and(|it| it.repositories.iter().any(is_new)) {
@@ -210,6 +210,6 @@ async fn await_new(address: &Address, before: &Repository) -> Result<(), String>
                     .to_owned(),
             );
         }
-        tokio::time::sleep(PAUSE.1).await;
+        tokio::time::sleep(POLL_INTERVALS.1).await;
     }
 }

@@ -8,17 +8,17 @@ use crate::types::history::HistoryEntry;
 use crate::types::{Moment, Timeline, WallTime};
 
 /// After this time a file is read again: it may have become unreadable.
-const KEPT: Duration = Duration::from_secs(600);
+const CACHE_TTL: Duration = Duration::from_secs(600);
 
 /// Identifies a history file by repository number, archive directory and timeline.
 pub(in crate::agent) type File<'a> = (u32, &'a str, Timeline);
 
 /// The cached contents of history files.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Histories(BTreeMap<(u32, String, Timeline), Known>);
+pub(in crate::agent) struct Histories(BTreeMap<(u32, String, Timeline), CacheEntry>);
 
 #[derive(Debug)]
-struct Known {
+struct CacheEntry {
     /// When the file was written to the repository. A new file of the same name has a different time.
     came: Option<WallTime>,
     read: Moment,
@@ -35,7 +35,7 @@ impl Histories {
     ) -> Option<Vec<HistoryEntry>> {
         let file = (repository, archive.to_owned(), timeline);
         let known = self.0.get(&file)?;
-        let is_valid = known.came == came && now.since(known.read) < KEPT;
+        let is_valid = known.came == came && now.since(known.read) < CACHE_TTL;
         is_valid.then(|| known.ancestors.clone())
     }
 
@@ -47,7 +47,7 @@ impl Histories {
         now: Moment,
         ancestors: &[HistoryEntry],
     ) {
-        let known = Known {
+        let known = CacheEntry {
             came,
             read: now,
             ancestors: ancestors.to_vec(),
@@ -72,6 +72,6 @@ mod tests {
         assert_eq!(known.get(file, came, now), Some(Vec::new()));
         assert_eq!(known.get((2, "15-1", Timeline(2)), came, now), None);
         assert_eq!(known.get(file, Some(WallTime(21_000)), now), None);
-        assert_eq!(known.get(file, came, now + KEPT), None);
+        assert_eq!(known.get(file, came, now + CACHE_TTL), None);
     }
 }

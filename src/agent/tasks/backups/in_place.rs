@@ -25,7 +25,7 @@ use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::sql::{SqlError, Target};
-use crate::postgres::wal::archive::{self, Last};
+use crate::postgres::wal::archive::{self, LastSegment};
 use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::{causes, clock};
@@ -37,26 +37,26 @@ use super::scratch::{self, Scratch};
 use super::source::{self, SourceError};
 
 /// How long the latest WAL may take to reach the archive before the archive counts as behind.
-const ARCHIVED: Duration = Duration::from_secs(20);
+const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between two checks of whether a file has been archived.
-const PAUSE: Duration = Duration::from_millis(100);
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the settings that the scratch server copies from the running one. Recovery needs limits for connections and locks that are as high, and
 /// without the other settings the scratch server would not record everything that the running one does.
-const SHARED: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
+const SHARED_SETTINGS_QUERY: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
     'max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions', 'max_locks_per_transaction',
     'track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
 
 /// Why a restore in place was refused or failed.
 #[derive(Debug, thiserror::Error)]
-enum Obstacle {
+enum RestoreError {
     #[error("the cluster is paused, and its replicas would not follow: patronictl resume")]
     Paused,
     #[error(
         "PostgreSQL {0} cannot be restored in place, 12 and later can: restore into a new cluster"
     )]
     Old(String),
-    #[error("the archive has not taken the last WAL within {} s: patronictl backup list", ARCHIVED.as_secs())]
+    #[error("the archive has not taken the last WAL within {} s: patronictl backup list", ARCHIVE_WAIT_TIMEOUT.as_secs())]
     Behind,
     #[error(
         "there is no room for a second copy beside the data: {free} MB are free, and it takes {needed} MB"
@@ -105,7 +105,7 @@ impl BackupWorker {
     ) -> Option<Restored> {
         let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
-            true => Err(Obstacle::Paused),
+            true => Err(RestoreError::Paused),
             false => examine(backup, settings, restore_spec).await,
         };
         let task = match examined {
@@ -238,7 +238,7 @@ impl BackupWorker {
 }
 
 /// Commits once more on the timeline that is about to be left, and notes the time in the restored data ([`timelines::with_last_commit`]).
-async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
+async fn mark_last_commit(settings: &Settings) -> Result<(), RestoreError> {
     let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
     archiver::mark_time(&session).await?;
@@ -254,7 +254,7 @@ async fn mark_last_commit(settings: &Settings) -> Result<(), Obstacle> {
 /// Waits until the history file of the timeline that the restore began has been archived.
 async fn await_history(settings: &Settings) {
     let status = settings.data_dir.join("pg_wal/archive_status");
-    let until = clock::now() + ARCHIVED;
+    let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
     while clock::now() < until {
         let status = status.clone();
         let looking = spawn_blocking(move || {
@@ -265,7 +265,7 @@ async fn await_history(settings: &Settings) {
         if !looking.await.unwrap_or_default() {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
     }
     tracing::warn!("the archive does not know of the restore yet: patronictl backup list");
 }
@@ -283,8 +283,8 @@ async fn archive_the_end(
     let version = directory::major_version(kept).context("it has no version")?;
     let last = control::read(&settings).await?.redo_wal_file;
     let command = address.archive_command_at(kept);
-    let late = tokio::time::sleep(ARCHIVED);
-    let last = (last.as_str(), Last::Partial);
+    let late = tokio::time::sleep(ARCHIVE_WAIT_TIMEOUT);
+    let last = (last.as_str(), LastSegment::Partial);
     let failed = archive::archive_until(&settings, version, &command, last, late).await?;
     anyhow::ensure!(
         failed.is_empty(),
@@ -319,16 +319,16 @@ async fn examine(
     backup: &Backup,
     settings: &Settings,
     restore_spec: &RestoreSpec,
-) -> Result<Task, Obstacle> {
+) -> Result<Task, RestoreError> {
     let session = Target::local(settings).named("Patroni").connect().await?;
     let version = session.version().await?;
     if !version.at_least(12) {
-        return Err(Obstacle::Old(version.major().to_string()));
+        return Err(RestoreError::Old(version.major().to_string()));
     }
     let data_dir = settings.data_dir.clone();
     let beginning = spawn_blocking(move || Replacement::Restore.begin(&data_dir)).await;
     beginning.map_err(std::io::Error::other)??;
-    let shared = session.query(SHARED, &[]).await?;
+    let shared = session.query(SHARED_SETTINGS_QUERY, &[]).await?;
     let shared = shared.iter().map(|row| {
         let (name, value): (String, String) = (row.get(0), row.get(1));
         format!("{name}={value}")
@@ -345,17 +345,17 @@ async fn examine(
     let needed = size + size / 10 + (64 << 20);
     if free < needed {
         let (free, needed) = (free >> 20, needed >> 20);
-        return Err(Obstacle::NoRoom { free, needed });
+        return Err(RestoreError::NoRoom { free, needed });
     }
     Ok(Task { found, shared })
 }
 
 /// Switches to a new WAL segment, and waits until everything written so far is archived.
-async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(), Obstacle> {
+async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(), RestoreError> {
     archiver::mark_time(session).await?;
     let switch = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())";
     let last: String = session.query_one(switch, &[]).await?.get(0);
-    let until = clock::now() + ARCHIVED;
+    let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
     loop {
         let waiting = "SELECT (pg_catalog.pg_stat_file('pg_wal/archive_status/' || $1::text || '.ready', true)).size IS NOT NULL";
         if !session
@@ -366,9 +366,9 @@ async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(
             return Ok(());
         }
         if clock::now() > until {
-            return Err(Obstacle::Behind);
+            return Err(RestoreError::Behind);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
     }
 }
 
@@ -377,7 +377,7 @@ async fn prepare(
     backup: &Backup,
     settings: &Settings,
     task: &Task,
-) -> Result<Vec<String>, Obstacle> {
+) -> Result<Vec<String>, RestoreError> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let home = place(&settings.data_dir);
     let address = Address::of(backup, &settings.data_dir);
@@ -398,7 +398,7 @@ async fn prepare(
     // restore that never took effect.
     options.extend(["archive_mode=on", "archive_command="].map(str::to_owned));
     let mut server = std::pin::pin!(binaries::run(scratch.command(&options)));
-    let not_reached = |reason: String| Obstacle::NotReached {
+    let not_reached = |reason: String| RestoreError::NotReached {
         target: task.found.restore.target.to_string(),
         reason,
     };
@@ -406,7 +406,7 @@ async fn prepare(
         ended = &mut server => return Err(not_reached(scratch::exit_reason(&ended?))),
         done = finish(&scratch) => match done {
             Ok(disabled) => disabled,
-            Err(Obstacle::NotReached { reason, .. }) => return Err(not_reached(reason)),
+            Err(RestoreError::NotReached { reason, .. }) => return Err(not_reached(reason)),
             Err(error) => return Err(error),
         },
     };
@@ -457,12 +457,12 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
 ///
 /// Also disables the subscriptions and returns their names. Publishers do not resend what the cluster had already received, and they must keep new
 /// changes in case the restore is undone.
-async fn finish(scratch: &Scratch) -> Result<Vec<String>, Obstacle> {
+async fn finish(scratch: &Scratch) -> Result<Vec<String>, RestoreError> {
     let settings = &scratch.settings;
     scratch
         .recovered()
         .await
-        .map_err(|reason| Obstacle::NotReached {
+        .map_err(|reason| RestoreError::NotReached {
             target: String::new(),
             reason,
         })?;

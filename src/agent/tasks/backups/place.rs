@@ -20,13 +20,13 @@ use crate::node::{NodeView, ViewReceiver};
 use crate::peers::{Client, Members};
 use crate::timestamps::{self, Parsed};
 
-use super::REFRESH;
+use super::REFRESH_INTERVAL;
 use crate::agent::log_dedup::LogDedup;
 
 /// How long to wait for another member's list of backups. That member reads its repository before it answers.
-const ANSWER: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks the backup directory whenever the number of backups changes, and at least every [`REFRESH`], and reports problems. This is separate from
+/// Checks the backup directory whenever the number of backups changes, and at least every [`REFRESH_INTERVAL`], and reports problems. This is separate from
 /// the task that answers other members, because it queries members that may be querying this one.
 pub(super) async fn watch(
     backup_config: watch::Receiver<Option<Arc<Backup>>>,
@@ -58,7 +58,9 @@ pub(super) async fn watch(
         });
         let known = count(&seen);
         let others = reports.wait_for(|report| count(report) != known);
-        let _waited = tokio::time::timeout(REFRESH, others).await.is_err();
+        let _waited = tokio::time::timeout(REFRESH_INTERVAL, others)
+            .await
+            .is_err();
     }
 }
 
@@ -116,7 +118,7 @@ async fn who_sees_others(view: &NodeView, report: &Report, client: &Client) -> V
 }
 
 async fn ask(client: &Client, api_url: &str) -> Option<Value> {
-    let asking = client.call(Method::GET, api_url, "backups", None, ANSWER);
+    let asking = client.call(Method::GET, api_url, "backups", None, REQUEST_TIMEOUT);
     serde_json::from_str(&asking.await.ok()?.body).ok()
 }
 

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
 use crate::backup::options::{self, Address, Archive, Home, PROGRAM};
 use crate::backup::replica::{self, Files, Server};
-use crate::backup::timelines::{Epoch, Newest, Tree};
+use crate::backup::timelines::{Epoch, NewestSegment, Tree};
 use crate::clock;
 use crate::config::env::inherited;
 use crate::config::restore::Restore;
@@ -48,9 +48,9 @@ pub(in crate::agent) enum ProgramError {
 }
 
 /// The timeout of commands that only read, such as `info`.
-const INFO_LIMIT: Duration = Duration::from_secs(60);
+const READ_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for creating or upgrading a stanza, archiving one file, or writing an annotation.
-const CREATE_LIMIT: Duration = Duration::from_secs(180);
+const WRITE_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Writes pgBackRest's configuration file, unless it already has the right contents.
 ///
@@ -127,7 +127,9 @@ fn remove(path: &Path) -> io::Result<()> {
 pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
     let mut command = question(address);
     command.arg("info");
-    Ok(inventory::read(&run(command, Some(INFO_LIMIT)).await?)?)
+    Ok(inventory::read(
+        &run(command, Some(READ_COMMAND_TIMEOUT)).await?,
+    )?)
 }
 
 /// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups.
@@ -218,7 +220,7 @@ async fn epoch(
             let mut command = command(address);
             command.arg(format!("--repo={repository}")).arg("repo-get");
             command.arg(format!("archive/{}/{archive}/{name}", address.stanza()));
-            let text = run(command, Some(INFO_LIMIT)).await?;
+            let text = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
             let ancestors = parse_history(&text).map_err(unreadable)?;
             known.put(file, came, clock::now(), &ancestors);
             ancestors
@@ -237,19 +239,19 @@ pub(in crate::agent) async fn newest(
     repository: u32,
     archive: &str,
     epoch: &Epoch,
-) -> Result<Option<Newest>, ProgramError> {
+) -> Result<Option<NewestSegment>, ProgramError> {
     let Some(folder) = &epoch.newest else {
         return Ok(None);
     };
     let listed = list(address, repository, &format!("{archive}/{folder}")).await?;
-    Ok(Newest::read(&listed).map_err(unreadable)?)
+    Ok(NewestSegment::read(&listed).map_err(unreadable)?)
 }
 
 async fn list(address: &Address, repository: u32, folder: &str) -> Result<String, ProgramError> {
     let mut command = question(address);
     command.arg(format!("--repo={repository}")).arg("repo-ls");
     command.arg(format!("archive/{}/{folder}", address.stanza()));
-    run(command, Some(INFO_LIMIT)).await
+    run(command, Some(READ_COMMAND_TIMEOUT)).await
 }
 
 fn unreadable(error: impl std::fmt::Display) -> InfoError {
@@ -267,7 +269,7 @@ pub(in crate::agent) async fn create(
     let mut command = command(address);
     connect(&mut command, settings);
     command.arg("stanza-create");
-    run(command, Some(CREATE_LIMIT)).await.map(drop)
+    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
 /// Upgrades the stanza to the cluster's new major version. The repository keeps what it has, and stores new backups and WAL separately.
@@ -281,7 +283,7 @@ pub(in crate::agent) async fn upgrade(
     let mut command = command(address);
     connect(&mut command, settings);
     command.arg("stanza-upgrade");
-    run(command, Some(CREATE_LIMIT)).await.map(drop)
+    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
 /// Archives one WAL file as PostgreSQL would. Unlike PostgreSQL, this returns the reason for a failure.
@@ -296,7 +298,7 @@ pub(in crate::agent) async fn push(
     let mut command = command(address);
     command.arg("archive-push");
     command.arg(settings.data_dir.join("pg_wal").join(name));
-    run(command, Some(CREATE_LIMIT)).await.map(drop)
+    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
 /// Restores a backup into the empty directory `dir`, for a server that is promoted as soon as it is consistent.
@@ -333,7 +335,7 @@ pub(in crate::agent) async fn restore_beside(
     command
         .arg(format!("--pg1-path={}", dir.display()))
         .arg(format!("--tablespace-map-all={}", spaces.display()))
-        .args([crate::backup::options::OWN_TIMELINE, "restore"]);
+        .args([crate::backup::options::CURRENT_TIMELINE_OPTION, "restore"]);
     run(command, None).await.map(drop)
 }
 
@@ -352,7 +354,7 @@ pub(in crate::agent) async fn annotate(
     command
         .arg(format!("--annotation={name}={text}"))
         .arg("annotate");
-    run(command, Some(CREATE_LIMIT)).await.map(drop)
+    run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 
 /// The leader's server, as a replica reaches it.
@@ -434,7 +436,7 @@ pub(super) async fn serve(
         ))
         .arg(format!(
             "--tls-server-auth={}={}",
-            replica::NAME,
+            replica::COMMON_NAME,
             address.stanza()
         ))
         .env("LC_ALL", "C")
@@ -457,7 +459,7 @@ pub(super) async fn serve(
 pub(super) async fn has_server() -> Result<Result<(), String>, ProgramError> {
     let mut command = binaries::command("nice", ChildKind::Tool);
     command.args([PROGRAM, "version"]).kill_on_drop(true);
-    let said = run(command, Some(INFO_LIMIT)).await?;
+    let said = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
     let version = said.trim().to_owned();
     Ok(match is_recent(&version) {
         true => Ok(()),
@@ -485,7 +487,7 @@ pub(in crate::agent) async fn has_tablespaces(
     choose(&mut command, made);
     command.arg("info");
     Ok(inventory::has_tablespaces(
-        &run(command, Some(INFO_LIMIT)).await?,
+        &run(command, Some(READ_COMMAND_TIMEOUT)).await?,
     )?)
 }
 

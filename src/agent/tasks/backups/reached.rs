@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, bail};
 
-use crate::backup::timelines::Newest;
+use crate::backup::timelines::NewestSegment;
 use crate::postgres::comparison::{self, HistoryEntry};
 use crate::postgres::control::wal_file;
 use crate::postgres::wal::archive;
@@ -10,7 +10,10 @@ use crate::postgres::{Settings, control, directory};
 use crate::types::Lsn;
 
 /// Fails if the last recovery of this data directory ended before the WAL segment `newest`.
-pub(in crate::agent) async fn check(settings: &Settings, newest: &Newest) -> anyhow::Result<()> {
+pub(in crate::agent) async fn check(
+    settings: &Settings,
+    newest: &NewestSegment,
+) -> anyhow::Result<()> {
     let (left, segment_size) = end(settings).await?;
     let last = wal_file(left.timeline, left.switch_point, segment_size);
     // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.

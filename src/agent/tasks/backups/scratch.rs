@@ -19,15 +19,15 @@ use crate::postgres::sql::Target;
 use crate::postgres::subscriptions::NO_WORKERS;
 
 /// The scratch server's configuration file. It is empty, because the original server's configuration does not suit the scratch server.
-const CONFIGURATION: &str = "postgresql.conf";
+const CONFIG_FILE: &str = "postgresql.conf";
 /// How long the scratch server's recovery may take.
-const RECOVERY: Duration = Duration::from_secs(24 * 3600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The interval between two checks of whether the recovery has ended.
-const PAUSE: Duration = Duration::from_millis(200);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Settings that turn features off in the scratch server, each with the first major version that has it. `ALTER SYSTEM` may have turned them on for
 /// the original, and those settings are restored with the data.
-const QUIET: [(u32, &str); 15] = [
+const SETTING_OVERRIDES: [(u32, &str); 15] = [
     // Extensions such as `pg_cron` start working as soon as the recovery ends.
     (0, "shared_preload_libraries="),
     (0, "session_preload_libraries="),
@@ -65,7 +65,7 @@ impl Scratch {
     pub(super) fn prepare(dir: &Path, data_dir: &Path, settings: &Settings) -> io::Result<Scratch> {
         (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
-        fs::write(dir.join(CONFIGURATION), "")?;
+        fs::write(dir.join(CONFIG_FILE), "")?;
         Ok(Scratch {
             settings: Settings {
                 data_dir: data_dir.to_owned(),
@@ -86,7 +86,7 @@ impl Scratch {
             .arg(self.settings.program("postgres"));
         command.arg("-D").arg(&self.settings.data_dir);
         let own = [
-            format!("config_file={}", self.dir.join(CONFIGURATION).display()),
+            format!("config_file={}", self.dir.join(CONFIG_FILE).display()),
             format!("hba_file={}", access(&self.dir).display()),
             format!("unix_socket_directories={}", self.dir.display()),
             "listen_addresses=".to_owned(),
@@ -99,7 +99,9 @@ impl Scratch {
         ];
         let major = directory::major_version(&self.settings.data_dir);
         let is_known = |since: u32| major.map_or(since == 0, |major| major.at_least(since));
-        let quiet = QUIET.iter().filter(|(since, _)| is_known(*since));
+        let quiet = SETTING_OVERRIDES
+            .iter()
+            .filter(|(since, _)| is_known(*since));
         let quiet = quiet.map(|(_, option)| *option);
         for option in own.iter().chain(more).map(String::as_str).chain(quiet) {
             command.arg("-c").arg(option);
@@ -110,7 +112,7 @@ impl Scratch {
 
     /// Waits until the server takes writes. Returns a message as the error if the recovery takes too long.
     pub(super) async fn recovered(&self) -> Result<(), String> {
-        let until = clock::now() + RECOVERY;
+        let until = clock::now() + RECOVERY_TIMEOUT;
         while clock::now() < until {
             if let Ok(session) = Target::local(&self.settings)
                 .named("Patroni")
@@ -120,9 +122,9 @@ impl Scratch {
             {
                 return Ok(());
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
         }
-        let hours = RECOVERY.as_secs() / 3600;
+        let hours = RECOVERY_TIMEOUT.as_secs() / 3600;
         Err(format!("its recovery has not ended after {hours} h"))
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Unreachable};
-use crate::backup::timelines::Newest;
+use crate::backup::timelines::NewestSegment;
 use crate::config::restore::{CURRENT, Restore, Target};
 use crate::types::{PgVersion, Timeline};
 
@@ -22,7 +22,7 @@ pub(in crate::agent) struct Found {
     /// The restore, with its target and timeline as they must be passed to PostgreSQL.
     pub(in crate::agent) restore: Restore,
     /// The newest WAL on the way to the target.
-    pub(in crate::agent) newest: Option<Newest>,
+    pub(in crate::agent) newest: Option<NewestSegment>,
     /// The range that can be restored, as text for users.
     pub(in crate::agent) range: String,
 }
@@ -135,7 +135,7 @@ async fn find_in(
             Some(program::history(address, repository, archive, Timeline(number)).await?)
         }
         _ if restore.timeline == CURRENT => None,
-        _ if restore.timeline == restoring::LEFT => {
+        _ if restore.timeline == restoring::ABANDONED_TIMELINE => {
             let left = part.epochs.iter().rev().nth(1);
             Some(left.ok_or(Unreachable::NotRestored)?.clone())
         }

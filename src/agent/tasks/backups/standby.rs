@@ -14,17 +14,17 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::{causes, clock};
 
 use super::program::{self, Primary, ProgramError};
-use super::tls_identity::lay_out;
+use super::tls_identity::write_tls_files;
 
 /// A leader that has not polled for this long has given up the backup or is gone.
-pub(super) const SILENCE: Duration = Duration::from_secs(60);
+pub(super) const LEADER_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for the leader's certificate to appear in the store. An agent that has just started may not have published it yet.
-const NEWS: Duration = Duration::from_secs(30);
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks whether WAL replay is delayed or paused. Such a standby would not reach the position at which the backup begins. Before PostgreSQL 12,
 /// `recovery_min_apply_delay` is not a server setting.
-const LAGS: &str = "SELECT coalesce(current_setting('recovery_min_apply_delay', true), '0') <> '0' OR pg_is_wal_replay_paused()";
+const REPLAY_DELAYED_QUERY: &str = "SELECT coalesce(current_setting('recovery_min_apply_delay', true), '0') <> '0' OR pg_is_wal_replay_paused()";
 
 /// A leader's request, and the channel for the answer.
 pub(super) type Request = (Task, oneshot::Sender<Progress>);
@@ -93,7 +93,7 @@ impl ReplicaBackupWorker {
         };
         let mut view = self.view.clone();
         let mut making = std::pin::pin!(self.make(task));
-        let mut silence = clock::beat(SILENCE);
+        let mut silence = clock::beat(LEADER_POLL_TIMEOUT);
         loop {
             tokio::select! {
                 made = &mut making => return match made {
@@ -105,7 +105,7 @@ impl ReplicaBackupWorker {
                 },
                 request = requests.recv() => match request {
                     Some((again, reply)) if again.id == task.id => {
-                        silence = clock::beat(SILENCE);
+                        silence = clock::beat(LEADER_POLL_TIMEOUT);
                         let _gone = reply.send(Progress::Running).is_err();
                     }
                     other => return (given_up("there is another one to make"), other),
@@ -139,17 +139,18 @@ impl ReplicaBackupWorker {
             })
         };
         let mut view = self.view.clone();
-        let known = tokio::time::timeout(NEWS, view.wait_for(is_known)).await;
+        let known = tokio::time::timeout(CERTIFICATE_TIMEOUT, view.wait_for(is_known)).await;
         if !known.is_ok_and(|known| known.is_ok()) {
             return Err(Refusal::Stranger(task.leader.clone()));
         }
         let settings = self.settings.borrow().clone();
         let session = Target::local(&settings).named("Patroni").connect().await?;
-        if session.query_one(LAGS, &[]).await?.get(0) {
+        if session.query_one(REPLAY_DELAYED_QUERY, &[]).await?.get(0) {
             return Err(Refusal::Lags);
         }
         drop(session);
-        let tls_identity = lay_out(&tls_identity, &task.certificate, &settings.data_dir).await?;
+        let tls_identity =
+            write_tls_files(&tls_identity, &task.certificate, &settings.data_dir).await?;
         let address = Address::of(&backup, &settings.data_dir);
         let primary = Primary {
             server: &task.server,

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::backup::options::{Home, PROGRAM};
-use crate::backup::replica::{Files, NAME, TlsIdentity};
+use crate::backup::replica::{COMMON_NAME, Files, TlsIdentity};
 use crate::clock;
 use crate::config::Secret;
 use crate::config::backup::{Backup, Source};
@@ -22,9 +22,9 @@ use crate::peers::host_of;
 
 use super::program::{self, place};
 
-/// How long a certificate is valid. It is replaced much sooner, after [`RENEWED`], and allows for clocks that differ by a day.
-const VALID: Days = Days::new(60);
-const RENEWED: Duration = Duration::from_secs(20 * 24 * 3600);
+/// How long a certificate is valid. It is replaced much sooner, after [`RENEWAL_INTERVAL`], and allows for clocks that differ by a day.
+const CERTIFICATE_VALIDITY: Days = Days::new(60);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(20 * 24 * 3600);
 
 /// Keeps a key and a certificate ready for as long as replicas are to make backups.
 pub(super) async fn keep(
@@ -52,7 +52,7 @@ pub(super) async fn keep(
             can = None;
             continue;
         }
-        let is_old = clock::now().since(made_at) >= RENEWED;
+        let is_old = clock::now().since(made_at) >= RENEWAL_INTERVAL;
         // If the store does not provide the host, keep the previous one.
         if let Some(host) = host.or_else(|| made_for.clone())
             && (made_for.as_ref() != Some(&host) || is_old)
@@ -104,7 +104,9 @@ fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
     let mut wanted = CertificateParams::default();
     // Use a DNS name even for an IP address. pgBackRest also compares an address as a name, and earlier releases compare it in no other way.
     wanted.subject_alt_names = vec![SanType::DnsName(Ia5String::try_from(host)?)];
-    wanted.distinguished_name.push(DnType::CommonName, NAME);
+    wanted
+        .distinguished_name
+        .push(DnType::CommonName, COMMON_NAME);
     // The certificate cannot be used to sign others.
     wanted.is_ca = IsCa::ExplicitNoCa;
     let at = |day: NaiveDate| {
@@ -112,7 +114,7 @@ fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
         rcgen::date_time_ymd(day.year(), number(day.month()), number(day.day()))
     };
     wanted.not_before = at(today - Days::new(1));
-    wanted.not_after = at(today + VALID);
+    wanted.not_after = at(today + CERTIFICATE_VALIDITY);
     let key = KeyPair::generate()?;
     let certificate = wanted.self_signed(&key)?;
     Ok(TlsIdentity {
@@ -126,7 +128,7 @@ fn make(host: &str, today: NaiveDate) -> Result<TlsIdentity, rcgen::Error> {
 ///
 /// # Errors
 /// Fails if a file cannot be written.
-pub(super) async fn lay_out(
+pub(super) async fn write_tls_files(
     tls_identity: &Arc<TlsIdentity>,
     trusted: &str,
     data_dir: &Path,
@@ -143,7 +145,7 @@ pub(super) async fn lay_out(
     writing.await.map_err(io::Error::other)?
 }
 
-/// Removes the files that [`lay_out`] wrote.
+/// Removes the files that [`write_tls_files`] wrote.
 ///
 /// # Errors
 /// Fails if their directory exists and cannot be removed.
@@ -166,7 +168,9 @@ mod tests {
         let day = NaiveDate::from_ymd_opt(2027, 12, 31).unwrap();
         let [own, other] = ["10.0.0.1", "pg_b"].map(|host| Arc::new(make(host, day).unwrap()));
         let data_dir = dir.path().join("data");
-        let files = lay_out(&own, &other.certificate, &data_dir).await.unwrap();
+        let files = write_tls_files(&own, &other.certificate, &data_dir)
+            .await
+            .unwrap();
         let mode = fs::metadata(&files.key).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let read = |path| fs::read_to_string(path).unwrap();

@@ -17,8 +17,8 @@ use crate::postgres::{Settings, directory};
 use super::program::{self, ProgramError};
 use super::scratch::{self, Scratch};
 
-const DATABASES: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
-const QUIET: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
+const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
+const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
 
 /// Why a backup could not be restored or read.
 #[derive(Debug, thiserror::Error)]
@@ -152,9 +152,9 @@ async fn silence_triggers(settings: &Settings) -> Result<(), SqlError> {
     if session.version().await?.at_least(17) {
         return Ok(());
     }
-    for row in session.query(DATABASES, &[]).await? {
+    for row in session.query(DATABASES_QUERY, &[]).await? {
         let inside = target.clone().database(row.get(0)).connect().await?;
-        inside.execute(QUIET).await?;
+        inside.execute(DISABLE_EVENT_TRIGGERS).await?;
     }
     Ok(())
 }

@@ -16,9 +16,9 @@ use crate::postgres::Settings;
 use super::program;
 
 /// The interval between two checks for new WAL.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A file that has waited this long is assumed to be stuck.
-const LATE: Duration = Duration::from_secs(4);
+const STUCK_THRESHOLD: Duration = Duration::from_secs(4);
 
 /// Pushes every stuck WAL file to the repositories that accept it, until the future is dropped.
 pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
@@ -30,7 +30,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
         for name in waiting.unwrap_or_default() {
             let now = clock::now();
             let since = *seen.entry(name.clone()).or_insert(now);
-            if now.since(since) < LATE || !offered.insert(name.clone()) {
+            if now.since(since) < STUCK_THRESHOLD || !offered.insert(name.clone()) {
                 continue;
             }
             // PostgreSQL retries the file for the repository that refuses it, and the reason is reported elsewhere.
@@ -38,7 +38,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
                 tracing::debug!("{name} is not in every repository: {error}");
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -8,21 +8,21 @@ use tokio::sync::watch;
 
 use crate::node::{NodeView, ViewReceiver};
 use crate::postgres::Settings;
-use crate::postgres::collations::{self, Stale};
+use crate::postgres::collations::{self, StaleObjects};
 use crate::timestamps::PgTimestamp;
 use crate::types::PgState;
 use crate::upgrade::Report;
 
 /// The interval between checks while there are stale collations, or after a check has failed.
-const AGAIN: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The interval between checks while all is well. A standby is not notified when its leader records other collation versions.
-const SOMETIMES: Duration = Duration::from_secs(3600);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Identifies one run of the server in one role: the postmaster's start time, and whether it takes writes.
-type Life = (PgTimestamp, bool);
+type ServerRun = (PgTimestamp, bool);
 
-fn life(view: &NodeView) -> Option<Life> {
+fn life(view: &NodeView) -> Option<ServerRun> {
     let server = view.postgres.as_ref();
     let server = server.filter(|_| view.state == PgState::Running)?;
     Some((server.postmaster_start_time, server.is_writable()))
@@ -33,9 +33,9 @@ pub(super) async fn watch(
     settings: watch::Receiver<Settings>,
     report: watch::Sender<Arc<Report>>,
 ) {
-    let mut looked: Option<Life> = None;
+    let mut looked: Option<ServerRun> = None;
     let mut known: Vec<String> = Vec::new();
-    let mut pause = SOMETIMES;
+    let mut pause = CHECK_INTERVAL;
     loop {
         let is_other = |view: &Arc<NodeView>| life(view).is_some_and(|it| looked != Some(it));
         if let Ok(Err(_)) = tokio::time::timeout(pause, view.wait_for(is_other)).await {
@@ -45,7 +45,7 @@ pub(super) async fn watch(
             continue;
         };
         looked = Some(now);
-        pause = AGAIN;
+        pause = RECHECK_INTERVAL;
         let present = settings.borrow().clone();
         let found = match collations::survey(&present).await {
             Ok(found) => found,
@@ -68,14 +68,14 @@ pub(super) async fn watch(
             }
         });
         if told.is_empty() {
-            pause = SOMETIMES;
+            pause = CHECK_INTERVAL;
         }
         known = told;
     }
 }
 
 /// The warning about one database's stale collations, with the remedy.
-fn sentence(stale: &Stale) -> String {
+fn sentence(stale: &StaleObjects) -> String {
     let [made, present] = &stale.versions;
     format!(
         "text may sort otherwise on this system (version {present}) than where these were made ({made}), and queries may miss rows: {}. Once all \

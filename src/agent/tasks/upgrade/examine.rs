@@ -11,7 +11,7 @@ use crate::clock;
 use crate::cluster::{Cluster, Member, lag};
 use crate::node::NodeView;
 use crate::peers::Members;
-use crate::postgres::collations::{self, Stale};
+use crate::postgres::collations::{self, StaleObjects};
 use crate::postgres::majors;
 use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::upgrade::Preparation;
@@ -23,16 +23,16 @@ use crate::upgrade::Finding;
 use super::{UpgradeWorker, beside};
 
 /// How long to wait for members that have just been started to run and catch up.
-const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for another member's list of installed major versions.
-const ANSWER: Duration = Duration::from_secs(10);
-/// The disk space for an empty cluster with its WAL. Each database needs [`DATABASE`] bytes more.
-const EMPTY: u64 = 160 << 20;
-const DATABASE: u64 = 16 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The disk space for an empty cluster with its WAL. Each database needs [`BYTES_PER_DATABASE`] bytes more.
+const EMPTY_CLUSTER_BYTES: u64 = 160 << 20;
+const BYTES_PER_DATABASE: u64 = 16 << 20;
 
 /// Lists the logical slots, which an upgrade keeps only if the old version is 17 or later.
-const SLOTS: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' ORDER BY 1";
-const DATABASES: &str = "SELECT count(*) FROM pg_catalog.pg_database";
+const LOGICAL_SLOTS_QUERY: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' ORDER BY 1";
+const DATABASE_COUNT_QUERY: &str = "SELECT count(*) FROM pg_catalog.pg_database";
 
 fn blocks(text: impl Into<String>) -> Finding {
     Finding {
@@ -78,7 +78,7 @@ impl UpgradeWorker {
         findings
     }
 
-    /// Returns the view as soon as every member is running and caught up, or after [`SETTLE_LIMIT`]. A member may just have been started.
+    /// Returns the view as soon as every member is running and caught up, or after [`CATCH_UP_TIMEOUT`]. A member may just have been started.
     async fn in_order(&self) -> Arc<NodeView> {
         let is_in_order = |view: &NodeView| {
             let limit = view.settings.maximum_lag_on_failover;
@@ -91,7 +91,9 @@ impl UpgradeWorker {
         };
         let mut view = self.context.view.clone();
         let settled = view.wait_for(|view| is_in_order(view));
-        let _late = tokio::time::timeout(SETTLE_LIMIT, settled).await.is_err();
+        let _late = tokio::time::timeout(CATCH_UP_TIMEOUT, settled)
+            .await
+            .is_err();
         self.context.view.borrow().clone()
     }
 }
@@ -101,7 +103,7 @@ async fn of_programs(members: &Members, member: &Member, to: PgVersion) -> Optio
     let name = &member.name;
     let api_url = member.api_url.as_deref()?;
     let client = members.member(name);
-    let asked = client.call(Method::GET, api_url, "upgrade", None, ANSWER);
+    let asked = client.call(Method::GET, api_url, "upgrade", None, REQUEST_TIMEOUT);
     let answer = match asked.await {
         Ok(answer) => answer,
         Err(error) => return Some(blocks(format!("{name} does not answer: {error}"))),
@@ -186,8 +188,9 @@ async fn of_server(
         ))]);
     };
     let mut findings = Vec::new();
-    let databases: i64 = session.query_one(DATABASES, &[]).await?.get(0);
-    let needed = EMPTY + DATABASE * u64::try_from(databases).unwrap_or_default();
+    let databases: i64 = session.query_one(DATABASE_COUNT_QUERY, &[]).await?.get(0);
+    let needed =
+        EMPTY_CLUSTER_BYTES + BYTES_PER_DATABASE * u64::try_from(databases).unwrap_or_default();
     let data_dir = settings.data_dir.clone();
     let free = tokio::task::spawn_blocking(move || directory::free_space(&data_dir)).await??;
     if free < needed {
@@ -198,7 +201,7 @@ async fn of_server(
         )));
     }
     if !version.at_least(17) {
-        let slots = names(&session, SLOTS).await?;
+        let slots = names(&session, LOGICAL_SLOTS_QUERY).await?;
         if !slots.is_empty() {
             findings.push(note(format!(
                 "these logical replication slots will be gone, and whoever reads from them has to begin anew: {}",
@@ -225,7 +228,7 @@ async fn of_server(
     }
     let stale = collations::survey(settings).await?;
     if !stale.is_empty() {
-        let stale: Vec<String> = stale.iter().map(Stale::names).collect();
+        let stale: Vec<String> = stale.iter().map(StaleObjects::names).collect();
         findings.push(note(format!(
             "this system may sort text otherwise than the one on which these were made, and the upgrade begins with rebuilding them, while clients go \
              on. To do it before, use patronictl reindex: {}",
@@ -251,7 +254,7 @@ async fn of_server(
         )));
     }
     if !foreseen.resorted.is_empty() {
-        let resorted: Vec<String> = foreseen.resorted.iter().map(Stale::names).collect();
+        let resorted: Vec<String> = foreseen.resorted.iter().map(StaleObjects::names).collect();
         findings.push(note(format!(
             "PostgreSQL {} comes with another release of ICU, which may sort text otherwise, and nobody can write until these are rebuilt: {}",
             to.major(),

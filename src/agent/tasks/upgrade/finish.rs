@@ -11,10 +11,10 @@ use crate::types::PgVersion;
 
 use super::UpgradeWorker;
 
-const DATABASES: &str =
+const DATABASES_QUERY: &str =
     "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn ORDER BY 1";
 /// Lists the extensions for which the new binaries have a newer version.
-const OUTDATED: &str = "SELECT name::text FROM pg_catalog.pg_available_extensions
+const OUTDATED_EXTENSIONS_QUERY: &str = "SELECT name::text FROM pg_catalog.pg_available_extensions
     WHERE installed_version <> default_version ORDER BY 1";
 
 impl UpgradeWorker {
@@ -37,11 +37,11 @@ async fn update_extensions(settings: &Settings) -> anyhow::Result<()> {
     let target = Target::local(settings)
         .named("Patroni")
         .statement_limit(None);
-    let databases = target.connect().await?.query(DATABASES, &[]).await?;
+    let databases = target.connect().await?.query(DATABASES_QUERY, &[]).await?;
     for database in &databases {
         let database: String = database.get(0);
         let session = target.clone().database(&database).connect().await?;
-        for extension in &session.query(OUTDATED, &[]).await? {
+        for extension in &session.query(OUTDATED_EXTENSIONS_QUERY, &[]).await? {
             let extension: String = extension.get(0);
             let update = format!("ALTER EXTENSION {} UPDATE", quote_identifier(&extension));
             // An extension without an update path does not stop the others from being updated.

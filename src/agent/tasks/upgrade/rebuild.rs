@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 use crate::agent::tasks::update_report;
 use crate::clock;
 use crate::postgres::Settings;
-use crate::postgres::collations::{self, RebuildError, Stale};
+use crate::postgres::collations::{self, RebuildError, StaleObjects};
 
 use super::UpgradeWorker;
 
@@ -19,7 +19,7 @@ impl UpgradeWorker {
                 .map_err(|it| it.to_string()),
             false => Err("only the leader can, and only while its PostgreSQL takes writes".into()),
         };
-        let remedies = found.map(|found| found.iter().flat_map(Stale::remedies).collect());
+        let remedies = found.map(|found| found.iter().flat_map(StaleObjects::remedies).collect());
         let begins = (remedies.as_ref()).is_ok_and(|remedies: &Vec<String>| !remedies.is_empty());
         for remedy in remedies.iter().flatten() {
             tracing::warn!("{remedy}");

@@ -10,12 +10,12 @@ use tokio::time::{sleep, timeout};
 
 use super::super::disk::{Directory, NodeFile, NodeId, TypeConfig};
 use super::super::messages::{Reply, Request, Stage};
-use super::{ATTEMPT, KEEP_ENTRIES, Node, PAUSE, REVIVE};
+use super::{ATTEMPT_TIMEOUT, DISK_RETRY_DELAY, KEEP_ENTRIES, Node, RETRY_DELAY};
 
 use crate::mutex::lock;
 
 /// A voter that sees no leader for this long asks whether it is still a voter.
-const LEADERLESS: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The id of a founding node: the same on every node that computes it.
 fn founder_id(address: &str) -> NodeId {
@@ -43,7 +43,7 @@ impl Node {
                 break true;
             }
             self.report_obstacles(&survey);
-            sleep(PAUSE * 3).await;
+            sleep(RETRY_DELAY * 3).await;
         };
         let id = if founder {
             founder_id(address)
@@ -57,7 +57,7 @@ impl Node {
         };
         while let Err(error) = directory.write_node(&file) {
             tracing::error!("raft: {error:#}");
-            sleep(REVIVE).await;
+            sleep(DISK_RETRY_DELAY).await;
         }
         *lock(&self.who.id) = Some(id);
         *lock(&self.founder) = founder;
@@ -141,7 +141,7 @@ impl Node {
                 if !survey.obstacles.is_empty() {
                     self.report_obstacles(&survey);
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             self.troubles.over(&self.settings().self_addr);
         }
@@ -149,7 +149,7 @@ impl Node {
     }
 
     /// Asks for admission whenever this node is not a voter at its current address. Never returns.
-    pub(super) async fn seek_admission(&self, raft: &Raft<TypeConfig>, me: &NodeFile) {
+    pub(super) async fn request_admission(&self, raft: &Raft<TypeConfig>, me: &NodeFile) {
         let mut metrics = raft.server_metrics();
         let address = &self.settings().self_addr;
         let mut asked = 0;
@@ -175,7 +175,7 @@ impl Node {
                     leaderless = None;
                     Duration::MAX
                 } else {
-                    now.until(*leaderless.get_or_insert(now) + LEADERLESS)
+                    now.until(*leaderless.get_or_insert(now) + LEADERLESS_TIMEOUT)
                 };
                 match timeout(time_limit, metrics.changed()).await {
                     Ok(Ok(())) => continue,
@@ -211,7 +211,7 @@ impl Node {
                 self.troubles.say(address, &text, (self.clock)());
             }
             asked += 1;
-            sleep(PAUSE * 3).await;
+            sleep(RETRY_DELAY * 3).await;
         }
         std::future::pending().await
     }
@@ -281,7 +281,7 @@ impl Node {
                 .map(|it| *it.1)
                 .collect();
             let change = raft.change_membership(ChangeMembers::ReplaceAllVoters(stay), false);
-            match timeout(ATTEMPT, change).await {
+            match timeout(ATTEMPT_TIMEOUT, change).await {
                 Ok(Ok(_)) => tracing::info!(
                     "raft: {addresses:?} have been silent for long and are in no list of nodes: they have no vote any more"
                 ),
@@ -360,7 +360,7 @@ impl Node {
                 .await?;
             Ok::<_, RaftError<NodeId, ClientWriteError<NodeId, BasicNode>>>(None)
         };
-        match timeout(ATTEMPT, step).await {
+        match timeout(ATTEMPT_TIMEOUT, step).await {
             Ok(Ok(None)) => Reply::Admitted,
             Ok(Ok(Some(text))) => Reply::Pending(text),
             Ok(Err(error)) => Reply::Failed(error.to_string()),

@@ -20,7 +20,7 @@ use openraft::{BasicNode, LogId, RaftNetwork, RaftNetworkFactory, Vote};
 use super::super::disk::{NodeId, TypeConfig};
 use super::super::messages::{Reply, Request};
 use super::super::peer::CallError;
-use super::{Node, PAUSE};
+use super::{Node, RETRY_DELAY};
 
 use crate::mutex::lock;
 
@@ -32,7 +32,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
         Link {
-            way: Way {
+            way: PeerRoute {
                 target,
                 address: node.addr.clone(),
                 node: Arc::clone(&self.0),
@@ -46,12 +46,12 @@ type Rpc<T, E = RaftError<NodeId>> = Result<T, RPCError<NodeId, BasicNode, E>>;
 
 /// Carries Raft's requests to one node.
 pub(super) struct Link {
-    way: Way,
-    shipment: Option<Shipment>,
+    way: PeerRoute,
+    shipment: Option<InFlightAppend>,
 }
 
 /// Entries that were sent and have no answer yet.
-struct Shipment {
+struct InFlightAppend {
     vote: Vote<NodeId>,
     /// The entry that precedes the sent entries.
     after: Option<LogId<NodeId>>,
@@ -61,14 +61,14 @@ struct Shipment {
 
 /// The route to one node. Cheap to clone, because the connection is shared.
 #[derive(Clone)]
-struct Way {
+struct PeerRoute {
     target: NodeId,
     /// The node's address when the link was created.
     address: String,
     node: Arc<Node>,
 }
 
-impl Way {
+impl PeerRoute {
     async fn call<E: std::error::Error>(&self, request: Request) -> Rpc<Reply, E> {
         // A node's address can change. The membership has the current one.
         let moved = self.node.raft().and_then(|raft| {
@@ -140,7 +140,8 @@ impl RaftNetwork<TypeConfig> for Link {
             return self.way.append(rpc).await;
         };
         let (vote, after) = (rpc.vote, rpc.prev_log_id);
-        let on_its_way = |shipment: &Shipment| shipment.vote == vote && shipment.after == after;
+        let on_its_way =
+            |shipment: &InFlightAppend| shipment.vote == vote && shipment.after == after;
         let answer = match &mut self.shipment {
             Some(shipment) if on_its_way(shipment) => {
                 // The other node must keep receiving heartbeats while the entries are in flight.
@@ -159,7 +160,7 @@ impl RaftNetwork<TypeConfig> for Link {
             }
             other => {
                 let way = self.way.clone();
-                let shipment = other.insert(Shipment {
+                let shipment = other.insert(InFlightAppend {
                     vote,
                     after,
                     last,
@@ -207,6 +208,6 @@ impl RaftNetwork<TypeConfig> for Link {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(PAUSE * 2))
+        Backoff::new(std::iter::repeat(RETRY_DELAY * 2))
     }
 }

@@ -19,15 +19,15 @@ use crate::dcs::dial;
 type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 
 /// A live host accepts a connection within this time.
-const ANSWER: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The range of the delay before a node that has not won stands again, on a disk that is fast enough. A voter that has just heard the leader grants
 /// no vote until it has stood itself, so the first attempts may all fail.
-const AGAIN: ElectionTimeout = ElectionTimeout {
+const ELECTION_RETRY_DELAY: ElectionTimeout = ElectionTimeout {
     min: Duration::from_millis(20),
     max: Duration::from_millis(80),
 };
 /// The limit on fast election attempts. If they all fail, the other nodes are down too, and Raft's own timeouts suffice.
-const ATTEMPTS: u32 = 6;
+const MAX_ELECTION_ATTEMPTS: u32 = 6;
 
 /// Returns the factor for this node's delay between attempts. Nodes stand again one after the other, because a new candidate aborts an election in
 /// progress. The higher id wins between two first attempts, so it goes first.
@@ -44,11 +44,11 @@ fn turn_of(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
 /// The kernel closes a dying process's sockets one by one, so its listener can accept a connection after its other connections have ended. That
 /// connection is reset a moment later, and a second one is refused.
 async fn keeps_listening(host: &str, port: u16) -> bool {
-    let Ok(probe) = dial::dial(host, port, ANSWER).await else {
+    let Ok(probe) = dial::dial(host, port, PROBE_TIMEOUT).await else {
         return false;
     };
-    match timeout(ANSWER, probe.peek(&mut [0])).await {
-        Ok(Ok(0) | Err(_)) => dial::dial(host, port, ANSWER).await.is_ok(),
+    match timeout(PROBE_TIMEOUT, probe.peek(&mut [0])).await {
+        Ok(Ok(0) | Err(_)) => dial::dial(host, port, PROBE_TIMEOUT).await.is_ok(),
         Ok(Ok(_)) | Err(_) => true,
     }
 }
@@ -68,13 +68,14 @@ impl Node {
         }
         tracing::info!("raft: {}, which led the store, is gone", ended.address);
         let turn = turn_of(self.id(), led, &metrics.borrow());
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ELECTION_ATTEMPTS {
             // Raft answers the state query after the election request, so this node's vote is on disk by then.
             let stands = raft.trigger().elect().await.is_ok();
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }
-            let time_limit = ElectionTimeout::with(&self.who.shared.pace.borrow(), AGAIN);
+            let time_limit =
+                ElectionTimeout::with(&self.who.shared.pace.borrow(), ELECTION_RETRY_DELAY);
             let pause = rand::random_range(time_limit.min..time_limit.max) * turn;
             let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {

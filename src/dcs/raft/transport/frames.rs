@@ -13,9 +13,9 @@ use super::invalid;
 use super::proofs::Session;
 
 /// The limit on a frame's size during the handshake.
-const GREETING_BYTES: usize = 4096;
+const MAX_HANDSHAKE_FRAME_BYTES: usize = 4096;
 /// The limit on a frame's size after the handshake.
-const FRAME_BYTES: usize = 16 << 20;
+const MAX_FRAME_BYTES: usize = 16 << 20;
 
 fn key(session: Option<&Session>, sender: &str) -> io::Result<Option<LessSafeKey>> {
     let Some(session) = session else {
@@ -42,7 +42,7 @@ pub(super) fn split(stream: TcpStream) -> io::Result<(FrameReader, FrameWriter)>
             buffer: Vec::new(),
             key: None,
             count: 0,
-            limit: GREETING_BYTES,
+            limit: MAX_HANDSHAKE_FRAME_BYTES,
         },
         FrameWriter {
             stream: writer,
@@ -71,7 +71,7 @@ impl FrameReader {
     /// Ends the handshake. Later frames may be large. If there is a session, they are decrypted with the key of `sender`.
     pub(super) fn open(&mut self, session: Option<&Session>, sender: &str) -> io::Result<()> {
         (self.key, self.count) = (key(session, sender)?, 0);
-        self.limit = FRAME_BYTES;
+        self.limit = MAX_FRAME_BYTES;
         Ok(())
     }
 
@@ -151,7 +151,7 @@ impl FrameWriter {
             None => frame.extend_from_slice(payload),
         }
         let length = frame.len() - 4;
-        if length > FRAME_BYTES {
+        if length > MAX_FRAME_BYTES {
             return Err(invalid(format!("a message of {length} bytes is too large")));
         }
         frame[..4].copy_from_slice(&u32::try_from(length).map_err(invalid)?.to_be_bytes());

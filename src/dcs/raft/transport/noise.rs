@@ -22,36 +22,36 @@ use std::io;
 use snow::resolvers::{DefaultResolver, FallbackResolver, RingResolver};
 use snow::{Builder, HandshakeState};
 
-use super::{ANOTHER_SECRET, invalid, refused};
+use super::{SECRET_MISMATCH, invalid, refused};
 
 const PATTERN: &str = "Noise_XNpsk3_25519_ChaChaPoly_SHA256";
 /// The index of the pre-shared key that `psk3` uses.
-const PLACE: usize = 3;
+const PSK_INDEX: usize = 3;
 /// A buffer size that is larger than any of the messages.
 const MESSAGE_BYTES: usize = 256;
 
 /// The keys that result from the agreement. Only the two sides know them.
-pub(super) type Common = ([u8; 32], [u8; 32]);
+pub(super) type SharedKeys = ([u8; 32], [u8; 32]);
 
 /// One side of an agreement, between its first message and its end.
-pub(super) struct Agreement(HandshakeState);
+pub(super) struct KeyAgreement(HandshakeState);
 
-impl Agreement {
+impl KeyAgreement {
     /// Begins the agreement as the caller, and returns the first message.
-    pub(super) fn call() -> io::Result<(Agreement, Vec<u8>)> {
+    pub(super) fn call() -> io::Result<(KeyAgreement, Vec<u8>)> {
         let builder = builder()?;
         let own = builder.generate_keypair().map_err(invalid)?;
         let state = builder
             .local_private_key(&own.private)
             .and_then(Builder::build_initiator);
-        let mut agreement = Agreement(state.map_err(invalid)?);
+        let mut agreement = KeyAgreement(state.map_err(invalid)?);
         let message = agreement.write()?;
         Ok((agreement, message))
     }
 
     /// Reads the first message as the callee, and returns the second.
-    pub(super) fn answer(first: &[u8]) -> io::Result<(Agreement, Vec<u8>)> {
-        let mut agreement = Agreement(builder()?.build_responder().map_err(invalid)?);
+    pub(super) fn answer(first: &[u8]) -> io::Result<(KeyAgreement, Vec<u8>)> {
+        let mut agreement = KeyAgreement(builder()?.build_responder().map_err(invalid)?);
         agreement.read(first).map_err(invalid)?;
         let message = agreement.write()?;
         Ok((agreement, message))
@@ -62,9 +62,9 @@ impl Agreement {
         mut self,
         second: &[u8],
         secret: &[u8; 32],
-    ) -> io::Result<(Common, Vec<u8>)> {
+    ) -> io::Result<(SharedKeys, Vec<u8>)> {
         self.read(second).map_err(invalid)?;
-        self.0.set_psk(PLACE, secret).map_err(invalid)?;
+        self.0.set_psk(PSK_INDEX, secret).map_err(invalid)?;
         let message = self.write()?;
         Ok((self.0.dangerously_get_raw_split(), message))
     }
@@ -73,9 +73,9 @@ impl Agreement {
     ///
     /// # Errors
     /// Returns `PermissionDenied` if the message was made with another secret.
-    pub(super) fn examine(mut self, third: &[u8], secret: &[u8; 32]) -> io::Result<Common> {
-        self.0.set_psk(PLACE, secret).map_err(invalid)?;
-        self.read(third).map_err(|_| refused(ANOTHER_SECRET))?;
+    pub(super) fn examine(mut self, third: &[u8], secret: &[u8; 32]) -> io::Result<SharedKeys> {
+        self.0.set_psk(PSK_INDEX, secret).map_err(invalid)?;
+        self.read(third).map_err(|_| refused(SECRET_MISMATCH))?;
         Ok(self.0.dangerously_get_raw_split())
     }
 
@@ -108,10 +108,10 @@ mod tests {
 
     /// Returns, for each message, whether a third party with its own keys can read it when it uses `guess` as the secret.
     fn fit(mut state: HandshakeState, messages: &[&[u8]], guess: &[u8; 32]) -> Vec<bool> {
-        for place in 0..=PLACE {
+        for place in 0..=PSK_INDEX {
             state.set_psk(place, guess).unwrap();
         }
-        let mut all = Agreement(state);
+        let mut all = KeyAgreement(state);
         let read = |message: &&[u8]| {
             let fits = all.read(message).is_ok();
             if fits && !all.0.is_handshake_finished() {
@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn both_sides_have_the_same_in_the_end_and_each_time_something_else() {
         let agree = || {
-            let (caller, first) = Agreement::call().unwrap();
-            let (callee, second) = Agreement::answer(&first).unwrap();
+            let (caller, first) = KeyAgreement::call().unwrap();
+            let (callee, second) = KeyAgreement::answer(&first).unwrap();
             let (common, third) = caller.prove(&second, &SECRET).unwrap();
             assert_eq!(callee.examine(&third, &SECRET).unwrap(), common);
             common
@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn a_recording_fits_every_secret_equally() {
-        let (caller, first) = Agreement::call().unwrap();
-        let (_, second) = Agreement::answer(&first).unwrap();
+        let (caller, first) = KeyAgreement::call().unwrap();
+        let (_, second) = KeyAgreement::answer(&first).unwrap();
         let (_, third) = caller.prove(&second, &SECRET).unwrap();
         let as_callee = |guess| {
             let state = builder().unwrap().build_responder().unwrap();
@@ -151,9 +151,9 @@ mod tests {
     #[test]
     fn a_stranger_who_calls_is_told_nothing_to_guess_with() {
         for guess in [SECRET, WRONG] {
-            let (mut stranger, first) = Agreement::call().unwrap();
-            let (callee, second) = Agreement::answer(&first).unwrap();
-            for place in 0..=PLACE {
+            let (mut stranger, first) = KeyAgreement::call().unwrap();
+            let (callee, second) = KeyAgreement::answer(&first).unwrap();
+            for place in 0..=PSK_INDEX {
                 stranger.0.set_psk(place, &guess).unwrap();
             }
             assert!(stranger.read(&second).is_ok());
@@ -164,19 +164,19 @@ mod tests {
 
     #[test]
     fn what_is_no_message_is_refused() {
-        let (_, first) = Agreement::call().unwrap();
+        let (_, first) = KeyAgreement::call().unwrap();
         for wrong in [
             &[][..],
             &first[1..],
             &[first.clone(), vec![0]].concat(),
             &[7; 5000],
         ] {
-            let error = Agreement::answer(wrong).err().unwrap();
+            let error = KeyAgreement::answer(wrong).err().unwrap();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-            let (caller, _) = Agreement::call().unwrap();
+            let (caller, _) = KeyAgreement::call().unwrap();
             let error = caller.prove(wrong, &SECRET).err().unwrap();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
-            let (callee, _) = Agreement::answer(&first).unwrap();
+            let (callee, _) = KeyAgreement::answer(&first).unwrap();
             let error = callee.examine(wrong, &SECRET).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         }

@@ -5,12 +5,12 @@ use std::io;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-use super::noise::Agreement;
-use super::{ANOTHER_SECRET, invalid, refused};
+use super::noise::KeyAgreement;
+use super::{SECRET_MISMATCH, invalid, refused};
 use crate::config::Secret;
 
 /// What a proof covers: the secret and both introductions, byte for byte.
-pub(super) struct Matter<'a> {
+pub(super) struct ProofInput<'a> {
     pub(super) secret: &'a Secret,
     /// The caller's introduction.
     pub(super) first: &'a [u8],
@@ -18,7 +18,7 @@ pub(super) struct Matter<'a> {
     pub(super) second: &'a [u8],
 }
 
-impl Matter<'_> {
+impl ProofInput<'_> {
     fn derive(&self, label: &str) -> io::Result<[u8; 32]> {
         let secret = self.secret.expose().as_bytes();
         derive(secret, label, &[self.first, self.second])
@@ -27,7 +27,7 @@ impl Matter<'_> {
     /// Returns the session and the caller's proof. `agreement` includes the callee's message, and is `None` in the first protocol.
     pub(super) fn prove(
         &self,
-        agreement: Option<(Agreement, &str)>,
+        agreement: Option<(KeyAgreement, &str)>,
     ) -> io::Result<(Session, String)> {
         match agreement {
             Some((agreement, answer)) => {
@@ -47,7 +47,11 @@ impl Matter<'_> {
     ///
     /// # Errors
     /// Fails if the proof was made with another secret, or if an introduction was altered in transit.
-    pub(super) fn examine(&self, agreement: Option<Agreement>, proof: &str) -> io::Result<Session> {
+    pub(super) fn examine(
+        &self,
+        agreement: Option<KeyAgreement>,
+        proof: &str,
+    ) -> io::Result<Session> {
         match agreement {
             Some(agreement) => {
                 let secret = self.derive("agreement")?;
@@ -92,7 +96,7 @@ impl Session {
     pub(super) fn check(&self, label: &str, proof: &str) -> io::Result<()> {
         mac(&self.0, &[label.as_bytes()])?
             .verify_slice(&unhex(proof)?)
-            .map_err(|_| refused(ANOTHER_SECRET))
+            .map_err(|_| refused(SECRET_MISMATCH))
     }
 }
 

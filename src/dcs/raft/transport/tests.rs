@@ -212,8 +212,8 @@ async fn talk(
     if !is_expected {
         let (error, told) = (connection.err().unwrap(), released.err().unwrap());
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{error}");
-        assert!(error.to_string().contains(ANOTHER_SECRET), "{error}");
-        assert!(told.contains(ANOTHER_SECRET), "{told}");
+        assert!(error.to_string().contains(SECRET_MISMATCH), "{error}");
+        assert!(told.contains(SECRET_MISMATCH), "{told}");
         return;
     }
     let (mut released, mut connection) = (released.unwrap(), connection.unwrap());

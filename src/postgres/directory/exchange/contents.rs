@@ -11,7 +11,7 @@ use crate::postgres::files::write::{FileError, sync_directory};
 /// The journal's file name. It is not hidden, because a directory with only hidden files counts as empty.
 const JOURNAL: &str = "howdah-exchange";
 /// The file system's own directory, which is never moved.
-const KEPT: &str = "lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// The next phase: moving the old contents out, or the new contents in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,10 @@ pub fn resume(data_dir: &Path) -> Result<(), FileError> {
         return Err(FileError::wrap("understand", &journal)(torn));
     };
     let stays = |name: &str| {
-        name == JOURNAL || name == KEPT || name.starts_with(aside) || name.starts_with(ready)
+        name == JOURNAL
+            || name == LOST_AND_FOUND
+            || name.starts_with(aside)
+            || name.starts_with(ready)
     };
     if step == name(Step::Out) {
         let folder = data_dir.join(aside);

@@ -65,6 +65,20 @@ fn a_second_promotion_in_one_segment_does_not_stall_the_archive() {
     }
 }
 
+/// pgBackRest's asynchronous processes share one lock. The script holds it during each fetch, as the archiver of a busy leader would.
+#[test]
+fn a_restore_does_not_wait_for_the_asynchronous_archiver() {
+    let busy = r#"case "$*" in *--pg1-path=*archive-get*)
+        lock=$(dirname "${1#--config=}")/lock; mkdir -p "$lock"
+        PGBACKREST_ARCHIVE_TIMEOUT=2 exec flock "$lock/demo-archive.lock" flock "$lock/demo-archive-1.lock" /usr/bin/pgbackrest "$@" ;;
+    esac"#;
+    let history = History {
+        asynchronous: true,
+        ..history(Some(Fault::Pgbackrest(busy)), &[WRITE, WRITE], TIMEOUT)
+    };
+    run(&Template::shared(), &history, 0).unwrap();
+}
+
 #[test]
 fn a_segment_that_is_lost_is_found() {
     // Of all archived files, only WAL segments have names that end in a hex digit.

@@ -106,6 +106,8 @@ impl Scratch {
         for option in own.iter().chain(more).map(String::as_str).chain(quiet) {
             command.arg("-c").arg(option);
         }
+        // An asynchronous fetch would share its lock and its spool with the member's own server, and times out if it loses that lock.
+        command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
         command.env("LC_MESSAGES", "C").kill_on_drop(true);
         command
     }

@@ -266,9 +266,11 @@ impl LocalPostgres {
     }
 }
 
-/// Makes a path absolute, so that a later change of the working directory does not affect it.
+/// Makes a path absolute, so that a later change of the working directory does not affect it. A trailing slash is dropped, because it would hide
+/// that the path is a link.
 fn absolute(path: PathBuf) -> PathBuf {
-    std::path::absolute(&path).unwrap_or(path)
+    let path = std::path::absolute(&path).unwrap_or(path);
+    path.components().collect()
 }
 
 /// Checks that only one way of creating a new cluster is configured. Configuring a restore or an import also allows this member to create it.

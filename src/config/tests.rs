@@ -165,6 +165,14 @@ fn patroni_configuration_stands_for_the_file_and_merges() {
 }
 
 #[test]
+fn the_data_directory_has_no_trailing_slash() {
+    let text = "{scope: s, name: n, postgresql: {data_dir: /pg/data/}}";
+    let environment = FakeEnvironment::new(&[("PATRONI_CONFIGURATION", text)]);
+    let config = Config::load(None, &environment).unwrap().config;
+    assert_eq!(config.postgresql.data_dir.as_os_str(), "/pg/data");
+}
+
+#[test]
 fn a_reload_keeps_the_database_and_the_binaries_of_the_running_server() {
     let load = |section: &str| {
         let text = format!("{{scope: s, name: n, postgresql: {section}}}");

@@ -464,6 +464,11 @@ impl Agent {
                 .run_callback(|known| known.followed(standby_role, event, done));
         }
         if !done {
+            // A replacement that was refused has not stopped the server, so its next exit is a crash.
+            let postmaster = self.instance.postmaster.as_ref();
+            if matches!(job, Job::Replace { .. }) && postmaster.is_some_and(|it| it.is_alive()) {
+                self.instance.asked_to_stop = false;
+            }
             self.settle_restart();
             return;
         }

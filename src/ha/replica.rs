@@ -14,7 +14,7 @@ use super::observation::{Position, Source, Upstream};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{rejoin, standby, succession, takeover};
 
-/// The minimum time between two clones for missing WAL. Each failed attempt stops a server that could still serve reads.
+/// The minimum time between two clones for missing WAL. A failed attempt may stop a server that could still serve reads.
 const MIN_RECLONE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Makes this standby follow the leader `name`.

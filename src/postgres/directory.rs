@@ -562,6 +562,21 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
     }
 }
 
+/// Checks, without changing anything, that a directory which must not be deleted can be set aside. The server may be running.
+///
+/// # Errors
+/// The reason why it cannot be set aside.
+pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
+    may_stand_beside(data_dir, limit, false)?;
+    let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
+    let renamed = parts.into_iter().filter(|part| part.owns_location());
+    let mut renamed = renamed.map(|part| part.place).chain([data_dir.to_owned()]);
+    match renamed.find(|place| exchange::is_known_mount_point(place)) {
+        Some(place) => Err(format!("{} is a mount point", place.display())),
+        None => Ok(()),
+    }
+}
+
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
 fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), String> {
     if !given_up {
@@ -644,6 +659,7 @@ pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
     let parts = outside::parts(data_dir)?;
     let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
+    let mut containers = Vec::new();
     for part in parts.iter().filter(|part| part.place.exists()) {
         let new = with_suffix(&part.place, suffix);
         if part.owns_location() {
@@ -651,6 +667,7 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         } else {
             let name = |path: &PathBuf| new.join(path.file_name().unwrap_or_default());
             renames.extend(part.own.iter().map(|own| (own.clone(), name(own))));
+            containers.push(new);
         }
     }
     let kept = with_suffix(data_dir, suffix);
@@ -665,6 +682,10 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         if let Err(error) = renamed {
             for (old, new) in renames[..done].iter().rev() {
                 fs::rename(new, old).map_err(FileError::wrap("rename back", new))?;
+            }
+            // An empty directory of that name would pass for a kept copy, and block the next attempt.
+            for container in &containers {
+                let _ = fs::remove_dir(container);
             }
             return Err(error);
         }
@@ -910,6 +931,16 @@ mod tests {
         let kept = set_aside_diverged(&data, u64::MAX, false);
         assert!(matches!(kept, SetAside::NotKept { reason } if reason.contains("a link")));
         assert!(data.is_symlink());
+    }
+
+    #[test]
+    fn an_older_link_to_the_same_volume_does_not_empty_it() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (data, real) = (root.path().join("data"), cluster(volume.path()));
+        symlink(&real, &data).unwrap();
+        symlink(&real, root.path().join("data.diverged")).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
     }
 
     #[test]

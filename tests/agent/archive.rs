@@ -160,6 +160,20 @@ fn a_replica_whose_wal_is_gone_and_that_may_not_be_replaced_names_the_wal_and_th
     cluster.await_healthy();
 }
 
+#[test]
+fn a_replica_whose_wal_is_gone_and_that_cannot_be_set_aside_keeps_running() {
+    let (_etcd, cluster, leader) = away_for_too_long("keep_diverged_limit: 1MB,");
+    let node = &cluster.nodes[cluster.others(leader)[0]];
+    node.await_log("is not replaced because it cannot be kept aside");
+    let log = node.log();
+    assert!(!log.contains("received immediate shutdown"), "{log}");
+    assert_eq!(node.query("SELECT pg_is_in_recovery()"), "t");
+    // Nothing has asked the server to stop, so its exit counts as a crash.
+    let postmaster = node.postmaster().unwrap();
+    rustix::process::kill_process(postmaster, rustix::process::Signal::KILL).unwrap();
+    node.await_log("It has ended without having been asked to");
+}
+
 /// The archive has a history file from another cluster, which the standby cluster must ignore.
 #[test]
 fn a_standby_cluster_goes_where_its_remote_server_goes() {

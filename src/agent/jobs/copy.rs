@@ -195,6 +195,14 @@ impl JobContext {
     ) -> anyhow::Result<Ended> {
         self.check_source(from, !because.on_request()).await?;
         if let Some(postmaster) = self.postmaster() {
+            // The server keeps serving reads if the replacement is bound to be refused.
+            if because == ReplaceReason::Unrewindable
+                && let Some(limit) = self.plan.effective.keep_diverged
+            {
+                let data_dir = self.settings().data_dir.clone();
+                directory::check_set_aside(&data_dir, limit)
+                    .map_err(|reason| clone::CloneError::NotKept { data_dir, reason })?;
+            }
             let limit = Some(Duration::from_secs(10));
             self.stop_server(
                 &postmaster,

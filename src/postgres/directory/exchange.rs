@@ -261,16 +261,20 @@ fn sync_above(data_dir: &Path) -> Result<(), FileError> {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    // Since Linux 5.8, `statx` reports mount points. On older kernels a different device number reveals one, except for a bind mount.
+    // On older kernels a different device number reveals a mount point, except for a bind mount.
+    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    is_known_mount_point(path) || device(path).is_some_and(|it| Some(it) != device(above(path)))
+}
+
+/// Whether the kernel reports that `path` is a mount point, which it does from Linux 5.8 on.
+pub(super) fn is_known_mount_point(path: &Path) -> bool {
     let told = statx(
         CWD,
         path,
         AtFlags::SYMLINK_NOFOLLOW,
         StatxFlags::BASIC_STATS,
     );
-    let is_root = told.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
-    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
-    is_root || device(path).is_some_and(|it| Some(it) != device(above(path)))
+    told.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 fn above(path: &Path) -> &Path {

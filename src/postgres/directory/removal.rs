@@ -51,6 +51,8 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
         Removal::OwnUnfinished | Removal::Reinitialise | Removal::Configured => {
             remove_with_linked_parts(path, why)
         }
+        // An operator may have put the link's target to use again.
+        Removal::OlderSetAside if path.is_symlink() => remove_file_or_directory(path),
         Removal::OlderSetAside => remove_tree(path),
         Removal::UnusedReplacement | Removal::ReplacedByUpgrade | Removal::Scratch => {
             remove_if_present(path)

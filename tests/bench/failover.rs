@@ -35,7 +35,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         killed,
     );
     report.medians(
-        "the leader's agent frozen, from its last write to the first elsewhere",
+        "the leader's agent is frozen: from the old leader's last write to the new leader's first",
         "s",
         frozen,
     );

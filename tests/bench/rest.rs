@@ -21,7 +21,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let checks: Vec<_> = (0..runs).map(|_| ask(to, "/primary", 64)).collect();
     let rates = checks.iter().map(|(times, took)| times.len() as f64 / took);
     report.medians(
-        "`GET /primary`, a connection each, 64 clients",
+        "`GET /primary`, a new connection per request, 64 clients",
         "per second",
         rates.collect(),
     );
@@ -40,7 +40,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         times[times.len() / 2]
     });
     report.medians(
-        "`GET /patroni`, a connection each, one client",
+        "`GET /patroni`, a new connection per request, one client",
         "ms",
         status.collect(),
     );

@@ -4,7 +4,7 @@
 //! The published `quorum` counts in both modes, because a state from quorum mode must not be read with the rules of priority mode while the cluster
 //! changes modes. A voter that never leads still votes, because what counts is the WAL that it has.
 
-use crate::cluster::{Cluster, SyncState, WalLink};
+use crate::cluster::{Cluster, Schedule, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Timeline};
 
 use super::super::decision::{Asked, Why};
@@ -179,7 +179,10 @@ impl Turn<'_> {
             .filter(|(_, answer)| answer.in_recovery && limitation(answer).is_none())
             .filter(|(_, answer)| answer.lsn >= needed && !behind(answer))
             .collect();
+        // A request that is scheduled for later will not count in an election that is held now.
+        let is_later = |at: &Schedule| matches!(at, Schedule::At(at) if *at > self.obs.wall);
         let request = cluster.failover.as_ref();
+        let request = request.filter(|it| !it.scheduled_at.as_ref().is_some_and(is_later));
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
                 let named = request.is_some_and(|request| request.candidate.is_some());

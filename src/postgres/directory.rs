@@ -603,10 +603,18 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
 /// The space of an older `.diverged` copy counts as free only if this directory is `given_up`, because only then does it replace that copy.
 fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Option<String>> {
     let parts = outside::parts(data_dir).map_err(io::Error::other)?;
-    let outside = parts.into_iter().flat_map(|part| part.own);
+    // Each directory, and the place of its older copy. A tablespace's copy is inside the renamed location.
+    let mut sources = vec![(data_dir.to_owned(), with_suffix(data_dir, DIVERGED_SUFFIX))];
+    for part in &parts {
+        let older = with_suffix(&part.place, DIVERGED_SUFFIX);
+        sources.extend(part.own.iter().map(|own| {
+            let inside = own.strip_prefix(&part.place).unwrap_or(own);
+            (own.clone(), older.join(inside))
+        }));
+    }
     // For each device: the bytes used, and the bytes that will be free after the rename.
     let mut volumes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    for part in outside.chain([data_dir.to_owned()]) {
+    for (part, older) in sources {
         let Ok(found) = fs::metadata(&part) else {
             continue;
         };
@@ -616,7 +624,7 @@ fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Optio
         };
         *used += size(&part);
         if given_up {
-            *free = free.saturating_add(size(&with_suffix(&part, DIVERGED_SUFFIX)));
+            *free = free.saturating_add(size(&older));
         }
     }
     let all: u64 = volumes.values().map(|(used, _)| used).sum();

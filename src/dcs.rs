@@ -3,8 +3,9 @@
 //! A write has one of three outcomes: done, refused (the store answered no) or unknown (it may have happened). Losing a race is a normal result,
 //! never an error. A backend repeats a write of unknown outcome only if repeating it is harmless. Otherwise it reads back what the store holds.
 //!
-//! In a store with sessions, all ephemeral keys of a node are bound to one session. The session is renewed only by [`Dcs::renew`] and
-//! [`Dcs::put_member`], never by a background task, because a hung loop must lose the leader key (spec/dcs.md §4.4).
+//! In a store with sessions, all ephemeral keys of a node are bound to one session. The session is renewed by [`Dcs::renew`], by
+//! [`Dcs::put_member`], and by every call that returns a new [`Lease`], which must last `ttl` from that call. No background task renews it,
+//! because a hung loop must lose the leader key (spec/dcs.md §4.4).
 
 #[cfg(feature = "consul")]
 pub mod consul;

@@ -4,7 +4,7 @@
 //!
 //! 1. Implement `dcs::Dcs` in a new module of `dcs`, with `dcs/memory.rs` as the reference. Override `guarantees_full_ttl` if the store can end
 //!    a lease early, and `lists_silent_members` if its member documents do not expire. `ha/death.rs`, which replaces a leader whose container has
-//!    ended, needs `Leader::session`.
+//!    ended, needs a `Leader::session` that changes when a member restarts.
 //! 2. Give it a feature in `Cargo.toml`. Add that to `all-stores`, to the lists in the Makefile and `tests/features.sh`, and to the `cfg`
 //!    of the shared code that it uses in `dcs` and `tls`.
 //! 3. Add a row below. The compiler then asks for the function that reads its section (`config/stores.rs`) and for the call that opens it

@@ -563,7 +563,10 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
         .flatten()
         .filter_map(|(slot, lsn)| Some((slot.clone(), Lsn(lsn.as_u64()?))))
         .collect();
+    let ttl = body.get("ttl").and_then(Value::as_u64);
+    let ttl = ttl.and_then(|seconds| u32::try_from(seconds).ok());
     let ping = FailsafePing {
+        ttl: Duration::from_secs(ttl.unwrap_or(0).into()),
         name,
         conn_url: conn_url.to_owned(),
         api_url: api_url.to_owned(),

@@ -12,8 +12,8 @@
 //! | `explain` | [`behind_leader_document`] | as in its member document |
 //! | health checks, reports to routers | [`leader_position`] | replayed, as its own PostgreSQL reports it; received for `/readiness?mode=write` |
 //!
-//! `maximum_lag_on_syncnode` is a different measure: the primary compares each candidate with the most advanced one, or with itself if there
-//! is only one (`ha/sync/candidates.rs`).
+//! `maximum_lag_on_syncnode` is a different measure: the primary compares each candidate with the most advanced one, or with its own position if
+//! there is only one (`ha/sync/candidates.rs`).
 
 use crate::types::Lsn;
 

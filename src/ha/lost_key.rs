@@ -66,8 +66,8 @@ pub(super) fn retake_or_stop(
 
 /// Stops a server that may take writes and is in no state to run for the key, because it cannot be queried or is shutting down.
 ///
-/// The server keeps running if the key is free and no other member could take it. It may be a server from before the cluster existed, for which the
-/// agent has the wrong password.
+/// It passes if the key is free and no other member could take it. The server may be from before the cluster existed, and the agent may have the
+/// wrong password for it. If this member has led, init's last deadline and an armed watchdog still apply.
 pub(super) fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     if !lease::may_write(turn) {
         return PASS;

@@ -42,7 +42,7 @@ struct State {
     given: Option<GivenPromise>,
     /// This node holds the key, or has a request for it in flight.
     races: bool,
-    /// The longest `ttl` seen. A leader without the store may not know that it has been shortened.
+    /// The longest `ttl` seen, in the store or in a leader's request. A leader without the store may not know that it has been shortened.
     longest_ttl: Duration,
 }
 
@@ -67,7 +67,7 @@ impl PromiseLock {
         if state.races {
             return None;
         }
-        state.longest_ttl = state.longest_ttl.max(ttl);
+        state.longest_ttl = state.longest_ttl.max(ttl).max(ping.ttl);
         let until = now + state.longest_ttl;
         let first = state
             .given
@@ -473,6 +473,7 @@ impl Agent {
             slots,
             refused,
             leadership,
+            ttl: self.settings.ttl,
         })
     }
 }
@@ -503,6 +504,7 @@ mod tests {
             slots: BTreeMap::new(),
             refused: false,
             leadership: Some("first".to_owned()),
+            ttl: Duration::ZERO,
         }
     }
 
@@ -589,6 +591,14 @@ mod tests {
         pledge.note_ttl(Duration::from_secs(60));
         answer(ping("b"), &view(), &pledge, at(100));
         assert!(!pledge.may_try(at(159)) && pledge.may_try(at(160)));
+    }
+
+    #[test]
+    fn a_longer_ttl_that_only_the_leader_knows_counts() {
+        let pledge = PromiseLock::default();
+        let ttl = Duration::from_secs(120);
+        answer(FailsafePing { ttl, ..ping("b") }, &view(), &pledge, at(100));
+        assert!(!pledge.may_try(at(219)) && pledge.may_try(at(220)));
     }
 
     #[test]

@@ -210,10 +210,12 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     for path in ["/primary", "/patroni", "/metrics"] {
         assert_eq!(server.ask("GET", path, None).await.0, 200, "{path}");
     }
-    let ping = r#"{"name": "b", "conn_url": "postgres://b/", "api_url": "http://b/patroni"}"#;
+    let ping =
+        r#"{"name": "b", "conn_url": "postgres://b/", "api_url": "http://b/patroni", "ttl": 120}"#;
     let answer = async {
         match server.commands.recv().await {
-            Some(Command::FailsafePing { reply, .. }) => {
+            Some(Command::FailsafePing { ping, reply }) => {
+                assert_eq!(ping.ttl, Duration::from_secs(120));
                 reply
                     .send(crate::node::FailsafeOutcome::Accepted(None))
                     .unwrap();

@@ -569,9 +569,9 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
 pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
     may_stand_beside(data_dir, limit, false)?;
     let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
-    let renamed = parts.into_iter().filter(|part| part.owns_location());
-    let mut renamed = renamed.map(|part| part.place).chain([data_dir.to_owned()]);
-    match renamed.find(|place| exchange::is_known_mount_point(place)) {
+    let outside = parts.into_iter().map(|part| part.place);
+    let mut places = outside.chain([data_dir.to_owned()]);
+    match places.find(|place| exchange::is_known_mount_point(place)) {
         Some(place) => Err(format!("{} is a mount point", place.display())),
         None => Ok(()),
     }
@@ -949,6 +949,20 @@ mod tests {
         symlink(&real, root.path().join("data.diverged")).unwrap();
         let kept = set_aside_diverged(&data, u64::MAX, true);
         assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
+    }
+
+    #[test]
+    fn a_relative_link_follows_its_target_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, wal) = (cluster(root.path()), root.path().join("wal"));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("old"), "").unwrap();
+        symlink("../wal", data.join("pg_wal")).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("pg_wal/old").exists()));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("new"), "").unwrap();
+        assert!(remove_diverged(&data).unwrap() && wal.join("new").exists());
     }
 
     #[test]

@@ -42,7 +42,7 @@ struct State {
     given: Option<GivenPromise>,
     /// This node holds the key, or has a request for it in flight.
     races: bool,
-    /// The longest `ttl` seen, in the store or in a leader's request. A leader without the store may not know that it has been shortened.
+    /// The longest `ttl` seen: at start-up, in the store or in a leader's request. A leader without the store may not know of a shorter one.
     longest_ttl: Duration,
 }
 
@@ -308,7 +308,7 @@ fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
 pub(in crate::agent) struct Agreement {
     /// Until when the promises of all members hold, if all have agreed.
     pub(in crate::agent) until: Option<Moment>,
-    /// Until when at least one member may be bound by a promise.
+    /// Until when at least one member may be bound by a promise. A member that has seen a longer `ttl` than the current one is bound for longer.
     pub(in crate::agent) bound_until: Option<Moment>,
     /// The WAL positions that the members reported.
     pub(in crate::agent) positions: BTreeMap<MemberName, Lsn>,

@@ -84,10 +84,16 @@ impl Site {
         self.go_back(&restore_spec, target, &rows)
     }
 
-    /// Undoes the last restore. If there is none, expects the request to be refused.
+    /// Undoes the last restore. Expects a refusal if there is none, or if all backups from before it have expired.
     pub(crate) fn undo(&mut self) -> Checked<()> {
         let restore_spec = json!({"undo": true});
-        let Some(target) = self.model.before_restore() else {
+        let ranges = ranges(&backups(self.node())).unwrap_or_default();
+        let has_expired = |target: &usize| {
+            let after_restore = self.model.mark(target + 1).seen.at;
+            let is_later = |(from, _): &(Time, Time)| *from > after_restore;
+            self.keep.is_some() && self.is_healthy() && ranges.first().is_some_and(is_later)
+        };
+        let Some(target) = self.model.before_restore().filter(|it| !has_expired(it)) else {
             return self.refuses(&restore_spec, "no restore that could be undone");
         };
         let rows = self.model.mark(target).seen.rows.clone();

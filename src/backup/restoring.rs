@@ -49,7 +49,9 @@ pub enum Unreachable {
         timeline: Timeline,
     },
     /// There is nothing to undo.
-    #[error("the archive knows of no restore that could be undone")]
+    #[error(
+        "the archive knows of no restore that could be undone: there was none, or the backups from before it have expired"
+    )]
     NotRestored,
     /// The target is before the first backup, or after the last WAL.
     #[error("{target} cannot be restored: what can be had is {range}")]

@@ -11,7 +11,7 @@
 //!
 //! Only the leader releases members from their promises ([`free`]), once its PostgreSQL is down and cannot be started as a primary without the key.
 //! The release names the leadership that has ended, and a later leadership uses another name, so a delayed release cannot end a later promise. A
-//! request that arrives after the release needlessly binds that member for one `ttl`.
+//! request that arrives after the release needlessly binds that member for at least one `ttl`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,11 +3,11 @@
 //! This file decides those stops, except that `members_lease::kill_if_frozen` kills a frozen server. What happens depends on the key and on the
 //! state of the server:
 //!
-//! | the server                                                             | another member has the key | the key is free                   |
-//! |------------------------------------------------------------------------|----------------------------|-----------------------------------|
-//! | is a running primary                                                   | stops                      | tries to take it, or stops        |
-//! | is being started as a primary by a job, or has been told to promote    | stops                      | stops                             |
-//! | cannot be queried, is starting by itself, or is in a clean shutdown    | stops                      | stops, if another member may lead |
+//! | the server                                                          | another member has the key | the key is free                             |
+//! |---------------------------------------------------------------------|----------------------------|---------------------------------------------|
+//! | is a running primary                                                | stops                      | tries to take it, or stops                  |
+//! | is being started as a primary by a job, or has been told to promote | stops                      | stops                                       |
+//! | cannot be queried, is starting by itself, or is in a clean shutdown | stops                      | stops; see [`stop_if_unfit`] for exceptions |
 //!
 //! The key is also lost when the store answers a renewal by saying that the key is not this member's. The server then stops without trying
 //! to take it again, unless a failsafe agreement still lasts (`failsafe::take_back`). A renewal that gets no answer, or is denied for a reason
@@ -66,8 +66,8 @@ pub(super) fn retake_or_stop(
 
 /// Stops a server that may take writes and is in no state to run for the key, because it cannot be queried or is shutting down.
 ///
-/// It passes if the key is free and no other member could take it. The server may be from before the cluster existed, and the agent may have the
-/// wrong password for it. If this member has led, init's last deadline and an armed watchdog still apply.
+/// It passes if the key is free and either `initialize` is not set or no other member may lead. The server may be from before the cluster existed,
+/// and the agent may have the wrong password for it. If this member has led, init's last deadline and an armed watchdog still apply.
 pub(super) fn stop_if_unfit(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     if !lease::may_write(turn) {
         return PASS;

@@ -138,14 +138,22 @@ pub fn run(options: Options) -> ExitCode {
 }
 
 /// Writes one line in the log's default format. Init uses no logger, so that it depends on nothing.
+///
+/// The line is dropped if standard error is full. Waiting for a reader that has stalled would keep init from guarding the lease.
 fn say(level: &str, text: &str) {
+    let mut stderr = io::stderr();
+    let mut sink = [PollFd::new(&stderr, PollFlags::OUT)];
+    let at_once = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    if poll(&mut sink, Some(&at_once)) == Ok(0) {
+        return;
+    }
     let now = chrono::DateTime::from_timestamp_millis(clock::wall().0).unwrap_or_default();
-    // If standard error is gone, there is nowhere to report the failure.
-    let _ = writeln!(
-        io::stderr(),
-        "{} {level}: {text}",
-        now.format("%Y-%m-%d %H:%M:%S,%3f")
-    );
+    let line = format!("{} {level}: {text}\n", now.format("%Y-%m-%d %H:%M:%S,%3f"));
+    // A single write fits into the room that `poll` has found. If standard error is gone, there is nowhere to report the failure.
+    let _ = stderr.write_all(line.as_bytes());
 }
 
 #[derive(Debug)]

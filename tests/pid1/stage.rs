@@ -43,6 +43,11 @@ pub(crate) struct Stage {
 
 impl Stage {
     pub(crate) fn start(kind: Kind, mode: &[&str]) -> Stage {
+        Stage::start_with_log(kind, mode, None)
+    }
+
+    /// Like `start`, but standard error goes to `log` if that is given.
+    pub(crate) fn start_with_log(kind: Kind, mode: &[&str], log: Option<Stdio>) -> Stage {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("data")).unwrap();
         let me = std::env::current_exe().unwrap();
@@ -59,7 +64,7 @@ impl Stage {
                 unshare
             }
         };
-        let log = fs::File::create(dir.path().join("log")).unwrap();
+        let log = log.unwrap_or_else(|| fs::File::create(dir.path().join("log")).unwrap().into());
         command
             .arg("init")
             .arg(dir.path())

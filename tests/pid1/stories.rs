@@ -1,6 +1,7 @@
 //! The behaviour of PID 1 that operators rely on.
 
 use std::fs;
+use std::io::Write as _;
 use std::time::Duration;
 
 use howdah::clock;
@@ -10,7 +11,11 @@ use crate::stage::{Kind, Stage, wait_until};
 
 type Story = fn(Kind);
 
-pub(crate) const ALL: [(&str, Story); 20] = [
+pub(crate) const ALL: [(&str, Story); 21] = [
+    (
+        "the_guard_fires_although_nobody_reads_the_log",
+        the_guard_fires_although_nobody_reads_the_log,
+    ),
     (
         "the_agents_status_is_the_containers",
         the_agents_status_is_the_containers,
@@ -200,6 +205,17 @@ fn the_guard_fires_on_a_frozen_agent(kind: Kind) {
     );
     // The agent resumes and shuts down normally.
     stage.signal_agent(Signal::CONT);
+    stage.signal(Signal::TERM);
+    stage.ends_with(0);
+}
+
+fn the_guard_fires_although_nobody_reads_the_log(kind: Kind) {
+    let (_reader, mut writer) = std::io::pipe().unwrap();
+    let capacity = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
+    writer.write_all(&vec![b'\n'; capacity]).unwrap();
+    let mut stage = Stage::start_with_log(kind, &["promise", "2000"], Some(writer.into()));
+    stage.await_file("ready");
+    wait_until("PostgreSQL is stopped", 10, || !stage.postgres_runs());
     stage.signal(Signal::TERM);
     stage.ends_with(0);
 }

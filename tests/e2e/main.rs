@@ -23,6 +23,7 @@ mod port;
 #[path = "../chaos/recorder.rs"]
 mod recorder;
 
+mod backups;
 mod bad_input;
 mod bootstrap_single;
 mod container;

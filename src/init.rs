@@ -147,7 +147,8 @@ fn say(level: &str, text: &str) {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    if poll(&mut sink, Some(&at_once)) == Ok(0) {
+    // A pending signal makes `poll` fail only if there is no room, so a failure counts as full.
+    if poll(&mut sink, Some(&at_once)) != Ok(1) {
         return;
     }
     let now = chrono::DateTime::from_timestamp_millis(clock::wall().0).unwrap_or_default();

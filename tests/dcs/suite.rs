@@ -261,7 +261,7 @@ async fn take_over_of_what_has_changed_is_refused(h: &dyn Harness) -> Outcome {
     done(a.release(lease).await)?;
     refused(b.take_over(&seen).await)?;
     ensure!(latest(&b).await?.is_unlocked(), "it made the key again");
-    // The same member acquires the key again, so the key that `b` saw is outdated.
+    // The key that `b` saw becomes outdated when its holder acquires it again.
     let lease = acquired(&a).await?;
     refused(b.take_over(&seen).await)?;
     done(a.renew(&lease).await)?;

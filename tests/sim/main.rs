@@ -219,7 +219,7 @@ fn one_seed() {
     assert!(world.violation.is_none(), "{}", explain(seed, &world));
 }
 
-/// The same seed gives the same trace.
+/// Two runs of one seed give identical traces.
 #[test]
 fn a_seed_is_reproducible() {
     for seed in 0..5 {

@@ -249,11 +249,7 @@ fn create(turn: &Turn<'_>) -> (Step, Why) {
 /// Completes this member's bootstrap: writes the documents and takes the key once the server runs, or cleans up after a failure.
 pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    // A new cluster's key is taken even if an earlier cluster has left a name in it. So the bootstrap must end if that leader exists.
-    let led = cluster
-        .leader_member()
-        .is_some_and(|leader| leader.name != obs.me);
-    if led && matches!(cluster.initialize, Initialize::Done(_)) {
+    if is_led_by_another(turn, cluster) {
         turn.memory.bootstrap.phase = Bootstrap::None;
     }
     match turn.memory.bootstrap.phase {
@@ -279,18 +275,42 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             Some(publish(turn, cluster))
         }
         (Process::Up, None) | (Process::Starting { .. }, _) => Some((Step::Rest, Why::Starting)),
-        (Process::Down { .. }, _) => Some(match &obs.settings.standby_cluster {
-            Some(remote) => (
-                Step::Start(Job::StartStandby { of: remote.clone() }),
-                Why::StartingAsSecondary { of: named(remote) },
-            ),
-            None => (
-                Step::Start(Job::StartPrimary {
-                    timeout: obs.settings.start_time_limit(),
-                }),
-                Why::RestartingInPlace { crashed: true },
-            ),
-        }),
+        (Process::Down { .. }, _) => Some(start_again(turn)),
+    }
+}
+
+/// Whether another member leads an initialised cluster. A name that an earlier cluster has left in the key does not count, because it has no member.
+fn is_led_by_another(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let leader = cluster.leader_member();
+    leader.is_some_and(|leader| leader.name != turn.obs.me)
+        && matches!(cluster.initialize, Initialize::Done(_))
+}
+
+/// Whether this member has created a cluster and has yet to take its key. Until then its server may start and run as a primary without the key.
+pub(super) fn awaits_first_key(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    turn.memory.bootstrap.phase == Bootstrap::Ready && !is_led_by_another(turn, cluster)
+}
+
+/// Starts the new cluster's server, which is down before this member has the key. A failed start is repeated after a pause.
+fn start_again(turn: &mut Turn<'_>) -> (Step, Why) {
+    let is_start = |job: &Job| matches!(job, Job::StartPrimary { .. } | Job::StartStandby { .. });
+    if let Some(detail) = turn.failed(is_start) {
+        turn.wake_in(recovery::RETRY_DELAY_MILLIS);
+        let job = "starting the new cluster";
+        return (Step::Rest, Why::JobFailed { job, detail });
+    }
+    let settings = &turn.obs.settings;
+    match &settings.standby_cluster {
+        Some(remote) => (
+            Step::Start(Job::StartStandby { of: remote.clone() }),
+            Why::StartingAsSecondary { of: named(remote) },
+        ),
+        None => (
+            Step::Start(Job::StartPrimary {
+                timeout: settings.start_time_limit(),
+            }),
+            Why::RestartingInPlace { crashed: true },
+        ),
     }
 }
 

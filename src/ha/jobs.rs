@@ -6,7 +6,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::memory::Bootstrap;
 use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
-use super::{leader, lost_key, recovery, shutdown, switchover};
+use super::{bootstrap, leader, lost_key, recovery, shutdown, switchover};
 
 /// Decides while a job is running. Usually that ends the turn.
 pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -55,6 +55,7 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             .or(rest),
         Job::Promote | Job::StartPrimary { .. } if turn.paused() => rest,
         Job::Promote => lost_before_promote(*cancelled).or(rest),
+        Job::StartPrimary { .. } if bootstrap::awaits_first_key(turn, cluster) => rest,
         Job::StartPrimary { .. } => lost_key::stop_during(turn, job).or(rest),
         Job::Restart { .. } if turn.paused() || obs.postgres.standby_configured => rest,
         Job::Restart { .. } => lost_key::stop_during(turn, job).or(rest),

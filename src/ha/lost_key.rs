@@ -13,7 +13,7 @@
 //! to take it again, unless a failsafe agreement still lasts (`failsafe::take_back`). A renewal that gets no answer, or is denied for a reason
 //! such as bad credentials, says nothing about the key: `deadline` stops that server when its lease ends.
 //!
-//! A paused cluster leaves the server running.
+//! A paused cluster leaves the server running. So does a member that has just created the cluster, until another member leads (`bootstrap`).
 
 use crate::cluster::{Cluster, Initialize, Member};
 use crate::types::Timeline;

@@ -12,7 +12,7 @@ use super::turn::{Choice, PASS, Turn, stop};
 use super::{lost_key, rejoin, serving, switchover, sync, upgrade};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
-const RETRY_DELAY_MILLIS: u64 = 1000;
+pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Checks that the data directory has a readable control file and belongs to this cluster (spec/ha.md §5.6).
 pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {

@@ -549,8 +549,8 @@ pub struct FailsafePing {
     pub refused: bool,
     /// Identifies the primary's term as leader. Only a release for the same term ends the member's promise.
     pub leadership: Option<String>,
-    /// The time by which the primary extends its lease. A member without the store may not know that `ttl` has been raised. Zero if not given.
-    pub ttl: Duration,
+    /// The time by which the primary extends its lease. A member without the store may not know that `ttl` has changed. Patroni sends none.
+    pub ttl: Option<Duration>,
 }
 
 /// The body of `DELETE /failsafe`, with which a leader that has stopped writing releases a member from its promise.

@@ -562,7 +562,7 @@ pub fn failsafe_text(ping: &FailsafePing) -> String {
         "slots": slots,
         "refused": ping.refused,
         "leadership": ping.leadership,
-        "ttl": ping.ttl.as_secs(),
+        "ttl": ping.ttl.map(|ttl| ttl.as_secs()),
     })
     .to_string()
 }

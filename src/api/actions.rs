@@ -566,7 +566,9 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
     let ttl = body.get("ttl").and_then(Value::as_u64);
     let ttl = ttl.and_then(|seconds| u32::try_from(seconds).ok());
     let ping = FailsafePing {
-        ttl: Duration::from_secs(ttl.unwrap_or(0).into()),
+        ttl: ttl
+            .filter(|seconds| *seconds > 0)
+            .map(|seconds| Duration::from_secs(seconds.into())),
         name,
         conn_url: conn_url.to_owned(),
         api_url: api_url.to_owned(),

@@ -212,6 +212,35 @@ fn a_leader_that_is_stopped_without_the_store_releases_the_others() {
     assert_one_writer(&writer.finish());
 }
 
+#[test]
+fn promises_end_with_the_leaders_lease_after_ttl_was_lowered() {
+    let etcd = Etcd::start();
+    let (cluster, wires) = Cluster::start_over(&etcd, 3, &[]);
+    // The mode changes in the same document as `ttl`, so its metric shows that a member has seen both.
+    for (ttl, is_on) in [(300, true), (TTL.as_secs(), false)] {
+        cluster.configure(&format!(r#"{{"ttl": {ttl}, "failsafe_mode": {is_on}}}"#));
+        wait_until("every member has seen the change", TIMEOUT, || {
+            let mode = |node| metric(node, "patroni_failsafe_mode_enabled");
+            let mut nodes = cluster.nodes.iter();
+            nodes.all(|node| mode(node) == Some(is_on.into()))
+        });
+    }
+    in_failsafe_mode(&cluster);
+    let old = cluster.await_primary();
+    let mut writer = Writer::start(&cluster);
+    wires[old].cut();
+    leads_alone(&cluster, old, &mut writer, TTL * 2);
+    wires[old].mend();
+    cluster.nodes[old].await_log("failsafe mode ends: the store has confirmed the lease");
+    wait_until("the promises have ended", TTL * 3, || {
+        !(0..3).any(|at| is_active(&cluster, at))
+    });
+    let new = cluster.others(old)[0];
+    cluster.switchover(new);
+    assert_eq!(cluster.await_other(old, TTL), new);
+    assert_one_writer(&writer.finish());
+}
+
 /// Makes PostgreSQL's start wait while a file `held` exists in the member's directory.
 fn make_holdable(node: &mut Node) {
     let (program, held) = (node.dir.join("postgres"), node.dir.join("held"));

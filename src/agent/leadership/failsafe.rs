@@ -42,7 +42,7 @@ struct State {
     given: Option<GivenPromise>,
     /// This node holds the key, or has a request for it in flight.
     races: bool,
-    /// The longest `ttl` seen: at start-up, in the store or in a leader's request. A leader without the store may not know of a shorter one.
+    /// The longest `ttl` that this agent has had in force. A leader that does not state its own may not know that `ttl` was lowered.
     longest_ttl: Duration,
 }
 
@@ -67,8 +67,10 @@ impl PromiseLock {
         if state.races {
             return None;
         }
-        state.longest_ttl = state.longest_ttl.max(ttl).max(ping.ttl);
-        let until = now + state.longest_ttl;
+        // The leader waits out its own `ttl` before a switchover, so a longer promise would keep its successor from taking the key.
+        let length = ping.ttl.unwrap_or(state.longest_ttl.max(ttl));
+        let earlier = state.given.as_ref().map(|given| given.promise.until);
+        let until = earlier.unwrap_or(now).max(now + length);
         let first = state
             .given
             .as_ref()
@@ -308,7 +310,7 @@ fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
 pub(in crate::agent) struct Agreement {
     /// Until when the promises of all members hold, if all have agreed.
     pub(in crate::agent) until: Option<Moment>,
-    /// Until when at least one member may be bound by a promise. A member that has seen a longer `ttl` than the current one is bound for longer.
+    /// Until when at least one member may be bound by a promise.
     pub(in crate::agent) bound_until: Option<Moment>,
     /// The WAL positions that the members reported.
     pub(in crate::agent) positions: BTreeMap<MemberName, Lsn>,
@@ -381,7 +383,8 @@ impl Agent {
             cluster = comes_back(&store), if silent => Err(cluster),
         };
         let now = clock::now();
-        self.failsafe.agreement.bound_until = Some(now + self.settings.ttl);
+        let bound_until = &mut self.failsafe.agreement.bound_until;
+        *bound_until = (*bound_until).max(Some(now + self.settings.ttl));
         obs.failsafe.bound_until = self.failsafe.agreement.bound_until;
         let answers = match answers {
             Ok(answers) => answers,
@@ -473,7 +476,7 @@ impl Agent {
             slots,
             refused,
             leadership,
-            ttl: self.settings.ttl,
+            ttl: Some(self.settings.ttl),
         })
     }
 }
@@ -504,7 +507,7 @@ mod tests {
             slots: BTreeMap::new(),
             refused: false,
             leadership: Some("first".to_owned()),
-            ttl: Duration::ZERO,
+            ttl: None,
         }
     }
 
@@ -586,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_ttl_that_was_in_force_counts() {
+    fn a_longer_ttl_that_was_in_force_counts_if_the_leader_states_none() {
         let pledge = PromiseLock::default();
         pledge.note_ttl(Duration::from_secs(60));
         answer(ping("b"), &view(), &pledge, at(100));
@@ -596,9 +599,23 @@ mod tests {
     #[test]
     fn a_longer_ttl_that_only_the_leader_knows_counts() {
         let pledge = PromiseLock::default();
-        let ttl = Duration::from_secs(120);
+        let ttl = Some(Duration::from_secs(120));
         answer(FailsafePing { ttl, ..ping("b") }, &view(), &pledge, at(100));
         assert!(!pledge.may_try(at(219)) && pledge.may_try(at(220)));
+    }
+
+    #[test]
+    fn a_promise_lasts_the_stated_ttl_and_is_never_shortened() {
+        let pledge = PromiseLock::default();
+        pledge.note_ttl(Duration::from_secs(600));
+        let bound_until = |seconds, now| {
+            let ttl = Some(Duration::from_secs(seconds));
+            answer(FailsafePing { ttl, ..ping("b") }, &view(), &pledge, at(now));
+            pledge.given(at(now)).unwrap().promise.until
+        };
+        assert_eq!(bound_until(120, 100), at(220));
+        assert_eq!(bound_until(10, 110), at(220));
+        assert_eq!(bound_until(10, 300), at(310));
     }
 
     #[test]

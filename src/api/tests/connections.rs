@@ -215,7 +215,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     let answer = async {
         match server.commands.recv().await {
             Some(Command::FailsafePing { ping, reply }) => {
-                assert_eq!(ping.ttl, Duration::from_secs(120));
+                assert_eq!(ping.ttl, Some(Duration::from_secs(120)));
                 reply
                     .send(crate::node::FailsafeOutcome::Accepted(None))
                     .unwrap();

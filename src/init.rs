@@ -57,6 +57,8 @@ use lifeline::Anchor;
 use message::{Lines, Message};
 use restart::{Crashes, Ended};
 
+/// The exit status of an agent that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
+pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
 /// The container's exit status if the guard had to stop PostgreSQL and no agent took charge of it afterwards.
 pub const EXIT_FENCED: u8 = 75;
 /// The exit status if init itself cannot work.
@@ -120,6 +122,7 @@ impl Default for Limits {
 /// | status | meaning |
 /// | --- | --- |
 /// | 0 | the agent ended normally |
+/// | 5 | the agent ended normally, but could not write its last log lines |
 /// | the agent's own | it gave up (64: a configuration that cannot be used, 1: foreign data directory, …), or crashed too often |
 /// | 128 + signal | the agent was killed by that signal, too often or while stopping |
 /// | 75 | the guard stopped PostgreSQL, and no agent recovered |
@@ -518,8 +521,9 @@ impl Init {
         // init, even if a smaller init is PID 1. A primary under a deadline must not be left with no process to enforce it, as when a restarted agent
         // is told to stop before its first turn.
         let ends_all = self.is_pid1 || self.options.container.is_some();
+        let has_failed = !Ended::Status(status).is_clean();
         let left = fence::find(self.postmaster, self.data_dir.as_deref())
-            .filter(|_| ends_all || status != 0 || self.deadline.is_some());
+            .filter(|_| ends_all || has_failed || self.deadline.is_some());
         let stop = left.map(|postmaster| {
             say(
                 "WARNING",

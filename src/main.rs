@@ -304,7 +304,7 @@ fn run_agent(loaded: Loaded) -> ExitCode {
     };
     match (clean, log.finish()) {
         (true, true) => ExitCode::SUCCESS,
-        (true, false) => ExitCode::from(telemetry::EXIT_LOG_QUEUE_FULL),
+        (true, false) => ExitCode::from(init::EXIT_LOG_QUEUE_FULL),
         (false, _) => ExitCode::FAILURE,
     }
 }

@@ -183,9 +183,6 @@ static LOGGER: OnceLock<Logger> = OnceLock::new();
 #[derive(Debug)]
 pub struct Installed(());
 
-/// The exit status of a process that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
-pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
-
 impl Installed {
     /// Writes the last lines. Returns `false` if they cannot be written and the queue is still full.
     pub fn finish(self) -> bool {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::EXIT_LOG_QUEUE_FULL;
 use crate::types::Moment;
 
 /// How the agent ended.
@@ -23,6 +24,11 @@ impl Ended {
         }
     }
 
+    /// Whether the agent has shut down as intended, even if it could not write its last log lines.
+    pub(super) fn is_clean(self) -> bool {
+        matches!(self, Ended::Status(0 | EXIT_LOG_QUEUE_FULL))
+    }
+
     /// Whether this exit was a crash. A panic or a signal always is. Another failure is a crash only if it left PostgreSQL running, because an agent
     /// that gives up on purpose (wrong configuration, foreign data directory) stops PostgreSQL first. Status 64 is never a crash.
     pub(super) fn is_crash(self, postgres_runs: bool) -> bool {
@@ -30,8 +36,8 @@ impl Ended {
         const EXIT_USAGE: u8 = 64;
         match self {
             Ended::Signal(_) | Ended::Status(EXIT_PANIC) => true,
-            Ended::Status(0 | EXIT_USAGE) => false,
-            Ended::Status(_) => postgres_runs,
+            Ended::Status(EXIT_USAGE) => false,
+            Ended::Status(_) => postgres_runs && !self.is_clean(),
         }
     }
 }

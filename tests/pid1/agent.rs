@@ -65,7 +65,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
         }
         "end-with-postgres" => {
             start_postgres(dir, &guard, OBEDIENT);
-            return ExitCode::from(0);
+            return ExitCode::from(u8::try_from(number(2)).unwrap());
         }
         "end-with-primary" => {
             start_postgres(dir, &guard, OBEDIENT);

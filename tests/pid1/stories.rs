@@ -175,14 +175,17 @@ fn a_failure_without_postgres_is_final(kind: Kind) {
 }
 
 fn postgres_left_over_at_a_normal_end(kind: Kind) {
-    let mut stage = Stage::start(kind, &["end-with-postgres"]);
-    stage.ends_with(0);
-    // In a paused cluster the agent leaves PostgreSQL running. Init stops it only as PID 1, and then with a fast shutdown.
-    assert_eq!(stage.postgres_runs(), kind == Kind::Subreaper);
-    assert_eq!(
-        stage.log().contains("stopping it fast"),
-        kind == Kind::Namespace
-    );
+    for status in [0, howdah::init::EXIT_LOG_QUEUE_FULL] {
+        let mut stage = Stage::start(kind, &["end-with-postgres", &status.to_string()]);
+        stage.ends_with(status.into());
+        // In a paused cluster the agent leaves PostgreSQL running. Init stops it only as PID 1, and then with a fast shutdown.
+        assert_eq!(stage.postgres_runs(), kind == Kind::Subreaper);
+        assert_eq!(
+            stage.log().contains("stopping it fast"),
+            kind == Kind::Namespace
+        );
+        assert!(!stage.log().contains("starting it again"));
+    }
 }
 
 fn a_primary_does_not_outlive_its_guard(kind: Kind) {

@@ -195,7 +195,7 @@ pub enum CloneError {
         /// One error message for each method.
         failures: Vec<String>,
     },
-    /// The clone was cancelled. The directory has been emptied, unless the method has `keep_data`.
+    /// The clone was cancelled. The directory has been emptied, or marked as incomplete if the method has `keep_data`.
     #[error("making a replica was cancelled")]
     Cancelled,
     /// The data directory cannot be used.
@@ -267,6 +267,15 @@ pub async fn clone(
             clear(request, removal)?;
             removal = Removal::OwnUnfinished;
         }
+        // A half-overwritten directory may look like a cluster, and a killed agent could not mark it afterwards.
+        let overwrites = keep
+            && matches!(
+                directory::contents(&settings.data_dir)?,
+                Contents::Cluster(_) | Contents::Unrecognised
+            );
+        if overwrites {
+            directory::mark_incomplete(&settings.data_dir, FillMethod::Clone)?;
+        }
         let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone)?;
         let (name, result) = match method {
             Method::BaseBackup(options) => (
@@ -298,6 +307,11 @@ pub async fn clone(
             Err(Failure::Failed(text)) => {
                 tracing::error!(method = name, "making a replica failed: {text}");
                 failures.push(format!("{name}: {text}"));
+                if overwrites {
+                    // The method may have failed before it changed anything, so the next one may still set the old data aside.
+                    unfinished.disarm();
+                    directory::unmark_incomplete(&settings.data_dir)?;
+                }
             }
         }
     }
@@ -887,14 +901,10 @@ mod tests {
 
     /// Cancelling a job drops its future in the same way.
     #[tokio::test]
-    async fn a_clone_that_is_dropped_marks_what_it_has_filled_and_nothing_else() {
-        let ours = Contents::Incomplete(FillMethod::Clone);
-        for (has_content, keep_data, left) in [
-            (false, false, ours),
-            (false, true, ours),
-            (true, false, ours),
-            (true, true, Contents::Unrecognised),
-        ] {
+    async fn a_clone_that_is_dropped_marks_what_it_has_filled_or_overwritten() {
+        let left = Contents::Incomplete(FillMethod::Clone);
+        for (has_content, keep_data) in [(false, false), (false, true), (true, false), (true, true)]
+        {
             let scene = Scene::new();
             let data_dir = &scene.settings.data_dir;
             if has_content {
@@ -910,6 +920,25 @@ mod tests {
             let found = directory::contents(data_dir).unwrap();
             assert_eq!(found, left, "content: {has_content}, kept: {keep_data}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_cluster_that_a_failed_method_was_to_overwrite_is_kept_aside_by_the_next() {
+        let scene = Scene::new();
+        let data = &scene.settings.data_dir;
+        fs::create_dir(data.join("global")).unwrap();
+        fs::write(data.join("global/pg_control"), "").unwrap();
+        fs::write(data.join("PG_VERSION"), "15").unwrap();
+        let in_place = CustomMethod {
+            keep_data: true,
+            ..custom("delta", "/bin/false")
+        };
+        let methods = [in_place, custom("full", "/bin/false")].map(Method::Custom);
+        let mut request = scene.request(&methods, Some(Removal::Configured));
+        request.keep_replaced = Some(u64::MAX);
+        clone(&request, std::future::pending()).await.unwrap_err();
+        let kept = directory::contents(&data.with_file_name("data.diverged"));
+        assert!(matches!(kept, Ok(Contents::Cluster(_))), "{kept:?}");
     }
 
     #[tokio::test]

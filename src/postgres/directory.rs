@@ -276,12 +276,18 @@ pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileE
 /// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     clear_rewind_markers(data_dir)?;
+    unmark_incomplete(data_dir)?;
+    sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir))
+}
+
+/// Removes the marker of [`mark_incomplete`], if there is one.
+pub(in crate::postgres) fn unmark_incomplete(data_dir: &Path) -> Result<(), FileError> {
     let path = data_dir.join(INCOMPLETE_MARKER);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::wrap("remove", &path)(error))
         }
-        _ => sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir)),
+        _ => Ok(()),
     }
 }
 
@@ -569,12 +575,17 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
 pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
     may_stand_beside(data_dir, limit, false)?;
     let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
-    let outside = parts.into_iter().map(|part| part.place);
-    let mut places = outside.chain([data_dir.to_owned()]);
-    match places.find(|place| exchange::is_known_mount_point(place)) {
+    match first_mount_point(data_dir, &parts) {
         Some(place) => Err(format!("{} is a mount point", place.display())),
         None => Ok(()),
     }
+}
+
+/// The first mount point among the data directory and the targets of its links. A mount point cannot be renamed.
+fn first_mount_point<'a>(data_dir: &'a Path, parts: &'a [outside::Part]) -> Option<&'a Path> {
+    let outside = parts.iter().map(|part| part.place.as_path());
+    let mut places = outside.chain([data_dir]);
+    places.find(|place| exchange::is_known_mount_point(place.components().as_path()))
 }
 
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
@@ -662,10 +673,18 @@ pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed (a mount point), the
-/// earlier renames are undone.
+/// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed, the earlier
+/// renames are undone.
 fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
     let parts = outside::parts(data_dir)?;
+    // Each rename deletes the older copy in its way, so a foreseeable failure must come before the first.
+    if let Some(place) = first_mount_point(data_dir, &parts) {
+        let error = io::Error::new(io::ErrorKind::ResourceBusy, "it is a mount point");
+        return Err(FileError::wrap("rename", place)(error));
+    }
+    // A target inside the data directory moves with it.
+    let (inside, parts): (Vec<_>, Vec<_>) =
+        (parts.into_iter()).partition(|part| part.place.starts_with(data_dir));
     let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
     let mut containers = Vec::new();
     for part in parts.iter().filter(|part| part.place.exists()) {
@@ -698,9 +717,10 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
             return Err(error);
         }
     }
-    for part in &parts {
-        let new = with_suffix(&part.place, suffix);
-        let link = kept.join(part.link.strip_prefix(data_dir).unwrap_or(&part.link));
+    let in_kept = |path: &Path| kept.join(path.strip_prefix(data_dir).unwrap_or(path));
+    let renamed = parts.iter().map(|it| (it, with_suffix(&it.place, suffix)));
+    for (part, new) in renamed.chain(inside.iter().map(|it| (it, in_kept(&it.place)))) {
+        let link = in_kept(&part.link);
         if new.exists() {
             fs::remove_file(&link).map_err(FileError::wrap("remove", &link))?;
             std::os::unix::fs::symlink(new, &link).map_err(FileError::wrap("link", &link))?;
@@ -963,6 +983,43 @@ mod tests {
         fs::create_dir(&wal).unwrap();
         fs::write(wal.join("new"), "").unwrap();
         assert!(remove_diverged(&data).unwrap() && wal.join("new").exists());
+    }
+
+    #[test]
+    fn a_link_whose_path_runs_through_the_data_directory_follows_its_target_aside() {
+        for (target, place) in [
+            ("{data}/../wal", "wal"),
+            ("global/../../wal", "wal"),
+            ("{data}/inner", "data/inner"),
+            ("inner", "data/inner"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (data, wal) = (cluster(root.path()), root.path().join(place));
+            fs::create_dir(&wal).unwrap();
+            fs::write(wal.join("old"), "").unwrap();
+            let target = target.replace("{data}", data.to_str().unwrap());
+            symlink(&target, data.join("pg_wal")).unwrap();
+            let kept = move_aside(&data).unwrap();
+            assert!(kept.join("pg_wal/old").exists(), "{target}");
+            assert!(!wal.exists(), "{target}");
+        }
+    }
+
+    #[test]
+    fn a_rename_that_fails_undoes_the_earlier_ones() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, wal) = (cluster(root.path()), root.path().join("wal"));
+        // With the suffix, this name is longer than a file system allows.
+        let space = root.path().join("s".repeat(255));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), "").unwrap();
+        fs::create_dir_all(space.join("PG_15_202209061")).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        symlink(&space, data.join("pg_tblspc/16384")).unwrap();
+        move_aside(&data).unwrap_err();
+        assert!(data.join("pg_wal/segment").exists());
+        assert!(data.join("pg_tblspc/16384/PG_15_202209061").exists());
+        assert!(!root.path().join("wal.failed").exists());
     }
 
     #[test]

@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use howdah::postgres::directory::{self, SetAside};
 use rustix::process::Signal;
 
 use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
 use crate::etcd::Etcd;
+use crate::small::Small;
 
 fn volume(node: &Node, name: &str) -> String {
     let path = node.dir.join(name);
@@ -206,4 +208,25 @@ fn a_copy_does_not_touch_the_tablespace_of_its_source() {
     assert_eq!(leader.query("SELECT count(*) FROM kept"), "1000");
     leader.query("CHECKPOINT");
     assert_eq!(names_in(&leader.dir.join("table")).len(), 1);
+}
+
+#[test]
+fn a_directory_that_cannot_be_set_aside_leaves_the_older_copy_whole() {
+    let root = tempfile::tempdir().unwrap();
+    let [data, wal, older, older_wal] =
+        ["data", "wal", "data.diverged", "wal.diverged"].map(|name| root.path().join(name));
+    for place in [&data, &wal, &older, &older_wal] {
+        fs::create_dir(place).unwrap();
+    }
+    let _volume = Small::mount(&data, "size=1m");
+    std::os::unix::fs::symlink(&wal, data.join("pg_wal")).unwrap();
+    let files = [older.join("PG_VERSION"), older_wal.join("segment")];
+    for file in &files {
+        fs::write(file, "").unwrap();
+    }
+    let SetAside::NotKept { reason } = directory::set_aside_diverged(&data, u64::MAX, true) else {
+        panic!("a mount point was renamed");
+    };
+    assert!(files.iter().all(|file| file.exists()), "{reason}");
+    assert!(reason.contains("mount point"), "{reason}");
 }

@@ -71,16 +71,17 @@ fn target(link: &Path) -> Result<Option<PathBuf>, FileError> {
         return Ok(None);
     }
     let target = fs::read_link(link).map_err(FileError::wrap("read", link))?;
-    let (mut base, mut rest) = (link.parent().unwrap_or(link).to_owned(), target.as_path());
-    // A path that leads through the data directory would stop working when that is renamed.
-    if rest.starts_with("..") {
-        base = fs::canonicalize(&base).map_err(FileError::wrap("resolve", link))?;
-        while let Ok(below) = rest.strip_prefix("..") {
-            base.pop();
-            rest = below;
-        }
-    }
-    Ok(Some(base.join(rest)))
+    let place = link.parent().unwrap_or(link).join(target);
+    // A path that leads through the data directory and out again would stop working when that is renamed, so resolve it up to its last `..`.
+    let detour = place.ancestors().find(|path| path.ends_with(".."));
+    let resolved = detour.and_then(|detour| {
+        let (base, rest) = (
+            fs::canonicalize(detour).ok()?,
+            place.strip_prefix(detour).ok()?,
+        );
+        Some(base.join(rest))
+    });
+    Ok(Some(resolved.unwrap_or(place)))
 }
 
 /// This data directory's own directories in a tablespace location. Without a control file, which a copy receives last, these are all directories of

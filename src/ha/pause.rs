@@ -5,10 +5,11 @@ use crate::cluster::{Cluster, Initialize};
 use crate::types::Timeline;
 
 use super::decision::{Step, Why};
+use super::facts::election;
 use super::facts::histories;
 use super::observation::{Directory, Position, Process};
 use super::turn::{Choice, PASS, Turn};
-use super::{bootstrap, leader, race, recovery, replica, standby, switchover};
+use super::{bootstrap, leader, race, recovery, replica, standby};
 
 /// Decides while the cluster is paused.
 pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -86,7 +87,7 @@ fn take_free_key(turn: &Turn<'_>) -> (Step, Why) {
 }
 
 fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    let request = switchover::in_force(turn, cluster);
+    let request = election::request_in_force(turn, cluster);
     let named = request.is_some_and(|request| request.candidate.as_ref() == Some(&turn.obs.me));
     match &cluster.leader {
         _ if turn.leads => {

@@ -13,7 +13,7 @@ use super::facts::peers::{Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
-use super::{death, disk, failsafe, serving, standby, switchover};
+use super::{death, disk, failsafe, serving, standby};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -99,7 +99,7 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
     }
-    let whom = members_to_ask(turn, cluster, switchover::in_force(turn, cluster));
+    let whom = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
     let Some(answers) = turn.answers(&whom) else {
         return Some((Step::AskPeers { whom }, Why::AskingPeers));
     };
@@ -132,7 +132,7 @@ fn barred(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Lets the candidate that a request names go for the key without the checks of [`unfit`]. The candidate of a switchover in a synchronous
 /// cluster gets no such shortcut, because its leader may have died before it made sure of the candidate.
 fn take_if_named(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let request = switchover::in_force(turn, cluster)?;
+    let request = election::request_in_force(turn, cluster)?;
     let is_named = request.candidate.as_ref() == Some(&turn.obs.me);
     let needs_checks = request.leader.is_some() && election::electorate(turn, cluster).is_some();
     (is_named && !needs_checks).then(|| as_candidate(turn, cluster))
@@ -141,7 +141,7 @@ fn take_if_named(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Keeps this member out of the race because of its own state: its place in the synchronous set, its watchdog, its lag or its timeline.
 fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
-    let request = switchover::in_force(turn, cluster);
+    let request = election::request_in_force(turn, cluster);
     let electorate = election::electorate(turn, cluster);
     if electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me)) {
         return Some((Step::Rest, Why::NotSynchronous));
@@ -256,7 +256,7 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Rest, why);
     }
     let planned =
-        switchover::in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
+        election::request_in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
     match election::electorate(turn, cluster).filter(|_| planned) {
         None => as_candidate(turn, cluster),
         Some(electorate) if !electorate.may_stand(&turn.obs.me) => {
@@ -269,7 +269,7 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 /// Lets the named candidate take the key. It asks the others first only if a leader may be continuing in failsafe mode without its promise.
 pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if failsafe::must_ask(turn, cluster) {
-        let whom = members_to_ask(turn, cluster, switchover::in_force(turn, cluster));
+        let whom = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
         let Some(answers) = turn.answers(&whom) else {
             return (Step::AskPeers { whom }, Why::AskingPeers);
         };
@@ -301,7 +301,7 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
 fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    let request = switchover::in_force(turn, cluster);
+    let request = election::request_in_force(turn, cluster);
     let whom = members_to_ask(turn, cluster, request);
     let Some(answers) = turn.answers(&whom) else {
         return (Step::AskPeers { whom }, Why::AskingPeers);

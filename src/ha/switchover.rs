@@ -237,18 +237,6 @@ fn schedule(turn: &mut Turn<'_>, request: &FailoverRequest) -> Due {
     }
 }
 
-/// The request, if it counts in an election. A scheduled request does not count before its time.
-pub(super) fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a FailoverRequest> {
-    cluster
-        .failover
-        .as_ref()
-        .filter(|request| match &request.scheduled_at {
-            None => true,
-            Some(Schedule::Unreadable(_)) => false,
-            Some(Schedule::At(at)) => !turn.paused() && *at <= turn.obs.wall,
-        })
-}
-
 /// Removes the request that made this member the leader, while its promotion runs.
 pub(super) fn done(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let request = cluster.failover.as_ref()?;
@@ -353,7 +341,7 @@ fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> Choice {
     // A switchover keeps its candidate once it has begun. A shutdown is not bound by a request that is not due yet.
     let request = match turn.obs.stopping {
-        true => in_force(turn, cluster),
+        true => election::request_in_force(turn, cluster),
         false => cluster.failover.as_ref(),
     };
     let named = request.and_then(|request| request.candidate.as_ref());

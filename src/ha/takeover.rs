@@ -17,7 +17,7 @@ use super::facts::peers::limitation;
 use super::facts::{histories, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn};
-use super::{death, failsafe, switchover, sync};
+use super::{death, failsafe, sync};
 
 /// The timeout for a member's answer. Members that take longer are not counted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -208,7 +208,7 @@ pub(super) fn is_cut_off(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Leader) -> Choice {
     let from = &leader.name;
     if turn.memory.takeover.suspects.as_ref() != Some(from)
-        || switchover::in_force(turn, cluster).is_some()
+        || election::request_in_force(turn, cluster).is_some()
     {
         turn.memory.takeover.gives_way = None;
         return PASS;

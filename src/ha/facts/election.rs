@@ -4,7 +4,7 @@
 //! The published `quorum` counts in both modes, because a state from quorum mode must not be read with the rules of priority mode while the cluster
 //! changes modes. A voter that never leads still votes, because what counts is the WAL that it has.
 
-use crate::cluster::{Cluster, Schedule, SyncState, WalLink};
+use crate::cluster::{Cluster, FailoverRequest, Schedule, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Timeline};
 
 use super::super::decision::{Asked, Why};
@@ -147,6 +147,21 @@ pub(in crate::ha) fn ahead(theirs: (Option<Timeline>, Lsn), mine: (Option<Timeli
     }
 }
 
+/// The switchover or failover request, if it counts in an election. A scheduled request does not count before its time.
+pub(in crate::ha) fn request_in_force<'a>(
+    turn: &Turn<'_>,
+    cluster: &'a Cluster,
+) -> Option<&'a FailoverRequest> {
+    cluster
+        .failover
+        .as_ref()
+        .filter(|request| match &request.scheduled_at {
+            None => true,
+            Some(Schedule::Unreadable(_)) => false,
+            Some(Schedule::At(at)) => !turn.paused() && *at <= turn.obs.wall,
+        })
+}
+
 impl Turn<'_> {
     /// Returns the members that could take over now (spec/ha.md §6.6). With `at`, they must have received all WAL up to that position. While the
     /// synchronous state is published, it must allow them too, unless a manual failover is requested.
@@ -179,10 +194,7 @@ impl Turn<'_> {
             .filter(|(_, answer)| answer.in_recovery && limitation(answer).is_none())
             .filter(|(_, answer)| answer.lsn >= needed && !behind(answer))
             .collect();
-        // A request that is scheduled for later will not count in an election that is held now.
-        let is_later = |at: &Schedule| matches!(at, Schedule::At(at) if *at > self.obs.wall);
-        let request = cluster.failover.as_ref();
-        let request = request.filter(|it| !it.scheduled_at.as_ref().is_some_and(is_later));
+        let request = request_in_force(self, cluster);
         Ok(match electorate(self, cluster) {
             Some(electorate) if request.is_none_or(|request| request.leader.is_some()) => {
                 let named = request.is_some_and(|request| request.candidate.is_some());

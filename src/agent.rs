@@ -120,7 +120,7 @@ struct Monitors {
 /// The promises of failsafe mode, in both directions.
 struct Failsafe {
     /// This member's promise to a leader not to take the leader key.
-    pledge: leadership::failsafe::PromiseLock,
+    promise_lock: leadership::failsafe::PromiseLock,
     /// The promises that the other members have made to this leader.
     agreement: leadership::failsafe::Agreement,
 }
@@ -203,7 +203,7 @@ struct LoopTimer {
     next_turn: Moment,
     wake_at: Option<Moment>,
     /// The code pages have been released from memory, and only the timer or the store has woken the loop since.
-    rests: bool,
+    code_pages_released: bool,
 }
 
 /// The addresses at which other members and clients reach this node.

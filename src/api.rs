@@ -667,7 +667,7 @@ impl Api {
                 503,
                 "The node or its store did not answer in time; what was asked for may still happen",
             ),
-            () = pushed_out(&mark, &permit) => crowded(),
+            () = evicted(&mark, &permit) => crowded(),
             // The client has gone, so this response is never read.
             () = abandoned(&mark, safe) => status_only(StatusCode::SERVICE_UNAVAILABLE),
         }
@@ -774,7 +774,7 @@ async fn overdue(mark: &ConnectionState, time_limit: Duration) {
 }
 
 /// Resolves when another request has taken this one's permit, unless this one is a long call.
-async fn pushed_out(mark: &ConnectionState, permit: &Waiting) {
+async fn evicted(mark: &ConnectionState, permit: &Waiting) {
     permit.lost().await;
     // Long calls have a limit of their own.
     if mark.answering_since().is_none() {

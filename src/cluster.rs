@@ -219,8 +219,8 @@ pub struct Member {
     pub cannot_serve: Option<String>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
-    /// Whether the member has cut itself off from the leader's WAL. With [`WalLink::Cut`] it asks the leader to take it back.
-    pub tie: WalLink,
+    /// Whether the member has cut itself off from the leader's WAL. With [`WalLink::Cut`] it asks the leader to readmit it.
+    pub wal_link: WalLink,
     /// The member's replication slot, if its name is not the one derived from the member's name (not in Patroni).
     pub slot: Option<String>,
     /// The PEM certificate that the member presents when it makes a backup together with another member (not in Patroni).

@@ -79,7 +79,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     if let Some(choice) = deadline::stop_in_time(turn) {
         return choice;
     }
-    if let Some(choice) = failsafe::free(turn) {
+    if let Some(choice) = failsafe::release_promises(turn) {
         return choice;
     }
     let cluster = match &turn.obs.store {

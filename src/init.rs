@@ -254,7 +254,7 @@ impl Init {
     fn run(&mut self) -> anyhow::Result<u8> {
         loop {
             // Handle the agent's last messages before its death, and its death before any deadline.
-            self.hear();
+            self.read_messages();
             let pending: Vec<i32> = self.signals.pending().collect();
             self.forward(&pending);
             self.reap()?;
@@ -321,7 +321,7 @@ impl Init {
     }
 
     /// Reads and handles all pending messages from the agent.
-    fn hear(&mut self) {
+    fn read_messages(&mut self) {
         let mut buffer = [0; 4096];
         while let Some(pipe) = &mut self.pipe {
             match pipe.read(&mut buffer) {
@@ -329,7 +329,7 @@ impl Init {
                 Ok(count) => {
                     for line in self.lines.feed(&buffer[..count]) {
                         match Message::parse(&line) {
-                            Some(message) => self.learn(message),
+                            Some(message) => self.handle_message(message),
                             None => say(
                                 "ERROR",
                                 &format!(
@@ -345,7 +345,7 @@ impl Init {
         }
     }
 
-    fn learn(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         match message {
             Message::Promise(deadline) => {
                 self.deadline = Some(deadline);
@@ -360,7 +360,7 @@ impl Init {
             Message::DataDir(path) => self.data_dir = Some(path),
             Message::Watchdog(armed) => self.watchdog = armed,
             Message::Router(settings) => self.router.want(settings, clock::now()),
-            Message::SortOutLifelines => {
+            Message::PruneLifelines => {
                 let sorted = self.anchor.as_ref().map_or(Ok(()), Anchor::drop_closed);
                 if let Err(error) = sorted {
                     say(
@@ -417,13 +417,13 @@ impl Init {
     }
 
     fn ended(&mut self, pid: Pid, status: WaitStatus) {
-        let Some(ended) = how(status) else {
+        let Some(ended) = exit_of(status) else {
             return;
         };
         if matches!(self.agent, Agent::Running(agent) if agent == pid) {
             self.agent = Agent::Gone;
             // The pipe may still hold the agent's last messages.
-            self.hear();
+            self.read_messages();
             self.pipe = None;
             self.agent_ended(ended, clock::now());
         } else if self.router.ended(pid, ended, clock::now()) {
@@ -443,13 +443,16 @@ impl Init {
             };
             say(
                 level,
-                &format!("PostgreSQL's postmaster (pid {pid}) {}", in_words(ended)),
+                &format!(
+                    "PostgreSQL's postmaster (pid {pid}) {}",
+                    describe_exit(ended)
+                ),
             );
             self.postmaster = None;
         } else if ended != Ended::Status(0) {
             say(
                 "INFO",
-                &format!("orphaned process {pid} {}", in_words(ended)),
+                &format!("orphaned process {pid} {}", describe_exit(ended)),
             );
         }
     }
@@ -460,13 +463,13 @@ impl Init {
             self.disarm_watchdog();
         }
         if !ended.is_crash(postgres_runs) {
-            say("INFO", &format!("the agent {}", in_words(ended)));
+            say("INFO", &format!("the agent {}", describe_exit(ended)));
             return self.finish(ended.status(), now);
         }
         if self.told_to_stop {
             say(
                 "ERROR",
-                &format!("the agent {} while stopping", in_words(ended)),
+                &format!("the agent {} while stopping", describe_exit(ended)),
             );
             return self.finish(ended.status(), now);
         }
@@ -481,7 +484,7 @@ impl Init {
                     "ERROR",
                     &format!(
                         "the agent {}: starting it again in {} ms{postgres}",
-                        in_words(ended),
+                        describe_exit(ended),
                         wait.as_millis()
                     ),
                 );
@@ -498,7 +501,7 @@ impl Init {
                     "CRITICAL",
                     &format!(
                         "the agent {}, {crashes} crashes within {seconds} s: giving up",
-                        in_words(ended)
+                        describe_exit(ended)
                     ),
                 );
                 self.finish(
@@ -546,7 +549,7 @@ impl Init {
         {
             self.start_agent(now);
         }
-        self.keep_promise(now);
+        self.enforce_deadline(now);
         if self.end.is_none() && self.router.due().is_some_and(|at| now >= at) {
             let mut command = self.command();
             command
@@ -609,7 +612,7 @@ impl Init {
     }
 
     /// The guard: stops PostgreSQL so that it is gone by the promised deadline.
-    fn keep_promise(&mut self, now: Moment) {
+    fn enforce_deadline(&mut self, now: Moment) {
         if self.fencing.is_none() {
             let Some(deadline) = self
                 .deadline
@@ -740,14 +743,14 @@ fn anchor() -> Option<Anchor> {
     anchor.ok()
 }
 
-fn how(status: WaitStatus) -> Option<Ended> {
+fn exit_of(status: WaitStatus) -> Option<Ended> {
     let by_status = status
         .exit_status()
         .map(|status| Ended::Status(u8::try_from(status).unwrap_or(u8::MAX)));
     by_status.or_else(|| status.terminating_signal().map(Ended::Signal))
 }
 
-fn in_words(ended: Ended) -> String {
+fn describe_exit(ended: Ended) -> String {
     match ended {
         Ended::Status(0) => "ended normally".to_owned(),
         Ended::Status(status) => format!("exited with status {status}"),

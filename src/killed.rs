@@ -16,10 +16,11 @@ const SIGKILL_MASK: u64 = 1 << 8;
 /// Whether this process has SIGKILL pending (proc_pid_status(5)). Also returns `false` if there is no such process.
 #[must_use]
 pub fn is_pending(pid: i32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| shows_it(&status))
+    fs::read_to_string(format!("/proc/{pid}/status"))
+        .is_ok_and(|status| has_pending_sigkill(&status))
 }
 
-fn shows_it(status: &str) -> bool {
+fn has_pending_sigkill(status: &str) -> bool {
     let signals = |line: &str| {
         // `SigPnd` has the thread's pending signals, and `ShdPnd` those of the whole process.
         let (name, signals) = line.split_once(':')?;
@@ -42,10 +43,16 @@ mod tests {
             )
         };
         let none = "0000000000000000";
-        assert!(!shows_it(&status(none, none)), "it is blocked, not pending");
-        assert!(shows_it(&status(none, "0000000000000100")));
-        assert!(shows_it(&status("0000000000000100", none)));
-        assert!(!shows_it(&status("0000000000004000", none)), "SIGTERM");
+        assert!(
+            !has_pending_sigkill(&status(none, none)),
+            "it is blocked, not pending"
+        );
+        assert!(has_pending_sigkill(&status(none, "0000000000000100")));
+        assert!(has_pending_sigkill(&status("0000000000000100", none)));
+        assert!(
+            !has_pending_sigkill(&status("0000000000004000", none)),
+            "SIGTERM"
+        );
         assert!(!is_pending(i32::MAX));
     }
 }

@@ -25,7 +25,7 @@ where
     let mut said = None;
     loop {
         let error = match attempt().await {
-            Err(error) if may_pass(&error) => causes::line(&error),
+            Err(error) if is_transient(&error) => causes::line(&error),
             outcome => return outcome,
         };
         if said.as_ref() != Some(&error) {
@@ -36,7 +36,7 @@ where
     }
 }
 
-fn may_pass(error: &anyhow::Error) -> bool {
+fn is_transient(error: &anyhow::Error) -> bool {
     let kinds = error.chain().filter_map(|cause| {
         let errno = cause.downcast_ref::<rustix::io::Errno>();
         errno

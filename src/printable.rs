@@ -17,20 +17,20 @@ pub fn in_log(text: &str) -> Cow<'_, str> {
 }
 
 /// Whether `c` is a control character (C0, DEL or C1), a Unicode line or paragraph separator, or a bidirectional control.
-fn is_obeyed(c: char) -> bool {
+fn is_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-fn escaped(text: &str, is_meant: impl Fn(char) -> bool) -> Cow<'_, str> {
-    let has_to_go = |c: char| is_obeyed(c) && is_meant(c);
-    if !text.contains(has_to_go) {
+fn escaped(text: &str, is_selected: impl Fn(char) -> bool) -> Cow<'_, str> {
+    let must_escape = |c: char| is_control(c) && is_selected(c);
+    if !text.contains(must_escape) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 16);
     for c in text.chars() {
         match c {
-            c if !has_to_go(c) => out.push(c),
+            c if !must_escape(c) => out.push(c),
             '\n' => out.push_str("\\n"),
             '\r' => out.push_str("\\r"),
             '\t' => out.push_str("\\t"),

@@ -446,7 +446,7 @@ fn reason_to_drop(
         return match inputs.logical.get(&slot.name) {
             None => Some(("nobody needs it", false)),
             Some(_) if slot.lost => Some(("its WAL is gone", true)),
-            Some(logical) if is_it(slot, logical) => None,
+            Some(logical) if is_same_slot(slot, logical) => None,
             Some(_) => Some(("it has another type, database or plugin", true)),
         };
     };
@@ -467,7 +467,7 @@ fn reason_to_drop(
     None
 }
 
-fn is_it(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
+fn is_same_slot(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
     !slot.physical
         && slot.database.as_deref() == Some(&logical.database)
         && slot.plugin.as_deref() == Some(&logical.plugin)
@@ -524,7 +524,7 @@ pub fn copies(
             None => copies.missing.push(name.clone()),
             Some(_) if broken.contains(name) => copies.missing.push(name.clone()),
             // The plan drops this slot, and it is copied once it is gone.
-            Some(present) if present.lost || !is_it(present, slot) => {}
+            Some(present) if present.lost || !is_same_slot(present, slot) => {}
             Some(present) => {
                 let to = (*leader_is_at).min(replayed);
                 if !present.active && present.confirmed_flush.is_some_and(|at| at < to) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::clock;
 use crate::cluster::{Cluster, FailoverRequest, HistoryEntry, wire};
 use crate::dcs::{self, Document, Expect, Freshness};
-use crate::ha::decision::{Asked, Job, Write};
+use crate::ha::decision::{Job, PeerTarget, Write};
 use crate::ha::observation::{Observation, Outcome, Peer, Process, StandbyNames};
 use crate::ha::{Step, Why};
 use crate::peers::Members;
@@ -33,9 +33,9 @@ impl Agent {
             Step::Rest => {}
             Step::AskPeers { whom } => obs.peers = Some(self.ask_peers(&whom).await),
             Step::AskFailsafe { whom } => self.ask_failsafe(&whom, obs).await,
-            Step::FreeMembers => {
+            Step::ReleasePromises => {
                 tracing::info!("{why}");
-                self.free_members(obs).await;
+                self.release_promises(obs).await;
             }
             Step::Reload => {
                 obs.store = self.load(Freshness::Latest).await;
@@ -140,13 +140,13 @@ impl Agent {
             }
             dcs::Write::Refused(dcs::Refusal::Rejected(text)) => {
                 let line = format!("{what}: rejected by the store: {text}");
-                if self.logged.problems.write.is_news(&line) {
+                if self.logged.problems.write.is_new_line(&line) {
                     tracing::error!("{line}");
                 }
             }
             dcs::Write::Unknown(error) => {
                 let line = format!("{what}: outcome unknown: {error}");
-                if self.logged.problems.write.is_news(&line) {
+                if self.logged.problems.write.is_new_line(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -169,7 +169,7 @@ impl Agent {
                 format!("outcome unknown: {error}")
             }
         };
-        if self.logged.problems.lock.is_news(&why) {
+        if self.logged.problems.lock.is_new_line(&why) {
             tracing::error!("failed to update leader lock: {why}");
         }
     }
@@ -223,7 +223,7 @@ impl Agent {
     pub(super) fn update_guard(&mut self, obs: &Observation) {
         if self.settings.pause || !crate::ha::may_write(obs) {
             self.disarm();
-        } else if !self.lead.is_promised() {
+        } else if !self.lead.has_guard_deadline() {
             self.confirm_lease();
         }
     }
@@ -231,7 +231,7 @@ impl Agent {
     async fn acquire(&mut self, obs: &mut Observation, grant: Grant, why: &Why) {
         let sent = clock::now();
         let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
-        if !self.failsafe.pledge.may_try(sent) {
+        if !self.failsafe.promise_lock.may_try(sent) {
             tracing::warn!(
                 "not trying to get the leader key: another leader has this member's word"
             );
@@ -250,7 +250,7 @@ impl Agent {
         self.note("take the leader key", &reply);
         obs.tried.acquire = Some(outcome(&reply));
         if let dcs::Write::Done(lease) = reply {
-            if let Some(line) = said_of_a_key(why) {
+            if let Some(line) = acquisition_message(why) {
                 tracing::info!("{line}");
             }
             let term = self.lease_term();
@@ -262,7 +262,7 @@ impl Agent {
             self.confirm_lease();
         }
         if !self.lead.is_held() {
-            self.failsafe.pledge.lost();
+            self.failsafe.promise_lock.lost();
         }
         // The decision to promote must use state at least as new as the acquisition (spec/ha.md §23.2).
         obs.store = self.load(Freshness::Latest).await;
@@ -275,7 +275,7 @@ impl Agent {
             tracing::warn!("the leader key is not ours any more: {why}");
         }
         self.failsafe.agreement.end();
-        self.failsafe.pledge.lost();
+        self.failsafe.promise_lock.lost();
         self.publish_not_leader();
     }
 
@@ -292,10 +292,10 @@ impl Agent {
         let reply = self.bounded(self.store.release(held.lease)).await;
         self.note("release the leader key", &reply);
         self.failsafe.agreement.end();
-        self.failsafe.pledge.lost();
+        self.failsafe.promise_lock.lost();
         if let dcs::Write::Done(()) = reply {
             tracing::info!("Leader key released: {why}");
-            self.key_is_given_away();
+            self.note_key_released();
         }
         if publish.is_some() {
             // The shutdown checkpoint is written: no commit can follow.
@@ -307,7 +307,7 @@ impl Agent {
     }
 
     /// Records that the leader key is gone while the server is still shutting down, so that its callbacks get the role `demoted`.
-    fn key_is_given_away(&self) {
+    fn note_key_released(&self) {
         if matches!(self.job.running(), Some(Job::Stop { .. })) {
             self.instance.caller.known().released_leader_key();
         }
@@ -344,11 +344,11 @@ impl Agent {
         };
         self.note("hand the leader key over", &reply);
         if !self.lead.is_held() {
-            self.failsafe.pledge.lost();
+            self.failsafe.promise_lock.lost();
         }
         if let dcs::Write::Done(()) = reply {
             tracing::info!("Leader key released: handed over to {to}");
-            self.key_is_given_away();
+            self.note_key_released();
             self.disarm();
         }
         obs.tried.hand_over = Some(outcome(&reply));
@@ -520,19 +520,19 @@ impl Agent {
     }
 
     /// Asks members for their status. Each has its own timeout, which is shortened to what the lease allows.
-    async fn ask_peers(&mut self, whom: &[Asked]) -> Vec<Peer> {
+    async fn ask_peers(&mut self, whom: &[PeerTarget]) -> Vec<Peer> {
         let longest = self.budget(Duration::from_secs(2));
         let members = self.members();
         let answers = self.await_within(longest * 2, Peers::ask(&members, whom, longest));
         answers.await.unwrap_or_else(|_| {
-            let silent = |asked: &Asked| Peer::silent(asked.name.clone());
+            let silent = |asked: &PeerTarget| Peer::silent(asked.name.clone());
             whom.iter().map(silent).collect()
         })
     }
 }
 
 /// Returns the log line for a leader key that was acquired for this reason, or `None` if the reason needs no line of its own.
-fn said_of_a_key(why: &Why) -> Option<String> {
+fn acquisition_message(why: &Why) -> Option<String> {
     match why {
         Why::PrimaryTakesFreeKey => Some("acquired session lock as a leader".to_owned()),
         Why::InitializedCluster => Some(why.to_string()),

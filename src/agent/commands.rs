@@ -84,7 +84,7 @@ impl Agent {
                 true
             }
             Command::Restart { conditions, reply } => {
-                self.make_way();
+                self.cancel_comparison();
                 if self.restarts_by_itself() && self.restart_wanted(&conditions) {
                     self.inbox.restarting = Some(reply);
                     false
@@ -100,7 +100,7 @@ impl Agent {
                 }
             }
             Command::RestartWith { data, reply } => {
-                self.make_way();
+                self.cancel_comparison();
                 let request = Request::Restart {
                     timeout: None,
                     data,
@@ -132,7 +132,7 @@ impl Agent {
                 from_leader,
                 reply,
             } => {
-                self.make_way();
+                self.cancel_comparison();
                 if let Some(job) = self.busy()
                     && !force
                 {
@@ -200,7 +200,7 @@ impl Agent {
     }
 
     /// Cancels a running comparison of histories in favour of an operator's request. The comparison only reads, and is repeated later.
-    fn make_way(&mut self) {
+    fn cancel_comparison(&mut self) {
         if matches!(self.job.running(), Some(Job::CheckDivergence { .. })) {
             self.job.cancel();
         }

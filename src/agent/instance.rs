@@ -76,7 +76,7 @@ pub(super) struct Instance {
     /// The last error from applying a plan, kept so that it is logged once.
     apply_error: Option<String>,
     /// When to ask the server which settings need a restart. That is shortly after it was given a configuration.
-    ask_pending_at: Option<Moment>,
+    pending_restart_refresh_at: Option<Moment>,
     binaries: PgVersion,
     observer: Observer,
     pub(super) sample: Option<Sample>,
@@ -140,13 +140,13 @@ impl Instance {
             vetted: None,
             reload_wanted: false,
             apply_error: None,
-            ask_pending_at: None,
+            pending_restart_refresh_at: None,
             binaries,
             observer: Observer::new(),
             sample: None,
             refusal: None,
             control: None,
-            files: Files::unseen(),
+            files: Files::unknown(),
             blocking_worker: BlockingWorker::default(),
             postmaster: None,
             server: Server::default(),
@@ -372,7 +372,7 @@ impl Instance {
         if self.sample.is_some() && self.postmaster.is_some() {
             self.write(&layout.wanted, limit).await?;
             self.reload()?;
-            self.tell_reloaded(standby);
+            self.run_reload_callback(standby);
             if settled {
                 self.applied = Some(Arc::clone(&self.plan));
             }
@@ -609,7 +609,7 @@ impl Instance {
         self.caller.run_callback(&self.plan, happened);
     }
 
-    fn tell_reloaded(&self, standby: bool) {
+    fn run_reload_callback(&self, standby: bool) {
         let observed = if standby {
             Role::Replica
         } else {
@@ -768,32 +768,32 @@ impl Instance {
         let written = self.write(&layout.wanted, FILE_IO_TIMEOUT).await?;
         if self.reload_wanted || comparison.rewrite || written.need() != RequiredAction::Nothing {
             self.reload()?;
-            self.tell_reloaded(standby);
+            self.run_reload_callback(standby);
         } else {
             tracing::info!("No PostgreSQL configuration items changed, nothing to reload.");
         }
         // Ask the server as well, because the comparison misses restarts that are pending from an earlier change.
-        self.ask_pending_at = Some(now + PENDING_RESTART_CHECK_DELAY);
+        self.pending_restart_refresh_at = Some(now + PENDING_RESTART_CHECK_DELAY);
         let mut pending = comparison.pending;
         pending.extend(layout.raised);
         self.set_pending(pending);
         Ok(())
     }
 
-    /// When [`Instance::ask_pending`] is due.
-    pub(super) fn ask_pending_at(&self) -> Option<Moment> {
-        self.ask_pending_at
+    /// When [`Instance::refresh_pending_restart`] is due.
+    pub(super) fn pending_restart_refresh_at(&self) -> Option<Moment> {
+        self.pending_restart_refresh_at
     }
 
     /// Replaces the pending-restart set with the server's own list. That list also covers settings that were changed outside the agent, and omits
     /// those that were changed back.
-    pub(super) async fn ask_pending(&mut self, now: Moment, limit: Duration) {
-        if self.ask_pending_at.is_none_or(|at| at > now) {
+    pub(super) async fn refresh_pending_restart(&mut self, now: Moment, limit: Duration) {
+        if self.pending_restart_refresh_at.is_none_or(|at| at > now) {
             return;
         }
         let (Some(session), Some(sample)) = (self.session(), &self.sample) else {
             // A start computes the set again. A server that runs but does not answer is asked later.
-            self.ask_pending_at = self
+            self.pending_restart_refresh_at = self
                 .postmaster
                 .is_some()
                 .then_some(now + PENDING_RESTART_CHECK_DELAY);
@@ -823,7 +823,7 @@ impl Instance {
             Ok(Err(error)) => tracing::warn!("cannot ask what waits for a restart: {error}"),
             Err(_) => self.observer.forget(),
         }
-        self.ask_pending_at = None;
+        self.pending_restart_refresh_at = None;
     }
 
     /// Builds this primary's history document (spec/ha.md §19). Returns `None` if the local history file is missing or cannot be read.

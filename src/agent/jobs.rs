@@ -131,7 +131,7 @@ impl JobContext {
             } => {
                 let stopped = self.stop(mode, bound, checkpoint, purpose, &reporter).await;
                 if purpose == StopPurpose::DemoteCluster && stopped.is_ok() {
-                    self.archive_the_end().await;
+                    self.archive_through_shutdown().await;
                 }
                 stopped
             }

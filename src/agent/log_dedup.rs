@@ -9,7 +9,7 @@ pub(super) struct LogDedup(Vec<String>);
 
 impl LogDedup {
     /// Whether this line has not been logged yet.
-    pub(super) fn is_news(&mut self, line: &str) -> bool {
+    pub(super) fn is_new_line(&mut self, line: &str) -> bool {
         let line = without_times(line);
         if self.0.contains(&line) {
             return false;
@@ -81,14 +81,14 @@ mod tests {
     #[test]
     fn a_line_is_not_repeated_because_of_the_time_in_it() {
         let mut said = LogDedup::default();
-        assert!(said.is_news("etcd3: no answer within 998 ms"));
-        assert!(!said.is_news("etcd3: no answer within 1002 ms"));
-        assert!(said.is_news("etcd3 http://127.0.0.1:2379: no answer within 855.4ms"));
-        assert!(!said.is_news("etcd3 http://127.0.0.1:2379: no answer within 1.2s"));
-        assert!(said.is_news("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
-        assert!(!said.is_news("etcd3: no answer within 3 ms"), "in turn");
+        assert!(said.is_new_line("etcd3: no answer within 998 ms"));
+        assert!(!said.is_new_line("etcd3: no answer within 1002 ms"));
+        assert!(said.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 855.4ms"));
+        assert!(!said.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 1.2s"));
+        assert!(said.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
+        assert!(!said.is_new_line("etcd3: no answer within 3 ms"), "in turn");
         said.forget();
-        assert!(said.is_news("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
+        assert!(said.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
     }
 
     #[test]

@@ -142,8 +142,8 @@ impl Agent {
                 let checkpointer = self.memory.waits_for_checkpointer();
                 match self.instance.take_sample(limit, checkpointer).await {
                     Ok(()) => {
-                        self.hear_standbys(before.as_ref());
-                        self.hear_leader(before.as_ref());
+                        self.note_standby_replies(before.as_ref());
+                        self.note_wal_received(before.as_ref());
                         Process::Up
                     }
                     Err(error) if error.is_not_accepting_connections() => {
@@ -183,7 +183,7 @@ impl Agent {
     }
 
     /// Records the time of the previous sample in `standbys_heard` if a standby has sent a message since that sample.
-    fn hear_standbys(&mut self, before: Option<&Sample>) {
+    fn note_standby_replies(&mut self, before: Option<&Sample>) {
         let (Some(before), Some(now)) = (before, &self.instance.sample) else {
             return;
         };
@@ -199,7 +199,7 @@ impl Agent {
     }
 
     /// Records the time of the previous sample in `received_at` if this standby has received WAL since that sample.
-    fn hear_leader(&mut self, before: Option<&Sample>) {
+    fn note_wal_received(&mut self, before: Option<&Sample>) {
         if let (Some(before), Some(now)) = (before, &self.instance.sample)
             && now.in_recovery
             && now.received_effectively() > before.received_effectively()
@@ -564,8 +564,10 @@ impl Agent {
             let limit = self.budget(UPKEEP_TIMEOUT);
             self.instance.settle_plan(clock::now(), limit).await;
             let limit = self.budget(UPKEEP_TIMEOUT);
-            self.instance.ask_pending(clock::now(), limit).await;
-            if let Some(at) = self.instance.ask_pending_at() {
+            self.instance
+                .refresh_pending_restart(clock::now(), limit)
+                .await;
+            if let Some(at) = self.instance.pending_restart_refresh_at() {
                 self.wake_by(at);
             }
             let limit = self.budget(UPKEEP_TIMEOUT);

@@ -6,7 +6,7 @@ use hyper::Method;
 use tokio::task::JoinSet;
 
 use crate::clock;
-use crate::ha::decision::Asked;
+use crate::ha::decision::PeerTarget;
 use crate::ha::observation::Peer;
 use crate::peers::{Client, FailsafeError, Identity, Members, Namesake};
 use crate::types::{Lsn, MemberName, SystemId};
@@ -30,7 +30,7 @@ impl Peers {
     /// report its WAL position.
     pub(super) async fn agree(
         members: &Members,
-        whom: &[Asked],
+        whom: &[PeerTarget],
         body: &str,
         limit: Duration,
         attempt: Duration,
@@ -101,7 +101,11 @@ impl Peers {
     }
 
     /// Returns one answer per member, in the order of `whom`. A member that does not answer within its timeout counts as unreachable.
-    pub(super) async fn ask(members: &Members, whom: &[Asked], longest: Duration) -> Vec<Peer> {
+    pub(super) async fn ask(
+        members: &Members,
+        whom: &[PeerTarget],
+        longest: Duration,
+    ) -> Vec<Peer> {
         let mut answers: Vec<Peer> = whom
             .iter()
             .map(|asked| Peer::silent(asked.name.clone()))

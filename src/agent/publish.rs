@@ -38,7 +38,7 @@ impl Agent {
         if took > self.settings.loop_wait {
             self.counters.overruns += 1;
             let line = format!("Loop time exceeded: this turn took {} ms", took.as_millis());
-            if self.logged.problems.turn.is_news(&line) {
+            if self.logged.problems.turn.is_new_line(&line) {
                 tracing::warn!("{line}");
             }
         } else {
@@ -59,13 +59,14 @@ impl Agent {
         crate::telemetry::settle();
         // Publish the view first, because the API must not wait for the store.
         self.publish_view(obs, why);
-        if matches!(obs.store, StoreView::Fresh(_)) && !self.namesakes.gives_way() {
+        if matches!(obs.store, StoreView::Fresh(_)) && !self.namesakes.is_yielding() {
             self.touch_member(obs).await;
         }
         // Some stores reveal how long a session lasts only once there is one. Run the next turn at once, because until then the other members assume
         // that this member takes no part in a fast failover.
-        let takes_part = self.settings.silence_limit.is_some() && self.store.guarantees_full_ttl();
-        if takes_part && obs.settings.silence_limit.is_none() {
+        let takes_part =
+            self.settings.fast_failover_timeout.is_some() && self.store.guarantees_full_ttl();
+        if takes_part && obs.settings.fast_failover_timeout.is_none() {
             self.timer.next_turn = soonest;
         }
     }
@@ -80,7 +81,7 @@ impl Agent {
         }
         let now = clock::now();
         if *why == Why::CommitsWait {
-            if self.logged.problems.standbys.is_news(&line) {
+            if self.logged.problems.standbys.is_new_line(&line) {
                 tracing::warn!("{line}");
             }
             self.logged.last_line = Some((line, now));
@@ -92,7 +93,7 @@ impl Agent {
         }
         let every =
             (!self.loaded.config.log.deduplicate_heartbeat_logs).then_some(self.settings.loop_wait);
-        if !is_to_be_said(&line, self.logged.last_line.as_ref(), now, every) {
+        if !should_log(&line, self.logged.last_line.as_ref(), now, every) {
             tracing::debug!("{line}");
             return;
         }
@@ -145,7 +146,7 @@ impl Agent {
             pause: obs.settings.pause,
             cannot_serve: self.memory.cannot_serve(),
             instance: Some(self.namesakes.me().to_owned()),
-            tie: self.memory.published_tie(),
+            wal_link: self.memory.published_wal_link(),
             slot: Some(self.instance.plan().slot.clone())
                 .filter(|slot| *slot != self.me.slot_name()),
             certificate: self.certificate(),
@@ -191,7 +192,7 @@ impl Agent {
             }
             Ok(Write::Refused(refusal)) => {
                 let line = format!("the store refuses my member key: {refusal:?}");
-                if self.logged.problems.member.is_news(&line) {
+                if self.logged.problems.member.is_new_line(&line) {
                     tracing::warn!("{line}");
                 }
             }
@@ -206,7 +207,7 @@ impl Agent {
     }
 
     fn member_is_unwritten(&mut self, line: &str) {
-        if self.logged.problems.member.is_news(line) {
+        if self.logged.problems.member.is_new_line(line) {
             tracing::warn!("{line}");
         }
         self.wake_by(clock::now() + WRITE_RETRY_DELAY);
@@ -413,7 +414,7 @@ impl Agent {
 }
 
 /// Whether to log this line: it differs from the last one, or heartbeats are on and one is due.
-fn is_to_be_said(
+fn should_log(
     line: &str,
     last: Option<&(String, Moment)>,
     now: Moment,
@@ -586,15 +587,15 @@ tags:
     fn a_reason_is_logged_when_it_changes_or_as_a_heartbeat() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let last = ("leading".to_owned(), at(100));
-        let said = |line, now, every| is_to_be_said(line, Some(&last), at(now), every);
-        assert!(is_to_be_said("leading", None, at(100), None));
+        let said = |line, now, every| should_log(line, Some(&last), at(now), every);
+        assert!(should_log("leading", None, at(100), None));
         assert!(said("following", 101, None));
         assert!(!said("leading", 100_000, None));
         let every = Some(Duration::from_secs(10));
         assert!(!said("leading", 103, every));
         assert!(said("leading", 110, every));
         let last = ("the lease ends in 900 ms".to_owned(), at(100));
-        assert!(!is_to_be_said(
+        assert!(!should_log(
             "the lease ends in 850 ms",
             Some(&last),
             at(100),

@@ -56,8 +56,8 @@ impl Agent {
             }
             loop {
                 let wake = self.wait().await;
-                self.rest(&wake);
-                if self.absorb(wake).await {
+                self.release_code_pages_if_idle(&wake);
+                if self.handle_wake(wake).await {
                     break;
                 }
             }
@@ -65,10 +65,10 @@ impl Agent {
     }
 
     /// Releases the program's code pages from memory after an uneventful wait, because an idle agent needs few of them.
-    fn rest(&mut self, wake: &Wake) {
+    fn release_code_pages_if_idle(&mut self, wake: &Wake) {
         match wake {
             Wake::Timer if self.job.running().is_none() => {
-                if !std::mem::replace(&mut self.timer.rests, true) {
+                if !std::mem::replace(&mut self.timer.code_pages_released, true) {
                     resident::release_code_pages();
                 }
             }
@@ -79,7 +79,7 @@ impl Agent {
             | Wake::Reload
             | Wake::Stop
             | Wake::Silence
-            | Wake::Alarm => self.timer.rests = false,
+            | Wake::Alarm => self.timer.code_pages_released = false,
         }
     }
 
@@ -119,7 +119,7 @@ impl Agent {
     }
 
     /// Handles the event. Returns `true` if a turn is due.
-    async fn absorb(&mut self, wake: Wake) -> bool {
+    async fn handle_wake(&mut self, wake: Wake) -> bool {
         match wake {
             Wake::Timer | Wake::Job | Wake::Silence | Wake::Alarm => true,
             Wake::PostmasterExit => {
@@ -234,7 +234,7 @@ impl Agent {
             }
         };
         self.counters.dcs_failures += 1;
-        if self.logged.problems.store.is_news(&error) {
+        if self.logged.problems.store.is_new_line(&error) {
             if self.store_health.error.is_none() {
                 tracing::error!("Error communicating with DCS: {error}");
             } else {
@@ -285,7 +285,7 @@ impl Agent {
     async fn turn(&mut self) -> Option<End> {
         let began = clock::now();
         self.counters.turns += 1;
-        self.failsafe.pledge.note_ttl(self.settings.ttl);
+        self.failsafe.promise_lock.note_ttl(self.settings.ttl);
         self.job.collect();
         self.settle_job().await;
         let leading = self.lead.is_held();
@@ -298,7 +298,7 @@ impl Agent {
             || self.instance.cut().is_some()
             || self.monitors.members_lease.is_frozen()
             || self.memory.closed_edition().is_none()
-            || self.knows_of_death();
+            || self.has_leader_container_ended();
         let is_watched = !self.monitors.peers.is_silent() && !self.store_health.refuses;
         let freshness = if (leading || led) && is_watched && !alarmed {
             Freshness::Recent
@@ -392,8 +392,8 @@ impl Agent {
         let postgres = self.observe_postgres().await;
         let mut settings = self.settings.clone();
         // No fast failover on a store that may end a lease early: the key could be free while its first holder's lease still runs.
-        settings.silence_limit = settings
-            .silence_limit
+        settings.fast_failover_timeout = settings
+            .fast_failover_timeout
             .filter(|_| self.store.guarantees_full_ttl());
         Observation {
             me: self.me.clone(),
@@ -428,7 +428,7 @@ impl Agent {
     }
 
     /// Whether the container of the last known leader has ended.
-    fn knows_of_death(&self) -> bool {
+    fn has_leader_container_ended(&self) -> bool {
         let cluster = self.last_cluster.as_deref();
         let leader = cluster.and_then(|cluster| cluster.leader.as_ref());
         let death = self.monitors.lifeline.death();

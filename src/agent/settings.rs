@@ -63,8 +63,8 @@ pub(super) fn core_settings(
             }),
         may_bootstrap: config.bootstrap.allowed,
         may_rewind: effective.use_pg_rewind && may_rewind,
-        may_replace_diverged: effective.remove_data_directory_on_diverged_timelines,
-        may_replace_unrewindable: effective.remove_data_directory_on_rewind_failure,
+        may_remove_diverged: effective.remove_data_directory_on_diverged_timelines,
+        may_remove_after_failed_rewind: effective.remove_data_directory_on_rewind_failure,
         may_set_aside: effective.keep_diverged.is_some(),
         may_clone_without_leader: dynamic
             .standby_cluster
@@ -81,10 +81,10 @@ pub(super) fn core_settings(
         stop_margin: stop_margin(dynamic.ttl),
         reset_margin: Duration::ZERO,
         fast_failover: dynamic.fast_failover,
-        silence_limit: dynamic
+        fast_failover_timeout: dynamic
             .fast_failover
             .then_some(dynamic.fast_failover_timeout),
-        members_timeout: dynamic
+        silence_failover_timeout: dynamic
             .silence_failover_timeout
             .filter(|_| dynamic.fast_failover),
     }
@@ -345,7 +345,7 @@ impl Agent {
             if !data_dir.join("PG_VERSION").exists() {
                 return Ok(false);
             }
-            write_beside(
+            write_atomically(
                 &path,
                 &text,
                 crate::postgres::files::write::file_mode(&data_dir),
@@ -362,7 +362,7 @@ impl Agent {
     }
 }
 
-fn write_beside(path: &std::path::Path, text: &str, mode: u32) -> std::io::Result<()> {
+fn write_atomically(path: &std::path::Path, text: &str, mode: u32) -> std::io::Result<()> {
     use std::io::Write as _;
     use std::os::unix::fs::OpenOptionsExt as _;
     let draft = path.with_extension("json.new");

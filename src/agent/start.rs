@@ -143,11 +143,11 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         scope: &config.scope,
         instance: &instance_id,
     };
-    let pledge = PromiseLock::default();
+    let promise_lock = PromiseLock::default();
     let mut commands = commands;
-    let gives_its_word =
+    let answers_failsafe =
         dynamic.failsafe_mode && leftover.as_ref().is_some_and(|it| !it.runs_a_primary());
-    if gives_its_word {
+    if answers_failsafe {
         // Answer failsafe requests already: a leader that has also lost the store cannot wait until this member reaches it.
         view.send_modify(|view| {
             let mut next = (**view).clone();
@@ -156,9 +156,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             *view = Arc::new(next);
         });
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = leadership::failsafe::spawn_responder(commands, pledge.clone(), view, store);
+        commands =
+            leadership::failsafe::spawn_responder(commands, promise_lock.clone(), view, store);
     }
-    let free = namesake::ensure_unique_name(&store, &client, identity, leftover, &pledge);
+    let free = namesake::ensure_unique_name(&store, &client, identity, leftover, &promise_lock);
     let predecessor = tokio::select! {
         free = free => free?,
         () = signals.stop() => {
@@ -239,9 +240,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     );
     let changes = store.changes();
     let leaving = Arc::clone(&store);
-    if !gives_its_word {
+    if !answers_failsafe {
         let (view, store) = (view.subscribe(), Arc::clone(&store));
-        commands = leadership::failsafe::spawn_responder(commands, pledge.clone(), view, store);
+        commands =
+            leadership::failsafe::spawn_responder(commands, promise_lock.clone(), view, store);
     }
     let citus = config
         .citus
@@ -301,7 +303,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         peers: Peers::new(client),
         namesakes: Namesakes::new(instance_id, &predecessor),
         failsafe: super::Failsafe {
-            pledge,
+            promise_lock,
             agreement: leadership::failsafe::Agreement::default(),
         },
         replication: super::ReplicationTimes::default(),
@@ -330,7 +332,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         timer: super::LoopTimer {
             next_turn: now,
             wake_at: None,
-            rests: false,
+            code_pages_released: false,
         },
         citus,
         slots: instance::slots::Slots::default(),

@@ -97,7 +97,7 @@ fn is_listed(names: &[MemberName], name: &MemberName) -> bool {
 }
 
 /// Returns the best known position of the leader: the one it last published, or the one our WAL receiver last saw.
-fn leader_optime(view: &NodeView, cluster: Option<&Cluster>) -> Lsn {
+fn best_leader_position(view: &NodeView, cluster: Option<&Cluster>) -> Lsn {
     lag::leader_position(cluster, latest_end(view))
 }
 
@@ -212,7 +212,7 @@ fn is_writable(view: &NodeView) -> bool {
 pub(super) fn lag(view: &NodeView, cluster: Option<&Cluster>) -> u64 {
     match standby_positions(view) {
         (_, Lsn::ZERO) => 0,
-        (_, replayed) => leader_optime(view, cluster).ahead_of(replayed),
+        (_, replayed) => best_leader_position(view, cluster).ahead_of(replayed),
     }
 }
 
@@ -221,8 +221,8 @@ fn is_lagging(view: &NodeView, cluster: Option<&Cluster>, query: &Query) -> bool
         return false;
     };
     let (_, replayed) = standby_positions(view);
-    i128::from(leader_optime(view, cluster).0) > i128::from(replayed.0) + i128::from(limit)
-        && leader_optime(view, cluster) > Lsn::ZERO
+    i128::from(best_leader_position(view, cluster).0) > i128::from(replayed.0) + i128::from(limit)
+        && best_leader_position(view, cluster) > Lsn::ZERO
 }
 
 fn has_tag(view: &NodeView, tag: &str, wanted: &str) -> bool {
@@ -284,7 +284,7 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
         .unwrap_or_else(|| {
             i64::try_from(view.settings.maximum_lag_on_failover).unwrap_or(i64::MAX)
         });
-    let lag = leader_optime(view, cluster).ahead_of(position);
+    let lag = best_leader_position(view, cluster).ahead_of(position);
     if i128::from(lag) > i128::from(limit) {
         return Err(format!(
             "{what} position is {lag} bytes behind the leader, more than {limit}"

@@ -119,7 +119,7 @@ impl Listener {
             tracing::warn!("{cap} requests in progress: connection of {peer} closed");
             return;
         }
-        let stream = match awake(stream) {
+        let stream = match into_async_stream(stream) {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!("connection of {peer}: {error}");
@@ -151,7 +151,7 @@ impl Listener {
     }
 }
 
-fn awake(stream: std::net::TcpStream) -> io::Result<TcpStream> {
+fn into_async_stream(stream: std::net::TcpStream) -> io::Result<TcpStream> {
     stream.set_nonblocking(true)?;
     // Responses are written whole, so waiting for more data to send would only delay the next response.
     stream.set_nodelay(true)?;

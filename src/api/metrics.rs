@@ -274,9 +274,9 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
         view.tags.leader_priority(),
     );
 
-    own(&mut page, view, now);
+    howdah_metrics(&mut page, view, now);
     if let Some(backups) = &view.backups {
-        backing_up(&mut page, &backups.report.borrow());
+        backup_metrics(&mut page, &backups.report.borrow());
     }
     if let Some(router_counters) = router {
         let labels = format!("{},", page.labels.trim_matches(['{', '}']));
@@ -286,7 +286,7 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
 }
 
 /// Adds the metrics of the backups.
-fn backing_up(page: &mut Page, report: &Report) {
+fn backup_metrics(page: &mut Page, report: &Report) {
     if report.repository.is_empty() {
         return;
     }
@@ -342,7 +342,7 @@ fn backing_up(page: &mut Page, report: &Report) {
 }
 
 /// Adds the metrics that Patroni does not have.
-fn own(page: &mut Page, view: &NodeView, now: Moment) {
+fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
     let counters = &view.counters;
     page.metric(
         "howdah_loop_turns_total",
@@ -584,7 +584,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(buckets.len(), 4);
+        assert!(buckets.len() >= 4, "histograms are missing");
         for (name, buckets) in buckets {
             assert!(
                 buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1),

@@ -228,7 +228,7 @@ struct Stanza {
 
 #[derive(Deserialize)]
 struct Wal {
-    database: Belongs,
+    database: DatabaseRef,
     id: String,
 }
 
@@ -267,7 +267,7 @@ struct Entry {
     #[serde(default)]
     annotation: BTreeMap<String, String>,
     archive: Option<Range<Option<String>>>,
-    database: Belongs,
+    database: DatabaseRef,
     #[serde(default)]
     error: Option<bool>,
     info: Sizes,
@@ -281,7 +281,7 @@ struct Entry {
 }
 
 #[derive(Deserialize)]
-struct Belongs {
+struct DatabaseRef {
     id: u64,
     #[serde(rename = "repo-key", default = "first")]
     repository: u32,
@@ -390,7 +390,7 @@ fn repository(place: &RepoEntry, stanza: &Stanza) -> Repository {
 }
 
 fn part(database: &Database, stanza: &Stanza) -> Part {
-    let is_its = |it: &Belongs| it.id == database.id && it.repository == database.repository;
+    let is_its = |it: &DatabaseRef| it.id == database.id && it.repository == database.repository;
     let backups = stanza.backup.iter().filter(|it| is_its(&it.database));
     let archive = stanza.archive.iter().find(|it| is_its(&it.database));
     Part {

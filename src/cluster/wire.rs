@@ -298,7 +298,7 @@ impl Member {
             pause: false,
             cannot_serve: None,
             instance: None,
-            tie: WalLink::Unknown,
+            wal_link: WalLink::Unknown,
             slot: None,
             certificate: None,
         }
@@ -374,7 +374,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.pause = data.get("pause").is_some_and(truthy);
     member.cannot_serve = owned("cannot_serve");
     member.instance = owned("instance");
-    member.tie = parse_wal_link(data.get("cut"));
+    member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
     member.certificate = owned("certificate");
     member
@@ -437,7 +437,7 @@ pub fn member_text(member: &Member) -> String {
         member.cannot_serve.as_deref().map(Value::from),
     );
     put("instance", member.instance.as_deref().map(Value::from));
-    put("cut", wal_link_value(member.tie));
+    put("cut", wal_link_value(member.wal_link));
     put("slot", member.slot.as_deref().map(Value::from));
     put(
         "certificate",

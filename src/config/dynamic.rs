@@ -296,7 +296,7 @@ impl Dynamic {
             isolation_hold: read.boolean_or("isolation_hold", true),
             fast_failover: read.boolean_or("fast_failover", true),
             fast_failover_timeout: read.silence(),
-            silence_failover_timeout: read.members_timeout(),
+            silence_failover_timeout: read.silence_failover_timeout(),
             pause: read.boolean("pause"),
             synchronous_mode: if standby_cluster.is_some() {
                 SynchronousMode::Off
@@ -497,7 +497,7 @@ impl<'a> LenientReader<'a> {
         wanted.max(MIN_FAST_FAILOVER_TIMEOUT)
     }
 
-    fn members_timeout(&mut self) -> Option<Duration> {
+    fn silence_failover_timeout(&mut self) -> Option<Duration> {
         let given = self.integer("silence_failover_timeout", 0);
         let wanted = Duration::from_millis(u64::try_from(given).ok().filter(|it| *it > 0)?);
         let least = crate::lease::MIN_SILENCE_FAILOVER_TIMEOUT;

@@ -660,12 +660,14 @@ fn unknown(name: &str, reading: &mut ParsedEnvironment) {
     });
     let known: Vec<String> = known.collect();
     let mut words = name.split('_').skip(1);
-    if (words.next())
-        .is_some_and(|word| STORE_SECTIONS.iter().any(|store| names::alike(word, store)))
-    {
+    if (words.next()).is_some_and(|word| {
+        STORE_SECTIONS
+            .iter()
+            .any(|store| names::are_similar(word, store))
+    }) {
         reading.misspelt_store = Some(name.to_owned());
     }
-    let reason = match names::meant(name, known.iter().map(String::as_str)) {
+    let reason = match names::closest_match(name, known.iter().map(String::as_str)) {
         Some(known) => format!("is not a known variable and is ignored; did you mean {known}?"),
         // Patroni before 4.0 created users from these; entry scripts still export them.
         None if name.ends_with("_PASSWORD") || name.ends_with("_OPTIONS") => {
@@ -994,7 +996,7 @@ mod tests {
         assert_eq!(names(ChildKind::Tool), of_tool);
         let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE"]].concat();
         assert_eq!(names(ChildKind::User), of_user);
-        let of_server = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
-        assert_eq!(names(ChildKind::Server), of_server);
+        let check_server = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
+        assert_eq!(names(ChildKind::Server), check_server);
     }
 }

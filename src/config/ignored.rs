@@ -141,7 +141,7 @@ fn search(map: &Map<String, Value>, section: &str, found: &mut Vec<(String, Stri
             let reason = elsewhere(section, name)
                 .map(|place| format!("has no effect here: it belongs in {place}"))
                 .or_else(|| {
-                    let known = names::meant(name, names.iter().copied())?;
+                    let known = names::closest_match(name, names.iter().copied())?;
                     Some(format!("is not a known key; did you mean {known}?"))
                 })
                 .or_else(|| {

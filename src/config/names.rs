@@ -4,7 +4,10 @@
 //! than a wrong one.
 
 /// The single closest known name that has the words of `name`. They may be reordered, split differently, abbreviated or mistyped.
-pub(super) fn meant<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub(super) fn closest_match<'a>(
+    name: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
     let words = words(name);
     let mut found: Vec<(usize, &str)> = known
         .into_iter()
@@ -19,8 +22,8 @@ pub(super) fn meant<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) ->
 }
 
 /// Whether two words may be the same apart from a typo or an abbreviation.
-pub(super) fn alike(left: &str, right: &str) -> bool {
-    slip(&left.to_lowercase(), &right.to_lowercase()).is_some()
+pub(super) fn are_similar(left: &str, right: &str) -> bool {
+    typo_distance(&left.to_lowercase(), &right.to_lowercase()).is_some()
 }
 
 fn words(name: &str) -> Vec<String> {
@@ -44,7 +47,10 @@ fn difference(left: &[String], right: &[String]) -> Option<usize> {
             .iter()
             .enumerate()
             .filter_map(|(index, (place, other))| {
-                Some((slip(word, other)? + usize::from(*place != position), index))
+                Some((
+                    typo_distance(word, other)? + usize::from(*place != position),
+                    index,
+                ))
             });
         let (difference, index) = candidates.min()?;
         sum += difference;
@@ -53,7 +59,7 @@ fn difference(left: &[String], right: &[String]) -> Option<usize> {
     Some(sum)
 }
 
-fn slip(left: &str, right: &str) -> Option<usize> {
+fn typo_distance(left: &str, right: &str) -> Option<usize> {
     let shorter = left.len().min(right.len());
     if left == right {
         Some(0)
@@ -127,7 +133,11 @@ mod tests {
             ("PATRONI_NODE_IP", None),
             ("PATRONI_VERSION", None),
         ] {
-            assert_eq!(meant(name, known.iter().copied()), expected, "{name}");
+            assert_eq!(
+                closest_match(name, known.iter().copied()),
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -274,7 +274,7 @@ fn absolute(path: PathBuf) -> PathBuf {
 }
 
 /// Checks that only one way of creating a new cluster is configured. Configuring a restore or an import also allows this member to create it.
-fn one_way(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
+fn check_single_bootstrap_method(reader: &mut Reader<'_>, bootstrap: &mut Bootstrap) {
     let imports = bootstrap.import.is_some();
     let ways = [
         ("restore.from", bootstrap.restore.is_some()),
@@ -414,7 +414,7 @@ fn is_container_id(name: &str) -> bool {
 }
 
 /// Whether the configuration has no store that other members could share.
-fn stands_alone(reader: &Reader<'_>) -> bool {
+fn is_standalone(reader: &Reader<'_>) -> bool {
     let mut stores = super::store_table::STORE_SECTIONS.iter();
     !stores.any(|store| *store != "raft" && reader.is_given(store))
         && !reader
@@ -457,7 +457,7 @@ fn official_superuser(
 
 /// Reports each section that is not a map. It would otherwise be taken as absent, including its security settings. An empty value counts as a section
 /// without settings.
-fn shapes(reader: &mut Reader<'_>, is_client: bool) {
+fn check_section_types(reader: &mut Reader<'_>, is_client: bool) {
     let above = |key: &&'static str| key.rsplit_once('.').map(|(section, _)| section);
     let sections: BTreeSet<&str> = variables::table()
         .iter()
@@ -485,10 +485,10 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
             .push("nothing is configured: no file and no PATRONI_ variable".to_owned());
     }
     let is_client = source.purpose == Purpose::Client;
-    shapes(reader, is_client);
+    check_section_types(reader, is_client);
     let official = &source.official;
     let scope = reader.text("scope").or_else(|| {
-        let enough = official.is_given() && stands_alone(reader);
+        let enough = official.is_given() && is_standalone(reader);
         enough.then(|| STANDALONE_SCOPE.to_owned())
     });
     if scope.is_none() && !is_client {
@@ -546,7 +546,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     let backup = super::backup::section(reader, cluster, data_dir);
     bootstrap.restore = super::restore::section(reader, cluster, backup.as_ref());
     bootstrap.import = super::import::section(reader);
-    one_way(reader, &mut bootstrap);
+    check_single_bootstrap_method(reader, &mut bootstrap);
     if is_client {
         reader.faults.truncate(checked.0);
         reader.warnings.truncate(checked.1);
@@ -576,11 +576,11 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
     }
     let is_throwaway = reader.boolean("throwaway").unwrap_or(false);
     if is_throwaway {
-        set_where_open(
+        set_defaults(
             &mut local,
             tuning::THROWAWAY_PARAMETERS.map(|(name, value)| (name, value.to_owned())),
         );
-        set_where_open(&mut bootstrap.dcs, [("wal_keep_size", "0".to_owned())]);
+        set_defaults(&mut bootstrap.dcs, [("wal_keep_size", "0".to_owned())]);
     }
     if reader.boolean("tune_by_memory").unwrap_or(false) && !is_client {
         tune(reader, host, &mut local, &mut bootstrap.dcs);
@@ -632,7 +632,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
 }
 
 /// Sets those of the parameters that the configuration does not set.
-fn set_where_open<const N: usize>(
+fn set_defaults<const N: usize>(
     configuration: &mut Map<String, Value>,
     parameters: [(&'static str, String); N],
 ) {
@@ -670,9 +670,9 @@ fn tune(
         .into_iter()
         .filter(|(name, _)| !in_cluster(name));
     for pair in open.collect::<Vec<_>>() {
-        set_where_open(local, [pair]);
+        set_defaults(local, [pair]);
     }
-    set_where_open(dcs, [connections]);
+    set_defaults(dcs, [connections]);
 }
 
 /// Decides whether missing passwords are generated, which they are only if no other member needs to know them. With a configuration file, passwords

@@ -169,7 +169,7 @@ pub(super) async fn follow<T>(
     let mut silences = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        match told_by(client, api_url, endpoint).await {
+        match get_json(client, api_url, endpoint).await {
             Ok(told) => {
                 silences = 0;
                 if let Some(end) = end(&told) {
@@ -194,7 +194,7 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     let cluster = view.cluster;
     let mut failure = Failure::Error("the cluster has no members that could be asked".to_owned());
     for (name, api_url) in leader_first(&cluster) {
-        match told_by(&peers.member(name), api_url, "backups").await {
+        match get_json(&peers.member(name), api_url, "backups").await {
             Ok(told) => return Ok(told),
             Err(error) => failure = error,
         }
@@ -212,7 +212,7 @@ fn leader_first(cluster: &Cluster) -> impl Iterator<Item = (&MemberName, &str)> 
         .filter_map(|member| Some((&member.name, member.api_url.as_deref()?)))
 }
 
-async fn told_by(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
+async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Value, Failure> {
     let call = client.call(Method::GET, api_url, endpoint, None, REQUEST_TIMEOUT);
     let answer = call
         .await

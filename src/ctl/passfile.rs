@@ -21,10 +21,11 @@ pub(super) fn password(variables: &BTreeMap<String, String>, wanted: [&str; 4]) 
         return None;
     }
     let text = std::fs::read_to_string(&path).ok()?;
-    text.lines().find_map(|line| fitting(line, wanted))
+    text.lines()
+        .find_map(|line| password_if_matching(line, wanted))
 }
 
-fn fitting(line: &str, wanted: [&str; 4]) -> Option<String> {
+fn password_if_matching(line: &str, wanted: [&str; 4]) -> Option<String> {
     if line.starts_with('#') {
         return None;
     }

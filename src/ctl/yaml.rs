@@ -176,11 +176,11 @@ fn is_plain(string: &str, in_flow: bool) -> bool {
         && !string.starts_with("---")
         && !string.starts_with("...")
         && !(in_flow && string.contains([',', '[', ']', '{', '}', '?']))
-        && !means_something_else(string)
+        && !reads_as_other_type(string)
 }
 
 /// Whether YAML would read the unquoted string as null, a boolean, a number or a date.
-fn means_something_else(string: &str) -> bool {
+fn reads_as_other_type(string: &str) -> bool {
     let lower = string.to_lowercase();
     if [
         "null", "~", "true", "false", "yes", "no", "on", "off", "<<", "=",

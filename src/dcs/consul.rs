@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, watch};
 
 use self::agent::{Agent, Failure, KvEntry, Op, Outcome, SessionReply};
 use self::service::Registration;
-use super::copy::{self, Copy, Stored};
+use super::copy::{self, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::watching::WatchTask;
@@ -110,7 +110,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<C
     )?;
     let agent = Arc::new(Agent::new(settings, &tls, identity)?);
     let keys = Keys::of(identity);
-    let copy = Arc::new(Copy::new(identity.name.clone()));
+    let copy = Arc::new(KeyCache::new(identity.name.clone()));
     let work = watcher::run(Arc::clone(&agent), Arc::clone(&copy), keys.clone());
     let watching = WatchTask::new(identity.name.is_some(), work);
     let member = identity.name.as_ref();
@@ -137,7 +137,7 @@ pub struct Consul {
     scope: String,
     checks: Vec<String>,
     agent: Arc<Agent>,
-    copy: Arc<Copy>,
+    copy: Arc<KeyCache>,
     session: Mutex<Session>,
     /// Whether only its time to live can end the session.
     guarantees_full_ttl: AtomicBool,

@@ -64,7 +64,7 @@ struct State {
     /// The index of the newest change that the watch has reported, or at which it started. `None` if the watch only signals when to read.
     told: Option<u64>,
     /// The index of a change that a read found before the watch reported it, and the time of that read.
-    untold: Option<(u64, Moment)>,
+    unreported_change: Option<(u64, Moment)>,
     /// The send time of the latest request whose answer showed that the copy was complete.
     confirmed: Option<Moment>,
     /// The index and request time of an answer that is newer than the copy. It confirms the copy once the copy is complete up to that index.
@@ -91,7 +91,7 @@ pub(super) struct ReadStart {
 }
 
 /// The local copy of the cluster's keys, with the channel that notifies subscribers of changes.
-pub(super) struct Copy {
+pub(super) struct KeyCache {
     me: Option<MemberName>,
     state: Mutex<State>,
     changes: watch::Sender<u64>,
@@ -101,9 +101,9 @@ pub(super) struct Copy {
 /// A watch that has not reported a known change within this time is considered broken.
 const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Copy {
+impl KeyCache {
     pub(super) fn new(me: Option<MemberName>) -> Self {
-        Copy {
+        KeyCache {
             me,
             state: Mutex::default(),
             changes: watch::Sender::new(0),
@@ -285,7 +285,7 @@ impl Copy {
         let mut state = self.state();
         state.watched = watched;
         state.told = watched.then_some(state.index);
-        state.untold = None;
+        state.unreported_change = None;
     }
 
     /// Resolves when reads have shown that the watch is still open but reports nothing. That can happen behind a proxy whose own watch hangs.
@@ -332,7 +332,7 @@ impl State {
         let (Some(told), now) = (self.told, clock::now()) else {
             return false;
         };
-        match self.untold.filter(|(index, _)| *index > told) {
+        match self.unreported_change.filter(|(index, _)| *index > told) {
             Some((_, found)) if now.since(found) >= WATCH_STALL_TIMEOUT => {
                 self.watched = false;
                 self.told = None;
@@ -340,7 +340,7 @@ impl State {
             }
             Some(_) => {}
             None => {
-                self.untold = newest
+                self.unreported_change = newest
                     .filter(|newest| *newest > told)
                     .map(|newest| (newest, now));
             }
@@ -389,7 +389,7 @@ mod tests {
 
     #[test]
     fn an_older_read_does_not_undo_an_own_write() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         copy.replace(contents("{\"a\":1}", 3), 3, Some(copy.mark()));
         copy.set_watched(true);
         copy.wrote("config", Some(stored("{\"a\":2}", 7)), 7);
@@ -405,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_count_that_starts_anew_replaces_everything() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         copy.replace(contents("{}", 900), 900, Some(copy.mark()));
         copy.set_watched(true);
         copy.replace(Contents::new(), 4, None);
@@ -422,7 +422,7 @@ mod tests {
 
     #[test]
     fn a_watch_that_has_ended_is_no_source() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         assert!(copy.recent(LONG).is_none());
         copy.replace(contents("{}", 1), 1, Some(copy.mark()));
         assert!(copy.recent(LONG).is_none());
@@ -435,7 +435,7 @@ mod tests {
     /// A hung server reports no changes and answers with stale data.
     #[test]
     fn a_watch_alone_confirms_nothing() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         copy.replace(contents("{}", 3), 3, None);
         copy.set_watched(true);
         copy.apply_events([("sync".to_owned(), 4, Some(stored("{}", 4)))]);
@@ -457,7 +457,7 @@ mod tests {
 
     #[test]
     fn a_copy_that_has_everything_is_confirmed_without_its_values() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         let found = |keys, newest, index| Summary {
             keys,
             newest,
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn what_the_watch_tells_late_does_not_undo_an_own_write() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         copy.replace(contents("{\"a\":1}", 3), 3, Some(copy.mark()));
         copy.set_watched(true);
         copy.wrote("config", Some(stored("{\"a\":3}", 5)), 5);
@@ -499,13 +499,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_that_leaves_out_what_reads_find_is_none() {
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         copy.replace(contents("{}", 3), 3, Some(copy.mark()));
         copy.set_watched(true);
         let read = |index| copy.replace(contents("{}", index), index, Some(copy.mark()));
         let untold = |since: Duration| {
             let mut state = copy.state();
-            let (_, found) = state.untold.as_mut().unwrap();
+            let (_, found) = state.unreported_change.as_mut().unwrap();
             *found = Moment(found.0.saturating_sub(since));
         };
         read(4);
@@ -524,7 +524,7 @@ mod tests {
 
     #[test]
     fn own_member_documents_wake_nobody() {
-        let copy = Copy::new(MemberName::new("me").ok());
+        let copy = KeyCache::new(MemberName::new("me").ok());
         let mut changes = copy.changes();
         copy.wrote("members/me", Some(stored("{\"state\":\"running\"}", 1)), 1);
         assert!(!changes.has_changed().unwrap());

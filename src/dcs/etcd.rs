@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use self::pool::{Failure, IndexedReply, Pool, Reply, RequestKind};
 use self::tenure::Tenure;
-use super::copy::{self, Contents, Copy, Stored};
+use super::copy::{self, Contents, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::watching::WatchTask;
 use super::{
@@ -43,7 +43,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<E
     let discovers = !settings.use_proxies;
     let pool = Arc::new(Pool::new(urls, srv, discovers, tls, credentials, identity)?);
     let keys = Keys::of(identity);
-    let copy = Arc::new(Copy::new(identity.name.clone()));
+    let copy = Arc::new(KeyCache::new(identity.name.clone()));
     let tenure = Arc::new(Tenure::default());
     let watcher = Watcher {
         pool: Arc::clone(&pool),
@@ -68,7 +68,7 @@ pub struct Etcd {
     keys: Keys,
     name: Option<MemberName>,
     pool: Arc<Pool>,
-    copy: Arc<Copy>,
+    copy: Arc<KeyCache>,
     tenure: Arc<Tenure>,
     watching: WatchTask,
 }
@@ -80,10 +80,10 @@ enum LeaderKeyEvent {
         index: u64,
     },
     /// The key expired by a server's clock.
-    RanOut,
+    Expired,
     Deleted,
     /// Nothing happened, or the server did not report it in time.
-    Untold,
+    Unreported,
 }
 
 /// The minimum time for a later step of one call (spec/dcs.md §4.3).
@@ -152,7 +152,7 @@ fn folder(keys: &Keys) -> &str {
 /// Reads all keys with a quorum read and updates the copy.
 async fn read_all(
     pool: &Pool,
-    copy: &Copy,
+    copy: &KeyCache,
     tenure: &Tenure,
     keys: &Keys,
     deadline: Moment,
@@ -194,7 +194,7 @@ async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u
 
 struct Watcher {
     pool: Arc<Pool>,
-    copy: Arc<Copy>,
+    copy: Arc<KeyCache>,
     tenure: Arc<Tenure>,
     keys: Keys,
 }
@@ -421,20 +421,20 @@ impl Etcd {
             .await?;
         Ok(match next.map(|known| known.told) {
             Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
-                (Some("expire"), _) => LeaderKeyEvent::RanOut,
+                (Some("expire"), _) => LeaderKeyEvent::Expired,
                 (Some("delete" | "compareAndDelete"), _) => LeaderKeyEvent::Deleted,
                 (_, Some((name, index))) => LeaderKeyEvent::Written { name, index },
-                (_, None) => LeaderKeyEvent::Untold,
+                (_, None) => LeaderKeyEvent::Unreported,
             },
             // etcd keeps a limited history, and later writes have pushed the event out of it.
-            Some(Reply::Cleared) => LeaderKeyEvent::RanOut,
-            Some(Reply::Absent | Reply::Conflict) | None => LeaderKeyEvent::Untold,
+            Some(Reply::Cleared) => LeaderKeyEvent::Expired,
+            Some(Reply::Absent | Reply::Conflict) | None => LeaderKeyEvent::Unreported,
         })
     }
 
     /// Waits until the previous holder can no longer believe that it leads, in case a server's clock expired its key early. Returns a refusal if that
     /// wait is too long for one call.
-    async fn outlast(&self) -> Result<(), Write<Lease>> {
+    async fn await_previous_lease(&self) -> Result<(), Write<Lease>> {
         while let Some((index, left)) = self.tenure.remaining_lease(false, clock::now()) {
             match self.next_change(index).await {
                 // The key was renewed once more before it ended, at an unknown time.
@@ -444,7 +444,9 @@ impl Etcd {
                 }
                 Ok(LeaderKeyEvent::Deleted) => return Ok(()),
                 // If nothing has happened, the key still exists and cannot be acquired either.
-                Ok(LeaderKeyEvent::RanOut | LeaderKeyEvent::Untold) if left > MIN_STEP_TIMEOUT => {
+                Ok(LeaderKeyEvent::Expired | LeaderKeyEvent::Unreported)
+                    if left > MIN_STEP_TIMEOUT =>
+                {
                     let copy = Arc::clone(&self.copy);
                     tokio::spawn(async move {
                         tokio::time::sleep(left).await;
@@ -452,7 +454,7 @@ impl Etcd {
                     });
                     return Err(Write::Refused(Refusal::Precondition));
                 }
-                Ok(LeaderKeyEvent::RanOut | LeaderKeyEvent::Untold) => {
+                Ok(LeaderKeyEvent::Expired | LeaderKeyEvent::Unreported) => {
                     tokio::time::sleep(left).await;
                     return Ok(());
                 }
@@ -464,7 +466,7 @@ impl Etcd {
 
     /// Recreates this member's leader key if it expired early by this node's clock. No other member takes the key before the lease should end. `now`
     /// is the store's current index.
-    async fn revive(&self, me: &str, now: u64) -> Write {
+    async fn recreate_expired_key(&self, me: &str, now: u64) -> Write {
         let mut since = match self.tenure.remaining_lease(true, clock::now()) {
             // If the store's index is lower, the store has been reset and has no history of the key.
             Some((since, _)) if since <= now => since,
@@ -474,14 +476,14 @@ impl Etcd {
             match self.next_change(since).await {
                 // A renewal whose answer was lost.
                 Ok(LeaderKeyEvent::Written { name, index }) if name == me => since = index,
-                Ok(LeaderKeyEvent::RanOut) => {
+                Ok(LeaderKeyEvent::Expired) => {
                     let condition = ("prevExist", "false".to_owned());
-                    return self.claim_for_me(Some(condition)).await.map(|_| ());
+                    return self.claim_key(Some(condition)).await.map(|_| ());
                 }
                 Ok(LeaderKeyEvent::Deleted | LeaderKeyEvent::Written { .. }) => {
                     return Write::Refused(Refusal::Precondition);
                 }
-                Ok(LeaderKeyEvent::Untold) => {
+                Ok(LeaderKeyEvent::Unreported) => {
                     let why = "nobody tells how the leader key has ended";
                     return Write::Unknown(pool::error("", why));
                 }
@@ -490,7 +492,7 @@ impl Etcd {
         }
     }
 
-    async fn claim_for_me(&self, condition: Option<(&str, String)>) -> Write<Lease> {
+    async fn claim_key(&self, condition: Option<(&str, String)>) -> Write<Lease> {
         let me = match self.me() {
             Ok(me) => me.clone(),
             Err(refusal) => return Write::Refused(refusal),
@@ -540,10 +542,10 @@ impl Dcs for Etcd {
     }
 
     async fn acquire(&self) -> Write<Lease> {
-        if let Err(not_now) = self.outlast().await {
+        if let Err(not_now) = self.await_previous_lease().await {
             return not_now;
         }
-        self.claim_for_me(Some(("prevExist", "false".to_owned())))
+        self.claim_key(Some(("prevExist", "false".to_owned())))
             .await
     }
 
@@ -555,12 +557,12 @@ impl Dcs for Etcd {
     }
 
     async fn take_over(&self, from: &Leader) -> Write<Lease> {
-        self.claim_for_me(Some(("prevIndex", from.revision.0.to_string())))
+        self.claim_key(Some(("prevIndex", from.revision.0.to_string())))
             .await
     }
 
     async fn take(&self) -> Write<Lease> {
-        self.claim_for_me(None).await
+        self.claim_key(None).await
     }
 
     async fn renew(&self, _lease: &Lease) -> Write {
@@ -594,7 +596,7 @@ impl Dcs for Etcd {
             Ok(IndexedReply {
                 told: Reply::Absent,
                 index,
-            }) => self.revive(&me, index).await,
+            }) => self.recreate_expired_key(&me, index).await,
             Ok(_) => Write::Refused(Refusal::Precondition),
             Err(failure) => failed(failure),
         }

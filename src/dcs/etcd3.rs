@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use self::pool::{Answer, Failure, HistoryPosition, Pool, RequestKind};
 use self::watcher::{count, model_revision, revision};
-use super::copy::{self, Copy, Stored};
+use super::copy::{self, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::watching::WatchTask;
@@ -57,7 +57,7 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<E
         identity.timings(),
     ));
     let keys = Keys::of(identity);
-    let copy = Arc::new(Copy::new(identity.name.clone()));
+    let copy = Arc::new(KeyCache::new(identity.name.clone()));
     let work = watcher::run(Arc::clone(&pool), Arc::clone(&copy), keys.clone());
     let watching = WatchTask::new(identity.name.is_some(), work);
     Ok(Arc::new(Etcd3 {
@@ -75,7 +75,7 @@ pub struct Etcd3 {
     keys: Keys,
     name: Option<MemberName>,
     pool: Arc<Pool>,
-    copy: Arc<Copy>,
+    copy: Arc<KeyCache>,
     session: tokio::sync::Mutex<Session>,
     watching: WatchTask,
 }
@@ -355,7 +355,7 @@ impl Etcd3 {
                     self.wrote(&key, Some(me), lease, revision);
                     return Write::Done(self.lease(lease, revision));
                 }
-                Ok(answer) => return self.mine_already(me, lease, got(&answer).as_ref()),
+                Ok(answer) => return self.lease_if_already_held(me, lease, got(&answer).as_ref()),
                 Err(Failure::LeaseGone) if !last_try => {
                     // The lease has expired since it was renewed.
                     session.lease = None;
@@ -381,7 +381,12 @@ impl Etcd3 {
 
     /// Returns the lease if `found` already holds this member's name on its lease. Such a key is not a lost race: it comes from this node's own
     /// request whose answer was lost.
-    fn mine_already(&self, me: &str, lease: i64, found: Option<&KeyValue>) -> Write<Lease> {
+    fn lease_if_already_held(
+        &self,
+        me: &str,
+        lease: i64,
+        found: Option<&KeyValue>,
+    ) -> Write<Lease> {
         match found {
             Some(kv) if is(kv, me, lease) => Write::Done(self.lease(lease, kv.mod_revision())),
             _ => Write::Refused(Refusal::Precondition),

@@ -110,13 +110,13 @@ pub fn connect(identity: &Identity, settings: &Settings) -> anyhow::Result<Arc<K
     let [state, pods] = sources
         .clone()
         .map(|source| watcher::run(Arc::clone(&api), Arc::clone(&cache), source));
-    let lease = watcher::watch_the_lease(Arc::clone(&cache));
+    let lease = watcher::announce_lease_expiry(Arc::clone(&cache));
     let servers = Arc::clone(&api);
     let bypass = settings.bypass_api_service;
     let watching = WatchTask::new(identity.name.is_some(), async move {
         let servers = async {
             if bypass {
-                watcher::watch_the_servers(servers).await;
+                watcher::refresh_servers(servers).await;
             }
         };
         tokio::join!(state, pods, lease, servers);

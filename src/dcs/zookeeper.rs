@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 use self::connection::{Connection, NotConnected, Response, Servers};
 use self::proto::{ANY_VERSION, Acl, Code, Reply, Request, Session, Stat};
 use self::reader::{ReadRequest, Reader};
-use super::copy::{self, Copy, Stored};
+use super::copy::{self, KeyCache, Stored};
 use super::keys::{self, Keys};
 use super::limit::SizeLimit;
 use super::{
@@ -103,7 +103,7 @@ fn connect_with(
     let servers = Arc::new(Servers::new(hosts, tls, settings.auth_data.clone()));
     let discovering = discover(&servers);
     let keys = Keys::new(&format!("{chroot}{}", identity.base), identity.group);
-    let copy = Arc::new(Copy::new(identity.name.clone()));
+    let copy = Arc::new(KeyCache::new(identity.name.clone()));
     let timings = Arc::new(Blocking::new(identity.timings()));
     let (asking, asked) = mpsc::channel(16);
     let watches = watch::Sender::new(identity.name.is_some());
@@ -200,7 +200,7 @@ pub struct Zookeeper {
     name: Option<MemberName>,
     acl: Vec<Acl>,
     servers: Arc<Servers>,
-    copy: Arc<Copy>,
+    copy: Arc<KeyCache>,
     timings: Arc<Blocking<Timings>>,
     owner: Mutex<Owner>,
     asking: mpsc::Sender<ReadRequest>,

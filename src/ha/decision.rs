@@ -32,17 +32,17 @@ pub enum Step {
     /// [`Peer`]: super::observation::Peer
     AskPeers {
         /// The members to ask, with their addresses and timeouts.
-        whom: Vec<Asked>,
+        whom: Vec<PeerTarget>,
     },
     /// In failsafe mode, ask these members whether this leader may continue. They are asked in parallel, together with the store if that is not
     /// answering. If all of them agree, the lease lasts another `ttl` from the moment of asking.
     AskFailsafe {
         /// All other members of the topology. An empty list counts as agreement.
-        whom: Vec<Asked>,
+        whom: Vec<PeerTarget>,
     },
     /// Release every member that was asked from its failsafe promise, because this member takes no more writes. This also ends this member's lease,
     /// if it still has one.
-    FreeMembers,
+    ReleasePromises,
     /// Read the store again (linearizable), then decide again.
     Reload,
     /// Renew the lease, and publish `status` (position and slots) with it.
@@ -105,7 +105,7 @@ pub enum Step {
 
 /// A member to ask. The address is included because the member's key may be missing from the snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
+pub struct PeerTarget {
     pub name: MemberName,
     /// The `api_url` that the member last published.
     pub api_url: String,

@@ -16,11 +16,11 @@ const POLL_INTERVAL_MILLIS: u64 = 1000;
 
 /// Records whether the disk hangs and for how long, so that it is reported to the other members.
 pub(super) fn note(turn: &mut Turn<'_>) {
-    turn.memory.health.disk_hangs = lasts(turn);
+    turn.memory.health.disk_hangs = hang_duration(turn);
 }
 
 /// How long the disk has hung, once that exceeds `disk_timeout`. Returns `None` in a paused cluster.
-fn lasts(turn: &mut Turn<'_>) -> Option<Duration> {
+fn hang_duration(turn: &mut Turn<'_>) -> Option<Duration> {
     let limit = turn.obs.settings.disk_timeout?;
     let since = turn.obs.disk_hangs_since.filter(|_| !turn.paused())?;
     let after = turn.obs.now.since(since);

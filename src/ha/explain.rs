@@ -108,7 +108,7 @@ fn leader_seen(member: &Member) -> (String, Option<String>) {
             | None,
             state,
         ) => (
-            format!("it holds the leader key, but {}", state_words(state)),
+            format!("it holds the leader key, but {}", describe_state(state)),
             Some("its PostgreSQL, or the end of its lease".to_owned()),
         ),
     }
@@ -130,7 +130,7 @@ fn other_seen(
     };
     if member.state != Some(PgState::Running) {
         return (
-            state_words(member.state).to_owned(),
+            describe_state(member.state).to_owned(),
             Some("its PostgreSQL to run".to_owned()),
         );
     }
@@ -194,7 +194,7 @@ fn without_leader(
     )
 }
 
-fn state_words(state: Option<PgState>) -> &'static str {
+fn describe_state(state: Option<PgState>) -> &'static str {
     match state {
         Some(PgState::Running) => "its PostgreSQL runs, not as primary yet",
         Some(PgState::Starting | PgState::Restarting | PgState::StartingAfterCustomBootstrap) => {

@@ -9,7 +9,7 @@
 //! the leader keeps its current lease and stops before it ends, and no member gets the key before then. Withdrawing a promise would be unsafe, so a
 //! member never does it.
 //!
-//! Only the leader releases members from their promises ([`free`]), once its PostgreSQL is down and cannot be started as a primary without the key.
+//! Only the leader releases members from their promises ([`release_promises`]), once its PostgreSQL is down and cannot be started as a primary without the key.
 //! The release names the leadership that has ended, and a later leadership uses another name, so a delayed release cannot end a later promise. A
 //! request that arrives after the release needlessly binds that member for at least one `ttl`.
 
@@ -19,7 +19,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Leader, Member, Tags};
 use crate::types::{MemberName, PgState, Revision, Role};
 
-use super::decision::{Asked, Job, Step, Why, Write};
+use super::decision::{Job, PeerTarget, Step, Why, Write};
 use super::facts::peers::{MEMBER_TIMEOUT, limitation};
 use super::facts::{election, histories, lease};
 use super::isolation;
@@ -49,7 +49,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .tenure
         .failsafe_doubt
         .retain(|_, (_, since)| now.since(*since) <= ttl * 2);
-    turn.memory.failsafe.patient = false;
+    turn.memory.failsafe.uses_full_timeout = false;
     if !turn.obs.settings.failsafe {
         return withdraw(turn, cluster);
     }
@@ -117,7 +117,7 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     note_doubt(turn);
-    let whom = electors(turn)?;
+    let whom = members_to_ping(turn)?;
     // A snapshot from a watch may be old. A fresh read shows at once whether the store accepts this member at all.
     if turn.obs.tried.rejected && !turn.obs.tried.reloaded {
         return Some((Step::Reload, Why::RenewalRejected));
@@ -127,7 +127,7 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
 
 /// Releases the members from their promises once this member takes no writes and will take none without the key. Until they are released, none of
 /// them would try for the key.
-pub(super) fn free(turn: &Turn<'_>) -> Choice {
+pub(super) fn release_promises(turn: &Turn<'_>) -> Choice {
     let obs = turn.obs;
     let is_down = matches!(obs.postgres.process, Process::Down { .. });
     // An agent that exits while the store does not answer cannot release its key, and leaves it to expire.
@@ -135,11 +135,11 @@ pub(super) fn free(turn: &Turn<'_>) -> Choice {
     let is_over = obs.lease.is_none() || ends;
     let idle = !matches!(obs.job, JobView::Running { .. });
     let free = obs.failsafe.bound_until.is_some() && is_over && idle && !lease::may_write(turn);
-    free.then_some((Step::FreeMembers, Why::FreeingMembers))
+    free.then_some((Step::ReleasePromises, Why::ReleasingPromises))
 }
 
 /// The other members of the topology, or `None` if failsafe mode does not apply at the moment.
-fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
+fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
     let obs = turn.obs;
     let applies = obs.settings.failsafe
         && turn.memory.tenure.failsafe_published
@@ -173,15 +173,15 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
         .collect();
     whom.extend(topology.clone());
     whom.remove(&obs.me);
-    let hurry = if turn.memory.failsafe.patient && isolation::hears_a_member(turn) {
+    let hurry = if turn.memory.failsafe.uses_full_timeout && isolation::hears_a_member(turn) {
         None
     } else {
-        isolation::silence_in(turn)
+        isolation::time_until_isolated(turn)
     };
     let time_limit = hurry.map_or(MEMBER_TIMEOUT, |left| {
         (left / ATTEMPTS).clamp(ISOLATED_TIMEOUT, MEMBER_TIMEOUT)
     });
-    let asked = |(name, api_url)| Asked {
+    let asked = |(name, api_url)| PeerTarget {
         name,
         api_url,
         time_limit,
@@ -190,12 +190,12 @@ fn electors(turn: &Turn<'_>) -> Option<Vec<Asked>> {
 }
 
 /// The reason that a leader in failsafe mode reports while the store does not answer.
-pub(super) fn standing(turn: &mut Turn<'_>) -> Option<Why> {
+pub(super) fn leader_reason(turn: &mut Turn<'_>) -> Option<Why> {
     let until = turn.deadline()?;
     match turn.obs.tried.failsafe {
         Some(Outcome::Refused) => {
             // If some members answer and others do not, this leader is not isolated, but a member may be slow.
-            turn.memory.failsafe.patient = isolation::hears_a_member(turn);
+            turn.memory.failsafe.uses_full_timeout = isolation::hears_a_member(turn);
             turn.wake_in(500);
             if turn.obs.is_refused() {
                 return Some(Why::StoreRefuses { until });
@@ -220,7 +220,7 @@ pub(super) fn is_agreed(turn: &Turn<'_>) -> bool {
 
 /// Takes the key back while the members' promises last, once the store answers again. The key may have expired meanwhile, or may not be attached to
 /// this member's session any more. No other member can have held it legitimately.
-pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !is_agreed(turn) {
         return PASS;
     }
@@ -298,7 +298,7 @@ pub(super) fn as_member(promise: &Promise) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: crate::cluster::WalLink::Unknown,
+        wal_link: crate::cluster::WalLink::Unknown,
     }
 }
 
@@ -345,14 +345,14 @@ fn is_new(turn: &Turn<'_>) -> bool {
 }
 
 /// Whether `member` is outside the topology in force, and so was not asked for its promise.
-pub(super) fn leaves_out(turn: &Turn<'_>, cluster: &Cluster, member: &MemberName) -> bool {
+pub(super) fn is_outside_topology(turn: &Turn<'_>, cluster: &Cluster, member: &MemberName) -> bool {
     in_force(turn, cluster).is_some_and(|topology| !topology.contains_key(member))
 }
 
 /// Whether this member must ask the topology before it takes the key, even if an operator has named it. A primary that answers always blocks it,
 /// whatever the operator vouches for.
 pub(super) fn must_ask(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    leaves_out(turn, cluster, &turn.obs.me) || must_hear_all(turn, cluster)
+    is_outside_topology(turn, cluster, &turn.obs.me) || must_hear_all(turn, cluster)
 }
 
 /// Whether this member needs an answer from every member of the topology before it takes the key. It does if it was not asked for its promise, or
@@ -365,21 +365,21 @@ pub(super) fn must_hear_all(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 /// failover vouches that none of the silent members leads without the store.
 fn was_not_asked(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let vouched = !turn.obs.settings.failsafe && histories::is_forced(turn, cluster);
-    leaves_out(turn, cluster, &turn.obs.me) && !vouched
+    is_outside_topology(turn, cluster, &turn.obs.me) && !vouched
 }
 
 /// Keeps a member that needs answers from the whole topology out of the election while one is missing. A leader in failsafe mode is in the
 /// topology, and would report that it is a primary. A member that may only have forgotten its promise waits no longer than that promise could last.
-pub(super) fn unheard(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn await_topology(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !must_hear_all(turn, cluster) {
         return PASS;
     }
     let peers = turn.obs.peers.as_deref().unwrap_or_default();
-    let is_heard = |name: &MemberName| {
-        let is_it = |peer: &Peer| peer.name == *name && peer.is_no_primary();
-        *name == turn.obs.me || peers.iter().any(is_it)
+    let is_connected = |name: &MemberName| {
+        let is_same_slot = |peer: &Peer| peer.name == *name && peer.is_no_primary();
+        *name == turn.obs.me || peers.iter().any(is_same_slot)
     };
-    let silent = topology(cluster)?.keys().find(|name| !is_heard(name))?;
+    let silent = topology(cluster)?.keys().find(|name| !is_connected(name))?;
     let silent = silent.clone();
     if was_not_asked(turn, cluster) {
         return Some((Step::Rest, Why::NotInFailsafe { silent }));
@@ -394,7 +394,7 @@ pub(super) fn unheard(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let named = (cluster.failover.as_ref())
         .is_some_and(|request| request.candidate.as_ref() == Some(&turn.obs.me));
-    if named || !leaves_out(turn, cluster, &turn.obs.me) {
+    if named || !is_outside_topology(turn, cluster, &turn.obs.me) {
         return PASS;
     }
     let topology = topology(cluster)?;
@@ -415,7 +415,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     };
     let peer = turn.obs.peers.iter().flatten().find(may_lead)?.name.clone();
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
-    let until = *turn.memory.election.known_awaited.get_or_insert(now) + ttl;
+    let until = *turn.memory.election.topology_awaited.get_or_insert(now) + ttl;
     if now >= until {
         return PASS;
     }
@@ -424,13 +424,17 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// The members of the topology that must be asked in addition to those in `known` (spec/ha.md §6.1 row 12).
-pub(super) fn more_to_ask(turn: &Turn<'_>, cluster: &Cluster, known: &[Asked]) -> Vec<Asked> {
+pub(super) fn additional_peers(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    known: &[PeerTarget],
+) -> Vec<PeerTarget> {
     in_force(turn, cluster)
         .into_iter()
         .flatten()
         .filter(|(name, _)| **name != turn.obs.me)
         .filter(|(name, _)| !known.iter().any(|asked| asked.name == **name))
-        .map(|(name, api_url)| Asked {
+        .map(|(name, api_url)| PeerTarget {
             name: name.clone(),
             api_url: api_url.clone(),
             time_limit: MEMBER_TIMEOUT,

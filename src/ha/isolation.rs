@@ -91,7 +91,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
 }
 
 /// How long until this leader counts as isolated, if no answer arrives. Returns `None` if commits would not be held anyway.
-pub(super) fn silence_in(turn: &Turn<'_>) -> Option<Duration> {
+pub(super) fn time_until_isolated(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
     let last = last_contact(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
     Some(obs.now.until(last + ISOLATION_TIMEOUT))
@@ -153,7 +153,7 @@ pub(super) fn release_by_agreement(turn: &Turn<'_>) -> Choice {
         return PASS;
     }
     Some((
-        Step::SetSynchronousNames(unheld(turn)),
+        Step::SetSynchronousNames(names_before_hold(turn)),
         Why::ReleasingCommits,
     ))
 }
@@ -163,13 +163,13 @@ pub(super) fn forget(turn: &Turn<'_>) -> Choice {
     let held = StandbyNames::Managed(Some(sync::ISOLATED_PLACEHOLDER.to_owned()));
     let written = turn.obs.postgres.standby_names.as_ref() == Some(&held);
     (written && turn.obs.tried.names.is_none()).then(|| {
-        let names = unheld(turn);
+        let names = names_before_hold(turn);
         (Step::SetSynchronousNames(names), Why::ForgettingHeldCommits)
     })
 }
 
 /// The `synchronous_standby_names` that applied before commits were held.
-fn unheld(turn: &Turn<'_>) -> StandbyNames {
+fn names_before_hold(turn: &Turn<'_>) -> StandbyNames {
     match turn.obs.settings.synchronous {
         Synchronous::Off => StandbyNames::Configured,
         // In a synchronous mode, commits are held only if no standby was listed.

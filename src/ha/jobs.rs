@@ -71,7 +71,9 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             lost_key::stop_if_unfit(turn, cluster).or(rest)
         }
         Job::CheckDivergence { with }
-            if is_leaderless(turn, cluster) && !cancelled && is_in_the_way(turn, with) =>
+            if is_leaderless(turn, cluster)
+                && !cancelled
+                && should_cancel_comparison(turn, with) =>
         {
             Some((Step::CancelJob, Why::LeaderGoneDuring { job: job.name() }))
         }
@@ -106,7 +108,7 @@ fn is_leaderless(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 
 /// Whether a comparison should be cancelled in a leaderless cluster: it is with the leader that is gone, or it keeps a running server out of the
 /// election.
-fn is_in_the_way(turn: &Turn<'_>, with: &Upstream) -> bool {
+fn should_cancel_comparison(turn: &Turn<'_>, with: &Upstream) -> bool {
     match with {
         Upstream::Member { .. } | Upstream::Nobody => true,
         Upstream::Remote { .. } => turn.obs.postgres.process == Process::Up,
@@ -128,7 +130,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
             Job::Clone { .. } | Job::Replace { .. } | Job::Rewind { .. },
             JobEnd::Done | JobEnd::StoppedAt(_),
         ) if is_down => {
-            history_is_the_sources(turn);
+            adopt_source_history(turn);
             let from = Upstream::Nobody;
             turn.memory.history.restored = *job == Job::Clone { from };
         }
@@ -242,7 +244,7 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
 }
 
-fn history_is_the_sources(turn: &mut Turn<'_>) {
+fn adopt_source_history(turn: &mut Turn<'_>) {
     turn.memory.downtime.fresh = true;
     turn.forget_history();
     // The position at which this primary stopped is obsolete, so the switchover ends here. The server must still be started again.

@@ -30,7 +30,7 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             && failsafe::promise(turn).is_none();
         return adopt.then_some((Step::Adopt, Why::KeyIsMine));
     };
-    if let Some(choice) = failsafe::take_back(turn, cluster) {
+    if let Some(choice) = failsafe::retake_key(turn, cluster) {
         return Some(choice);
     }
     if !mine {
@@ -89,7 +89,7 @@ fn unanswered(turn: &mut Turn<'_>) -> Choice {
         return Some(choice);
     }
     let until = turn.deadline().unwrap_or(turn.obs.now);
-    let why = match failsafe::standing(turn) {
+    let why = match failsafe::leader_reason(turn) {
         _ if isolation::is_held(turn.obs) => Why::CommitsHeld,
         Some(why) => why,
         None => Why::RenewalUnanswered { until },
@@ -116,7 +116,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> (Step, Why) {
             {
                 return choice;
             }
-            let why = match failsafe::standing(turn) {
+            let why = match failsafe::leader_reason(turn) {
                 _ if !writable => Why::StoreSilent,
                 _ if isolation::is_held(turn.obs) => Why::CommitsHeld,
                 Some(why) => why,
@@ -185,8 +185,8 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
     if let Some(choice) = watchdog(turn) {
         return choice;
     }
-    let choice =
-        steady(turn, cluster, timeline).or_else(|| serving::switch_over_if_impaired(turn, cluster));
+    let choice = routine_duties(turn, cluster, timeline)
+        .or_else(|| serving::switch_over_if_impaired(turn, cluster));
     choice.unwrap_or_else(|| {
         let me = turn.obs.me.clone();
         let why = sync::overridden(turn).unwrap_or(Why::Leading { me });
@@ -195,13 +195,13 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
 }
 
 /// The routine duties of a running primary that holds the key. They also apply in a paused cluster.
-pub(super) fn steady(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
+pub(super) fn routine_duties(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
     repair(turn, cluster)
         .or_else(|| switchover::on_request(turn, cluster))
         .or_else(|| history(turn, cluster, timeline))
         .or_else(|| failsafe::publish(turn, cluster))
         .or_else(|| isolation::release(turn))
-        .or_else(|| takeover::take_back(turn, cluster))
+        .or_else(|| takeover::readmit_standbys(turn, cluster))
         .or_else(|| sync::keep(turn, cluster))
         .or_else(|| switchover::waits(turn, cluster))
 }
@@ -253,8 +253,8 @@ pub(super) fn guard_promotion(turn: &mut Turn<'_>, cancelled: bool) -> Choice {
     if let Some(choice) = arm(turn) {
         return Some(choice);
     }
-    let is_bare = turn.obs.settings.watchdog_required && !turn.obs.watchdog.armed;
-    (is_bare && !cancelled && !turn.promotion_has_begun())
+    let lacks_required_watchdog = turn.obs.settings.watchdog_required && !turn.obs.watchdog.armed;
+    (lacks_required_watchdog && !cancelled && !turn.promotion_has_begun())
         .then_some((Step::CancelJob, Why::WatchdogFailed))
 }
 

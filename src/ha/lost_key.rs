@@ -10,7 +10,7 @@
 //! | cannot be queried, is starting by itself, or is in a clean shutdown | stops                      | stops; see [`stop_if_unfit`] for exceptions |
 //!
 //! The key is also lost when the store answers a renewal by saying that the key is not this member's. The server then stops without trying
-//! to take it again, unless a failsafe agreement still lasts (`failsafe::take_back`). A renewal that gets no answer, or is denied for a reason
+//! to take it again, unless a failsafe agreement still lasts (`failsafe::retake_key`). A renewal that gets no answer, or is denied for a reason
 //! such as bad credentials, says nothing about the key: `deadline` stops that server when its lease ends.
 //!
 //! A paused cluster leaves the server running. So does a member that has just created the cluster, until another member leads (`bootstrap`).

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Grant, Member, Tenure};
 use crate::types::{MemberName, PgState, Role};
 
-use super::decision::{Asked, Step, Why, Write};
+use super::decision::{PeerTarget, Step, Why, Write};
 use super::facts::{election, lease};
 use super::ledger::{Holder, Limit};
 use super::observation::{JobView, Observation, Outcome, Synchronous};
@@ -35,7 +35,7 @@ fn offered_timeout(obs: &Observation, cluster: &Cluster) -> Option<Duration> {
         && !settings.pause
         // The watchdog guards the store's lease, not this shorter one.
         && !settings.watchdog_required;
-    settings.members_timeout.filter(|_| applies)
+    settings.silence_failover_timeout.filter(|_| applies)
 }
 
 /// The members that a leader asks to extend its lease: those that could replace it.
@@ -171,11 +171,11 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Builds the next edition of `tenure`.
 fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
-    let spared_until = &mut turn.memory.tenure.spared_until;
+    let cooldown_until = &mut turn.memory.tenure.cooldown_until;
     if cluster.tenure.iter().any(|it| it.revoked.is_some()) {
-        *spared_until = Some(obs.now + FAILOVER_COOLDOWN);
+        *cooldown_until = Some(obs.now + FAILOVER_COOLDOWN);
     }
-    let is_spared = spared_until.is_some_and(|until| obs.now < until);
+    let is_spared = cooldown_until.is_some_and(|until| obs.now < until);
     let names = grantors(obs).into_iter().map(|member| member.name.clone());
     let heard_by: BTreeSet<MemberName> = names
         .filter(|name| holder.steady.contains(name) && !is_spared && !holder.frozen)
@@ -253,10 +253,10 @@ pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// The other listed members, or `None` if one of them cannot be asked.
-fn others(turn: &Turn<'_>, cluster: &Cluster, tenure: &Tenure) -> Option<Vec<Asked>> {
+fn others(turn: &Turn<'_>, cluster: &Cluster, tenure: &Tenure) -> Option<Vec<PeerTarget>> {
     let names = tenure.heard_by.iter().filter(|name| **name != turn.obs.me);
     let asked = |name| {
-        Some(Asked {
+        Some(PeerTarget {
             time_limit: death::RESPONSE_TIMEOUT,
             ..turn.asked(cluster.members.get(name)?, true)?
         })

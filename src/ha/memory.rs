@@ -96,7 +96,7 @@ pub(super) struct ComparisonMemory {
     /// The leader, and its timeline, with which the current comparison was begun.
     pub(super) begun_with: Option<(Source, Option<Timeline>)>,
     /// This standby has streamed from its leader since the last comparison, so the histories agree, whatever that comparison found.
-    pub(super) refuted: bool,
+    pub(super) has_streamed_since: bool,
     /// The timeline that this member has reached by restoring from the archive, and whether it is past the point where the cluster left that
     /// timeline.
     pub(super) restores_on: Option<(Timeline, bool)>,
@@ -106,7 +106,7 @@ pub(super) struct ComparisonMemory {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FollowingMemory {
     /// The upstream that replication was last pointed at, and when. This prevents an immediate repeat while the observation still differs.
-    pub(super) pointed_at: Option<(Upstream, Moment)>,
+    pub(super) last_upstream_change: Option<(Upstream, Moment)>,
     /// How often the histories have been compared again since the upstream was set, because the server does not stream.
     pub(super) compared_again: u32,
 }
@@ -117,7 +117,7 @@ pub(super) struct SwitchoverMemory {
     /// A switchover stopped this leader, so it is restarted as a standby even in a paused cluster.
     pub(super) stopped_leader: bool,
     /// Since when the leader of a standby cluster has been disconnected from its upstream for a switchover.
-    pub(super) handing_on: Option<Moment>,
+    pub(super) disconnected_since: Option<Moment>,
     /// The candidate of a switchover that has yet to connect, and when the wait for it began.
     pub(super) connection_awaited: Option<(MemberName, Moment)>,
     /// The members that streamed from this server when it was last seen running as a primary.
@@ -167,14 +167,14 @@ pub(super) struct FailsafeMemory {
     /// Whether a leader may still be unaware that failsafe mode is off.
     pub(super) off: FailsafeOff,
     /// While the store was unreachable, some members answered but not all in time. The next requests therefore get the full timeout.
-    pub(super) patient: bool,
+    pub(super) uses_full_timeout: bool,
 }
 
 /// Conditions that keep this member from serving, and how long they have lasted.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct HealthMemory {
     /// The problem that keeps this member from serving.
-    pub(super) ailing: Option<Impairment>,
+    pub(super) impairment: Option<Impairment>,
     /// How long the disk has hung, once that exceeds `disk_timeout`.
     pub(super) disk_hangs: Option<Duration>,
     /// This leader does not look for a healthier successor before then.
@@ -191,9 +191,9 @@ pub(super) struct TakeoverMemory {
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
     /// The current leader succeeded one that was replaced early. Until then, it is itself replaced early only if its processes are gone.
-    pub(super) spared_until: Option<Moment>,
+    pub(super) cooldown_until: Option<Moment>,
     /// When this member began to leave an early take-over to a better candidate.
-    pub(super) gives_way: Option<Moment>,
+    pub(super) is_yielding: Option<Moment>,
     /// The position at which this standby stopped receiving, and the other members that had at least as much WAL.
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
     /// The leader whose key this member is taking before its lease ends.
@@ -201,9 +201,9 @@ pub(super) struct TakeoverMemory {
     /// A request for the leader key got no answer, and may reach the store until then.
     pub(super) claim_in_doubt: Option<Moment>,
     /// This agent has seen the data directory without a cut-off marker, so a marker cannot come from an earlier agent.
-    pub(super) seen_uncut: bool,
+    pub(super) seen_without_cut_marker: bool,
     /// The leader whose key this member took early, and the latest time at which that leader's lease ends.
-    pub(super) owed: Option<(MemberName, Moment)>,
+    pub(super) previous_lease: Option<(MemberName, Moment)>,
 }
 
 /// What a standby remembers while it monitors the members' lease.
@@ -224,7 +224,7 @@ impl Memory {
         self.members_lease.closed
     }
 
-    /// The tie to the leader that this member reports when another member asks.
+    /// The state of the WAL link to the leader that this member reports when another member asks.
     #[must_use]
     pub fn tie(&self) -> WalLink {
         self.takeover.tie
@@ -242,10 +242,10 @@ impl Memory {
         self.received.as_ref()
     }
 
-    /// The tie to publish in the member document. A published cut-off asks the leader to take this member back, so it is withheld while that leader
+    /// The WAL link to publish in the member document. A published cut-off asks the leader to readmit this member, so it is withheld while that leader
     /// does not respond.
     #[must_use]
-    pub fn published_tie(&self) -> WalLink {
+    pub fn published_wal_link(&self) -> WalLink {
         match self.takeover.tie {
             WalLink::Cut(_) if self.takeover.suspects.is_some() => WalLink::Kept,
             tie => tie,
@@ -291,14 +291,20 @@ impl Memory {
         if self.health.disk_hangs.is_some() {
             return Some("nothing can be written where its data or its WAL lies".to_owned());
         }
-        let ailing = self.health.ailing.as_ref().filter(|ailing| ailing.lasting);
-        ailing.map(|ailing| ailing.because.clone()).or_else(|| {
-            let from: &dyn fmt::Display = match self.history.diverged.as_ref()? {
-                Source::Member(name) => name,
-                Source::Remote { .. } => &"the remote primary",
-            };
-            Some(format!("its history has diverged from {from}'s"))
-        })
+        let impairment = self
+            .health
+            .impairment
+            .as_ref()
+            .filter(|impairment| impairment.lasting);
+        impairment
+            .map(|impairment| impairment.because.clone())
+            .or_else(|| {
+                let from: &dyn fmt::Display = match self.history.diverged.as_ref()? {
+                    Source::Member(name) => name,
+                    Source::Remote { .. } => &"the remote primary",
+                };
+                Some(format!("its history has diverged from {from}'s"))
+            })
     }
 
     /// Whether this history has diverged from a standby cluster's remote primary. Such a leader is better than none, because a standby cluster
@@ -325,7 +331,7 @@ pub(super) struct ElectionMemory {
     /// When the election began to wait for a preferred member, such as one with a higher priority.
     pub(super) preferred_awaited: Option<Moment>,
     /// When this member began to leave the key to the members of the failsafe topology.
-    pub(super) known_awaited: Option<Moment>,
+    pub(super) topology_awaited: Option<Moment>,
 }
 
 /// What this member has done under its present lease. It is reset as a whole while there is no lease.
@@ -344,7 +350,7 @@ pub(super) struct TenureMemory {
     /// The revision of `initialize` on which the last leader's unfinished upgrade could still take effect.
     pub(super) upgrade_open_at: Option<Revision>,
     /// The last leader was replaced for silence, so this leader lists no members in `tenure` until then.
-    pub(super) spared_until: Option<Moment>,
+    pub(super) cooldown_until: Option<Moment>,
 }
 
 /// What is known about the history of the data directory. It is reset as a whole when the data is replaced.

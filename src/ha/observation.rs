@@ -189,9 +189,9 @@ pub struct Settings {
     /// pg_rewind is enabled and usable (configured, checksums or wal_log_hints).
     pub may_rewind: bool,
     /// A diverged directory may be replaced by a clone (`remove_data_directory_on_diverged_timelines`).
-    pub may_replace_diverged: bool,
+    pub may_remove_diverged: bool,
     /// The directory may be replaced by a clone after a failed rewind (`remove_data_directory_on_rewind_failure`).
-    pub may_replace_unrewindable: bool,
+    pub may_remove_after_failed_rewind: bool,
     /// A directory that pg_rewind cannot repair may be replaced if it is kept aside (`keep_diverged`).
     pub may_set_aside: bool,
     /// A replica method works without a leader (`no_leader`).
@@ -209,9 +209,9 @@ pub struct Settings {
     /// A leader whose container has provably ended is replaced before its lease ends, in the asynchronous mode.
     pub fast_failover: bool,
     /// How long a leader may be silent in the synchronous modes. With `None` it is not replaced before its lease ends.
-    pub silence_limit: Option<Duration>,
+    pub fast_failover_timeout: Option<Duration>,
     /// How long this member may be silent as the leader in the asynchronous mode. With `None` it is not replaced before its lease ends.
-    pub members_timeout: Option<Duration>,
+    pub silence_failover_timeout: Option<Duration>,
 }
 
 impl Settings {
@@ -552,7 +552,7 @@ pub enum Divergence {
     RewindFailed {
         from: Source,
         /// Every further rewind will fail too, because the directory lacks some of its own WAL and no archive has it.
-        for_good: bool,
+        is_permanent: bool,
     },
 }
 
@@ -632,7 +632,7 @@ pub struct PeerAnswer {
     pub replaying: bool,
     /// The peer streams WAL from a running server.
     pub streaming: bool,
-    /// The peer's tie to the leader, at a moment before `lsn` was read.
+    /// The state of the peer's WAL link to the leader, at a moment before `lsn` was read.
     pub tie: WalLink,
     /// The leader that the peer suspects of being dead.
     pub suspects: Option<MemberName>,

@@ -63,7 +63,7 @@ fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step,
     };
     match &cluster.leader {
         _ if turn.leads && !ours => (Step::Release { publish: None }, Why::NotPrimaryPaused),
-        _ if turn.leads => leader::steady(turn, cluster, timeline).unwrap_or_else(|| {
+        _ if turn.leads => leader::routine_duties(turn, cluster, timeline).unwrap_or_else(|| {
             (
                 Step::Rest,
                 Why::LeadingPaused {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, WalLink};
 use crate::types::{Lsn, MemberName, Moment};
 
-use super::decision::{Asked, Step, Why};
+use super::decision::{PeerTarget, Step, Why};
 use super::facts::peers::{Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
@@ -276,7 +276,7 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
         if let Some(why) = primary_alive(&answers) {
             return (Step::Rest, why);
         }
-        if let Some(choice) = failsafe::unheard(turn, cluster) {
+        if let Some(choice) = failsafe::await_topology(turn, cluster) {
             return choice;
         }
     }
@@ -328,7 +328,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Some(_) | None => {}
     }
     if let Some(choice) =
-        failsafe::unheard(turn, cluster).or_else(|| failsafe::newcomer_waits(turn, cluster))
+        failsafe::await_topology(turn, cluster).or_else(|| failsafe::newcomer_waits(turn, cluster))
     {
         return choice;
     }
@@ -363,7 +363,7 @@ fn await_positions(
     cluster: &Cluster,
     answers: &[(MemberName, PeerAnswer)],
 ) -> Choice {
-    if election::electorate(turn, cluster).is_some() || wrote_the_newest(turn, cluster) {
+    if election::electorate(turn, cluster).is_some() || opened_newest_timeline(turn, cluster) {
         return PASS;
     }
     let now = turn.obs.now;
@@ -405,8 +405,8 @@ pub(super) fn members_to_ask(
     turn: &Turn<'_>,
     cluster: &Cluster,
     request: Option<&FailoverRequest>,
-) -> Vec<Asked> {
-    let mut whom: Vec<Asked> = Vec::new();
+) -> Vec<PeerTarget> {
+    let mut whom: Vec<PeerTarget> = Vec::new();
     let electorate = election::electorate(turn, cluster);
     let is_dead = |member: &Member| turn.dead.as_ref() == Some(&member.name);
     let absent = turn
@@ -429,7 +429,7 @@ pub(super) fn members_to_ask(
         let votes = electorate.is_some_and(|electorate| electorate.includes(&member.name));
         if !member.tags.never_leads() || led || candidate || votes {
             let asked = turn.asked(member, alive);
-            whom.extend(asked.map(|asked| Asked {
+            whom.extend(asked.map(|asked| PeerTarget {
                 // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
                 time_limit: if led {
                     asked.time_limit.min(LAST_LEADER_TIMEOUT)
@@ -440,7 +440,7 @@ pub(super) fn members_to_ask(
             }));
         }
     }
-    let more = failsafe::more_to_ask(turn, cluster, &whom);
+    let more = failsafe::additional_peers(turn, cluster, &whom);
     whom.extend(more);
     if let Some(dead) = &turn.dead {
         whom.retain(|asked| asked.name != *dead);
@@ -528,7 +528,7 @@ fn objection(
             why,
         });
     }
-    let ailing = turn.memory.cannot_serve().is_some();
+    let impairment = turn.memory.cannot_serve().is_some();
     let mut preference = None;
     for (peer, answer) in answers {
         // Commits that were acknowledged on a timeline that this member has never seen are worth waiting for.
@@ -536,15 +536,15 @@ fn objection(
             && turn.my_timeline().is_some()
             && turn.obs.settings.standby_cluster.is_none();
         let able = match limitation(answer) {
-            None => !failsafe::leaves_out(turn, cluster, peer),
-            Some(Limitation::CannotServe) if ailing || newer => false,
+            None => !failsafe::is_outside_topology(turn, cluster, peer),
+            Some(Limitation::CannotServe) if impairment || newer => false,
             Some(Limitation::NoFailover | Limitation::Watchdog | Limitation::CannotServe) => {
                 continue;
             }
         };
         // A timeline that the store does not know was opened by a leader that lost the store before it could publish it.
         let untold = answer.timeline > turn.my_timeline();
-        if (untold || !wrote_the_newest(turn, cluster))
+        if (untold || !opened_newest_timeline(turn, cluster))
             && election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine))
         {
             let (peer, lsn) = (peer.clone(), answer.lsn);
@@ -578,7 +578,7 @@ fn objection(
 ///
 /// The rule does not apply in a standby cluster, where the newest timeline is the remote primary's. It also does not apply to data from a backup,
 /// which lacks what this member wrote since.
-fn wrote_the_newest(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+fn opened_newest_timeline(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let has_all = !turn.memory.history.restored && turn.my_lsn() >= cluster.status.optime;
     if turn.obs.settings.standby_cluster.is_some() || !has_all {
         return false;

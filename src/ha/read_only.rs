@@ -26,7 +26,7 @@ pub(super) fn start(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     turn.remember_stopped();
-    let of = below_whom(turn)?;
+    let of = upstream_to_start_with(turn)?;
     if let Some(choice) = recovery::pause_after_failure(turn) {
         return Some(choice);
     }
@@ -71,7 +71,7 @@ fn may_start(turn: &Turn<'_>) -> bool {
 
 /// The upstream to start with, or `None` if the server must stay down. A standby keeps its upstream, or else follows the leader that has its
 /// failsafe promise. A server that may have taken writes, has diverged or is cut off gets no upstream.
-fn below_whom(turn: &Turn<'_>) -> Option<Upstream> {
+fn upstream_to_start_with(turn: &Turn<'_>) -> Option<Upstream> {
     let postgres = &turn.obs.postgres;
     // A new copy accepts no connections until it has received the WAL that was written while it was made.
     if turn.memory.downtime.fresh || turn.control().is_some_and(|it| it.backup_label) {

@@ -125,7 +125,7 @@ pub(super) fn until_next_comparison(turn: &Turn<'_>) -> Duration {
 
 /// Begins the comparison, if the leader is ready for it.
 pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
-    if !leader.is_ready || still_on_mine(turn, leader) {
+    if !leader.is_ready || shows_my_old_timeline(turn, leader) {
         return (
             Step::Rest,
             Why::WaitingForPromotion {
@@ -171,7 +171,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
         );
     };
     turn.memory.history.compared_with = None;
-    turn.memory.comparison.refuted = false;
+    turn.memory.comparison.has_streamed_since = false;
     turn.memory.comparison.begun_with = Some((leader.name.clone(), leader.timeline));
     let why = Why::Comparing { with: named(&with) };
     (Step::Start(Job::CheckDivergence { with }), why)
@@ -189,7 +189,7 @@ impl Turn<'_> {
 
 /// Whether the leader's document shows the timeline on which this directory was a primary. Either the document predates the leader's promotion, or
 /// both opened a timeline with the same number and the history does not show that yet. No verdict is possible in either case.
-fn still_on_mine(turn: &Turn<'_>, leader: &Reference) -> bool {
+fn shows_my_old_timeline(turn: &Turn<'_>, leader: &Reference) -> bool {
     !turn.memory.downtime.fresh
         && turn.memory.history.was_primary_on.is_some()
         && turn.memory.history.was_primary_on == leader.timeline
@@ -273,19 +273,23 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         );
     }
     // pg_rewind cannot distinguish two timelines with the same number.
-    let for_good = half_rewound.is_some()
+    let is_permanent = half_rewound.is_some()
         || same_number
         || matches!(
             turn.obs.postgres.divergence,
-            Divergence::RewindFailed { for_good: true, .. }
+            Divergence::RewindFailed {
+                is_permanent: true,
+                ..
+            }
         );
-    let allowed = settings.may_replace_diverged || (failed && settings.may_replace_unrewindable);
+    let allowed =
+        settings.may_remove_diverged || (failed && settings.may_remove_after_failed_rewind);
     let because = match failed {
-        _ if for_good && !allowed => ReplaceReason::Unrewindable,
+        _ if is_permanent && !allowed => ReplaceReason::Unrewindable,
         true => ReplaceReason::RewindFailed,
         false => ReplaceReason::Diverged,
     };
-    let may_replace = allowed || (for_good && settings.may_set_aside);
+    let may_replace = allowed || (is_permanent && settings.may_set_aside);
     let may_rewind = settings.may_rewind && !same_number && half_rewound.is_none();
     if may_rewind && !(failed && may_replace) {
         if failed && let Some(choice) = await_another_rewind(turn) {

@@ -23,7 +23,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
     turn.memory.election.race_backoff = None;
     if takeover::is_cut_off(turn, cluster) {
         let leader = name.clone();
-        return (Step::Rest, Why::TurnedAway { leader });
+        return (Step::Rest, Why::CertificateRejected { leader });
     }
     let steady = Why::Following {
         me: turn.obs.me.clone(),
@@ -48,7 +48,7 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
         // PostgreSQL itself refuses to stream from a server whose history is not a continuation of this one.
         turn.memory.history.was_primary_on = None;
         turn.memory.history.diverged = None;
-        turn.memory.comparison.refuted |= upstream::is_streaming(turn);
+        turn.memory.comparison.has_streamed_since |= upstream::is_streaming(turn);
         turn.memory.history.restored = false;
         turn.memory.following = FollowingMemory::default();
         let from_leader = matches!(&upstream, Upstream::Member { name: from, .. } if from == name);
@@ -112,7 +112,7 @@ pub(super) fn restart_with_primary_limits(turn: &Turn<'_>) -> Choice {
     let restart = Step::Start(Job::Restart { timeout, data });
     let failed = turn.failed(|job| matches!(job, Job::Restart { .. }));
     (turn.obs.postgres.replay_paused && failed.is_none())
-        .then_some((restart, Why::RestartingForRoom))
+        .then_some((restart, Why::RestartingWithPrimaryLimits))
 }
 
 /// Copies the leader's logical slots that a healthy standby lacks, so that they are there before a failover is needed.
@@ -139,7 +139,7 @@ fn copy_slots(turn: &Turn<'_>, leader: &Member) -> Choice {
 fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
     let (segment, name) = (turn.obs.postgres.missing_wal.clone()?, leader.name.clone());
     let (settings, now) = (&turn.obs.settings, turn.obs.now);
-    let allowed = settings.may_replace_diverged || settings.may_replace_unrewindable;
+    let allowed = settings.may_remove_diverged || settings.may_remove_after_failed_rewind;
     // An archive may have the segment and only be unreachable for the moment.
     let has_archive = matches!(
         turn.obs.postgres.position,
@@ -182,7 +182,7 @@ fn wait_or_compare_again(
     let waited = turn
         .memory
         .following
-        .pointed_at
+        .last_upstream_change
         .as_ref()
         .filter(|(last, _)| *last == upstream)
         .map(|(_, since)| now.since(*since));
@@ -190,12 +190,12 @@ fn wait_or_compare_again(
         Some(waited) if may_compare && waited >= rejoin::until_next_comparison(turn) => {}
         Some(_) => return (Step::Rest, steady),
         None => {
-            turn.memory.following.pointed_at = Some((upstream, now));
+            turn.memory.following.last_upstream_change = Some((upstream, now));
             turn.memory.following.compared_again = 0;
             return (Step::Rest, steady);
         }
     }
-    turn.memory.following.pointed_at = Some((upstream, now));
+    turn.memory.following.last_upstream_change = Some((upstream, now));
     turn.memory.following.compared_again += 1;
     rejoin::prove(turn, leader)
 }

@@ -39,7 +39,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -
         Step::Start(Job::Rewind { .. } | Job::Replace { .. }) | Step::Release { .. } => {
             refuse(accepted, why)
         }
-        Step::Rest if !is_passing(&why) => refuse(accepted, why),
+        Step::Rest if !is_transient(&why) => refuse(accepted, why),
         step => {
             turn.memory.request.accepted = accepted.then(|| request.clone());
             (step, why)
@@ -57,7 +57,7 @@ fn refuse(accepted: bool, why: Why) -> (Step, Why) {
 }
 
 /// Whether this obstacle will be gone in a moment, so that the request waits for it.
-fn is_passing(why: &Why) -> bool {
+fn is_transient(why: &Why) -> bool {
     matches!(
         why,
         Why::WaitingForPromotion { .. }

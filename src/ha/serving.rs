@@ -21,19 +21,26 @@ const SWITCHOVER_COOLDOWN_TTLS: u32 = 10;
 /// Updates the memory with the problem in the observation.
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    match (&turn.obs.serving_problem, turn.memory.health.ailing.take()) {
-        (Some(because), ailing) => {
-            let since = ailing.as_ref().map_or(now, |ailing| ailing.since);
-            let lasting = ailing.is_some_and(|ailing| ailing.lasting);
-            turn.memory.health.ailing = Some(Impairment {
+    match (
+        &turn.obs.serving_problem,
+        turn.memory.health.impairment.take(),
+    ) {
+        (Some(because), impairment) => {
+            let since = impairment
+                .as_ref()
+                .map_or(now, |impairment| impairment.since);
+            let lasting = impairment.is_some_and(|impairment| impairment.lasting);
+            turn.memory.health.impairment = Some(Impairment {
                 since,
                 seen: now,
                 lasting: lasting || now.since(since) >= settings.loop_wait,
                 because: because.clone(),
             });
         }
-        (None, Some(ailing)) if ailing.lasting && now.since(ailing.seen) < settings.ttl => {
-            turn.memory.health.ailing = Some(ailing);
+        (None, Some(impairment))
+            if impairment.lasting && now.since(impairment.seen) < settings.ttl =>
+        {
+            turn.memory.health.impairment = Some(impairment);
         }
         (None, Some(_) | None) => {}
     }
@@ -69,8 +76,8 @@ pub(super) fn defer_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
 /// Begins a switchover if this leader has been unable to serve for a whole `ttl`, and another member on its timeline can lead.
 pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (now, settings) = (turn.obs.now, &turn.obs.settings);
-    let ailing = turn.memory.health.ailing.as_ref()?;
-    let lasts = turn.obs.serving_problem.is_some() && now.since(ailing.since) >= settings.ttl;
+    let impairment = turn.memory.health.impairment.as_ref()?;
+    let lasts = turn.obs.serving_problem.is_some() && now.since(impairment.since) >= settings.ttl;
     let busy = turn.paused()
         || cluster.failover.is_some()
         || settings.standby_cluster.is_some()
@@ -84,7 +91,7 @@ pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) ->
     if !lasts || busy || stays || turn.writes_fail() {
         return PASS;
     }
-    let because = ailing.because.clone();
+    let because = impairment.because.clone();
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
         Err(whom) => Some((Step::AskPeers { whom }, Why::AskingCandidates)),
         Ok(able) => {

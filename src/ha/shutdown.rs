@@ -104,7 +104,7 @@ pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return Some(choice);
     }
     Some(match turn.obs.postgres.process {
-        Process::Up | Process::Starting { .. } => (stop_for_good(turn), Why::ShuttingDown),
+        Process::Up | Process::Starting { .. } => (shutdown_step(turn), Why::ShuttingDown),
         Process::Down { .. } if turn.leads && turn.obs.tried.release.is_none() => {
             release(turn, cluster)
         }
@@ -112,7 +112,7 @@ pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     })
 }
 
-fn stop_for_good(turn: &Turn<'_>) -> Step {
+fn shutdown_step(turn: &Turn<'_>) -> Step {
     Step::Start(Job::Stop {
         mode: StopMode::Fast,
         bound: turn.stop_bound(),
@@ -158,7 +158,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     }
     Some(match turn.obs.postgres.process {
         _ if turn.paused() => (Step::Exit { failure: false }, Why::ShutDownPaused),
-        Process::Up | Process::Starting { .. } => (stop_for_good(turn), Why::ShuttingDown),
+        Process::Up | Process::Starting { .. } => (shutdown_step(turn), Why::ShuttingDown),
         Process::Down { .. } => (Step::Exit { failure: false }, Why::ShutDown),
     })
 }

@@ -70,7 +70,7 @@ fn receive(
     if pointed && (upstream::is_streaming(turn) || continues) {
         turn.memory.history.was_primary_on = None;
         turn.memory.history.diverged = None;
-        turn.memory.comparison.refuted |= upstream::is_streaming(turn);
+        turn.memory.comparison.has_streamed_since |= upstream::is_streaming(turn);
         turn.memory.following = FollowingMemory::default();
         return (Step::Rest, steady);
     }
@@ -80,7 +80,7 @@ fn receive(
     // A server that was, or may have been, a primary follows another member only after a comparison.
     if !pointed
         && !turn.leads
-        && (turn.memory.history.was_primary_on.is_some() || stands_still_below_the_remote(turn))
+        && (turn.memory.history.was_primary_on.is_some() || is_stalled_behind_remote(turn))
         && let Some(reference) = Reference::of_the_remote(turn)
         && !histories::proven(turn, &reference)
         && !turn.paused()
@@ -90,7 +90,7 @@ fn receive(
     if !pointed {
         return upstream::point(turn, upstream, leader, steady);
     }
-    compare_if_it_waits(turn, upstream).unwrap_or((Step::Rest, steady))
+    compare_if_stalled(turn, upstream).unwrap_or((Step::Rest, steady))
 }
 
 /// Stops a running server that has diverged from the remote primary, if it may be repaired.
@@ -111,16 +111,16 @@ fn stop_to_repair(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 }
 
 /// Compares histories if the server has the right upstream but has not streamed for a while, because a divergence may be the cause.
-fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
+fn compare_if_stalled(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     let reference = Reference::of_the_remote(turn)?;
     if turn.paused() {
         return PASS;
     }
     let (now, time_limit) = (turn.obs.now, rejoin::until_next_comparison(turn));
-    let since = match &turn.memory.following.pointed_at {
+    let since = match &turn.memory.following.last_upstream_change {
         Some((last, since)) if *last == upstream => *since,
         Some(_) | None => {
-            turn.memory.following.pointed_at = Some((upstream.clone(), now));
+            turn.memory.following.last_upstream_change = Some((upstream.clone(), now));
             turn.memory.following.compared_again = 0;
             now
         }
@@ -129,7 +129,7 @@ fn compare_if_it_waits(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     if now.since(since) < time_limit {
         return PASS;
     }
-    turn.memory.following.pointed_at = Some((upstream, now));
+    turn.memory.following.last_upstream_change = Some((upstream, now));
     turn.memory.following.compared_again += 1;
     Some(rejoin::prove(turn, &reference))
 }
@@ -146,7 +146,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             let leader = leader.name.clone();
             match turn.upstream(cluster, &leader) {
                 // The server starts with its old upstream, and is pointed at its leader once it runs.
-                Some(Upstream::Member { .. }) if may_have_left_the_remote(turn) => remote,
+                Some(Upstream::Member { .. }) if may_have_diverged_from_remote(turn) => remote,
                 Some(upstream) => upstream,
                 None => {
                     let leader = Source::Member(leader);
@@ -191,7 +191,7 @@ fn publish_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Whether the server is configured to follow the remote primary but is not proven to share its history. A former primary may have been started
 /// that way when no verdict was possible. After a restart of the agent, only this configuration shows it.
-fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
+fn may_have_diverged_from_remote(turn: &Turn<'_>) -> bool {
     let below = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let proven = || {
         Reference::of_the_remote(turn).is_none_or(|reference| histories::proven(turn, &reference))
@@ -199,9 +199,9 @@ fn may_have_left_the_remote(turn: &Turn<'_>) -> bool {
     below && !turn.memory.downtime.fresh && !proven()
 }
 
-/// Like [`may_have_left_the_remote`], for a running server. A server that streams from the remote primary does share its history.
-fn stands_still_below_the_remote(turn: &Turn<'_>) -> bool {
-    may_have_left_the_remote(turn) && !upstream::is_streaming(turn)
+/// Like [`may_have_diverged_from_remote`], for a running server. A server that streams from the remote primary does share its history.
+fn is_stalled_behind_remote(turn: &Turn<'_>) -> bool {
+    may_have_diverged_from_remote(turn) && !upstream::is_streaming(turn)
 }
 
 /// Whether the server is a standby that shows no sign of having been a primary.

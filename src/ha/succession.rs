@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster::Member;
 use crate::types::PgState;
 
-use super::decision::{Asked, Step, Why};
+use super::decision::{PeerTarget, Step, Why};
 use super::facts::{histories, upstream};
 use super::observation::{PeerAnswer, Received, Upstream};
 use super::takeover;
@@ -67,7 +67,7 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
         turn.wake_in(POLL_INTERVAL_MILLIS);
         return PASS;
     }
-    let whom = vec![Asked {
+    let whom = vec![PeerTarget {
         time_limit: RESPONSE_TIMEOUT,
         ..turn.asked(leader, true)?
     }];

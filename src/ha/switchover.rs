@@ -65,7 +65,7 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         candidate: request.candidate.clone(),
     };
     if turn.obs.settings.standby_cluster.is_some() {
-        return hand_on(turn, cluster, able, why);
+        return switch_over_standby_leader(turn, cluster, able, why);
     }
     if awaits_connection(turn, cluster, &able) {
         return PASS;
@@ -122,7 +122,7 @@ fn has_history(turn: &Turn<'_>, answer: &PeerAnswer) -> bool {
 }
 
 /// Remembers the members of `able` that have this leader's history, and returns whether there are any.
-fn name_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> bool {
+fn record_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> bool {
     let successors: BTreeSet<MemberName> = able
         .into_iter()
         .filter(|(_, answer)| has_history(turn, answer))
@@ -135,7 +135,7 @@ fn name_successors(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>) -> 
 
 /// Gives away the key of a standby cluster without a stop, since its leader acknowledges no commits. The leader first disconnects from the remote
 /// server to free its slot there. The successor has all WAL that this leader received, so it needs none that the slot has released.
-fn hand_on(
+fn switch_over_standby_leader(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     able: Vec<(MemberName, PeerAnswer)>,
@@ -145,7 +145,7 @@ fn hand_on(
         return PASS;
     }
     if turn.obs.postgres.follows != Some(Upstream::Nobody) {
-        if !name_successors(turn, able) {
+        if !record_successors(turn, able) {
             return refuse("no healthy candidate");
         }
         let me = turn.obs.me.clone();
@@ -153,7 +153,7 @@ fn hand_on(
         return Some((step, why));
     }
     let (now, at) = (turn.obs.now, turn.my_lsn());
-    let since = *turn.memory.switchover.handing_on.get_or_insert(now);
+    let since = *turn.memory.switchover.disconnected_since.get_or_insert(now);
     if !upstream::is_streaming(turn)
         && let Some(choice) = transfer_key(turn, cluster, at)
     {
@@ -163,7 +163,7 @@ fn hand_on(
         turn.wake_in(POSITION_POLL_MILLIS);
         return Some((Step::Rest, Why::NobodyCaughtUp { at }));
     }
-    turn.memory.switchover.handing_on = None;
+    turn.memory.switchover.disconnected_since = None;
     Some((
         Step::Write(Write::ClearFailover),
         Why::SwitchoverAbandoned { at },
@@ -172,7 +172,7 @@ fn hand_on(
 
 /// Stops this leader so that a member of `able` can take over. Passes if none of them has this leader's history.
 pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, why: Why) -> Choice {
-    if !name_successors(turn, able) {
+    if !record_successors(turn, able) {
         return PASS;
     }
     turn.memory.switchover.stopped_leader = true;
@@ -271,7 +271,7 @@ pub(super) fn after_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     // A stop without a known position was not clean, so there is no position to check the candidates against.
     let Some((at, since)) = turn.memory.downtime.stopped_at else {
         turn.memory.switchover.stopped_leader = false;
-        return cut_short(turn, cluster).or_else(|| {
+        return after_unclean_stop(turn, cluster).or_else(|| {
             // Otherwise the server would be stopped for the same request again and again.
             let goes_on = cluster.failover.is_some() && turn.obs.tried.write.is_none();
             goes_on.then(|| refuse("PostgreSQL left no shutdown checkpoint"))?
@@ -317,7 +317,7 @@ fn time_limit(turn: &Turn<'_>) -> Duration {
 
 /// Continues a switchover after an unclean stop. If `primary_stop_timeout` cut the stop short, the synchronous standbys have all acknowledged
 /// commits, and one of them takes over.
-fn cut_short(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+fn after_unclean_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let bounded = !turn.obs.settings.primary_stop_timeout.is_zero();
     if !bounded || cluster.failover.is_none() || election::electorate(turn, cluster).is_none() {
         return PASS;

@@ -110,7 +110,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(pending) = not_in_force(turn, replication) {
         turn.wake_in(POLL_INTERVAL_MILLIS);
         if overridden(turn).is_some() {
-            return rely_on_nobody(turn, cluster);
+            return publish_no_standbys(turn, cluster);
         }
         let value = StandbyNames::Managed(pending.clone());
         return match written_since(turn, &value) {
@@ -155,7 +155,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let spares_one = situation.active.len() > situation.state.needed;
     let known = !doubt && in_force.reference.is_some();
     let rests = known && matches!(change, Change::Settled);
-    if !(rests && spares_one && hears_of_losses(turn, cluster)) {
+    if !(rests && spares_one && detects_lost_standbys(turn, cluster)) {
         turn.wake_in(POLL_INTERVAL_MILLIS);
     }
     match change {
@@ -200,13 +200,13 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Whether the leader learns of a lost standby without polling. That is so if every other member monitors it for an early take-over, because that
 /// connection closes when the member dies.
-fn hears_of_losses(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    let takes_part = |member: &Member| member.tie != WalLink::Unknown;
+fn detects_lost_standbys(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    let takes_part = |member: &Member| member.wal_link != WalLink::Unknown;
     turn.memory.takeover.tie != WalLink::Unknown && cluster.members.values().all(takes_part)
 }
 
 /// Publishes that there are no synchronous standbys. While `synchronous_standby_names` is overridden, no other member is known to have the commits.
-fn rely_on_nobody(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+fn publish_no_standbys(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let nobody = Nodes::new();
     let settled = document(turn, cluster, 0, &nobody) == cluster.sync;
     (!settled).then(|| publish(turn, cluster, 0, &nobody))
@@ -462,7 +462,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     }
     turn.memory.sync.elected_under = None;
     if overridden(turn).is_some() && !turn.writes_fail() {
-        return rely_on_nobody(turn, cluster);
+        return publish_no_standbys(turn, cluster);
     }
     let me = Node::from(&turn.obs.me);
     // A state left over from quorum mode keeps its quorum, because not all of its voters are up to date.
@@ -484,7 +484,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
             }
         });
     }
-    let names = of_a_new_primary(turn, cluster, &mode);
+    let names = names_for_new_primary(turn, cluster, &mode);
     if turn.obs.postgres.standby_names != Some(StandbyNames::Managed(names.clone())) {
         return Some(assign(StandbyNames::Managed(names)));
     }
@@ -506,7 +506,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
 }
 
 /// The `synchronous_standby_names` that the first commits need if this standby is promoted under the published state.
-fn of_a_new_primary(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<String> {
+fn names_for_new_primary(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<String> {
     match mode.style {
         Style::Priority if !mode.strict => None,
         Style::Priority => {
@@ -520,7 +520,7 @@ fn of_a_new_primary(turn: &Turn<'_>, cluster: &Cluster, mode: &Mode) -> Option<S
 /// Sets `synchronous_standby_names` in advance on a standby that may be promoted at any moment, because a server needs time to load a new value.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let mode = mode(turn)?;
-    let names = StandbyNames::Managed(of_a_new_primary(turn, cluster, &mode));
+    let names = StandbyNames::Managed(names_for_new_primary(turn, cluster, &mode));
     let known = turn.obs.postgres.standby_names.as_ref() == Some(&names);
     let tried = turn.obs.tried.names.is_some();
     (!known && !tried).then_some((Step::SetSynchronousNames(names), Why::PreparingToLead))

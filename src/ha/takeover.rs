@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Leader, Member, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 
-use super::decision::{Asked, Step, Why, Write};
+use super::decision::{PeerTarget, Step, Why, Write};
 use super::facts::election::{self, Electorate};
 use super::facts::peers::limitation;
 use super::facts::{histories, upstream};
@@ -37,7 +37,7 @@ fn applies(obs: &Observation) -> bool {
     let settings = &obs.settings;
     // Before PostgreSQL 13, a running server cannot change its upstream.
     let reloads = |version: PgVersion| version.at_least(13);
-    settings.silence_limit.is_some()
+    settings.fast_failover_timeout.is_some()
         && settings.synchronous != Synchronous::Off
         && settings.standby_cluster.is_none()
         && obs.postgres.version.is_some_and(reloads)
@@ -47,14 +47,14 @@ fn applies(obs: &Observation) -> bool {
 pub(super) fn watched(obs: &Observation) -> Option<&Member> {
     let cluster = obs.last_known().filter(|_| applies(obs))?;
     let leader = cluster.leader_member()?;
-    // Only a leader that takes part takes back the members that have cut themselves off from it.
-    let takes_part = leader.tie != WalLink::Unknown;
+    // Only a leader that takes part readmits the members that have cut themselves off from it.
+    let takes_part = leader.wal_link != WalLink::Unknown;
     let owns_the_state = cluster.sync.leader.as_ref() == Some(&leader.name);
     let idle = obs.lease.is_none() && !obs.settings.pause;
     (idle && leader.name != obs.me && takes_part && owns_the_state).then_some(leader)
 }
 
-/// Updates the tie and the suspected leader that this member reports to others.
+/// Updates the state of the WAL link and the suspected leader that this member reports to others.
 pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.takeover.tie = match turn.obs.postgres.cut {
         Some(cut) if cut.done => WalLink::Cut(cut.from),
@@ -64,7 +64,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     turn.memory.takeover.suspects = suspected(turn);
     let (obs, memory) = (turn.obs, &mut turn.memory.takeover);
     let is_readable = !matches!(obs.postgres.directory, Directory::Inaccessible(_));
-    memory.seen_uncut |= is_readable && obs.postgres.cut.is_none();
+    memory.seen_without_cut_marker |= is_readable && obs.postgres.cut.is_none();
     // A request is assumed to be in flight for at most one `ttl`.
     memory.claim_in_doubt = match obs.tried.acquire {
         Some(Outcome::Unknown) => Some(obs.now + obs.settings.ttl),
@@ -75,9 +75,9 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 
 /// Whether a take-over by this member may still reach the store. The key would then look as if it had been handed over, and only the cut-off marker
 /// shows that the votes for it are out of date.
-fn may_arrive(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+fn is_claim_in_flight(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let (obs, memory) = (turn.obs, &turn.memory.takeover);
-    let inherited = !memory.seen_uncut
+    let inherited = !memory.seen_without_cut_marker
         && obs.postgres.standby_configured
         && obs.now.since(obs.agent_since) < obs.settings.ttl;
     let unanswered = memory.claim_in_doubt.is_some();
@@ -99,13 +99,13 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     if turn
         .memory
         .takeover
-        .spared_until
+        .cooldown_until
         .is_some_and(|until| now < until)
     {
         return None;
     }
     let heard = obs.postgres.received_at.max(Some(silence.since))?;
-    let until = heard + obs.settings.silence_limit?;
+    let until = heard + obs.settings.fast_failover_timeout?;
     if now < until {
         turn.wake_by(until);
         return None;
@@ -120,7 +120,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         && *before != leader.name
     {
         if turn.obs.postgres.cut.is_some() {
-            turn.memory.takeover.spared_until = Some(now + FAILOVER_COOLDOWN);
+            turn.memory.takeover.cooldown_until = Some(now + FAILOVER_COOLDOWN);
         }
         // `continued_by` applies only to the next leader, not to any later one.
         let holds = |(_, names): &(Lsn, BTreeSet<MemberName>)| {
@@ -137,23 +137,23 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         }
     }
     if !turn.leads {
-        turn.memory.takeover.owed = None;
+        turn.memory.takeover.previous_lease = None;
         return;
     }
     let taken = turn.memory.takeover.taking_from.take();
     if turn.just_acquired()
-        && turn.memory.takeover.owed.is_none()
+        && turn.memory.takeover.previous_lease.is_none()
         && let Some(from) = taken.or_else(|| left(turn, cluster))
     {
         // The old leader's last renewal was before this member took the key.
-        turn.memory.takeover.owed = Some((from, now + turn.obs.settings.ttl));
+        turn.memory.takeover.previous_lease = Some((from, now + turn.obs.settings.ttl));
     }
     // The wait also ends when the old leader itself reports that it is not a primary.
     let is_over = |(name, until): &mut (MemberName, _)| {
         let role = cluster.members.get(name).and_then(|member| member.role);
         now >= *until || matches!(role, Some(Role::Replica | Role::Demoted))
     };
-    turn.memory.takeover.owed.take_if(is_over);
+    turn.memory.takeover.previous_lease.take_if(is_over);
 }
 
 /// The leader from which this member was cut off when it got the key. A restarted agent has no other record of the take-over.
@@ -169,7 +169,7 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
     let Step::Release { .. } = step else {
         return (step, why);
     };
-    let Some((_, until)) = turn.memory.takeover.owed else {
+    let Some((_, until)) = turn.memory.takeover.previous_lease else {
         return (step, why);
     };
     let down = matches!(turn.obs.postgres.process, Process::Down { .. });
@@ -186,11 +186,11 @@ pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let cut = turn.obs.postgres.cut?;
     // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
-    let is_owed = turn.memory.takeover.owed.is_some();
-    if in_force(cluster, cut) || elected || is_owed || may_arrive(turn, cluster) {
+    let is_owed = turn.memory.takeover.previous_lease.is_some();
+    if in_force(cluster, cut) || elected || is_owed || is_claim_in_flight(turn, cluster) {
         return PASS;
     }
-    turn.memory.following.pointed_at = None;
+    turn.memory.following.last_upstream_change = None;
     Some((Step::EndCut, Why::CutEnds))
 }
 
@@ -210,7 +210,7 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
     if turn.memory.takeover.suspects.as_ref() != Some(from)
         || election::request_in_force(turn, cluster).is_some()
     {
-        turn.memory.takeover.gives_way = None;
+        turn.memory.takeover.is_yielding = None;
         return PASS;
     }
     let electorate = election::electorate(turn, cluster)?;
@@ -220,8 +220,8 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
     if !cut && turn.obs.postgres.cut.is_some() {
         return PASS;
     }
-    look_again(turn);
-    let whom = everybody_else(turn, cluster, from);
+    schedule_recheck(turn);
+    let whom = peers_except_leader(turn, cluster, from);
     let Some(answers) = turn.answers(&whom) else {
         let leader = from.clone();
         return Some((Step::AskPeers { whom }, Why::SuspectingLeader { leader }));
@@ -269,10 +269,16 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
         ));
     }
     let away = WalLink::Cut(revision);
-    Some(stand(turn, cluster, leader, (electorate, away), &answers))
+    Some(decide_takeover(
+        turn,
+        cluster,
+        leader,
+        (electorate, away),
+        &answers,
+    ))
 }
 
-fn look_again(turn: &mut Turn<'_>) {
+fn schedule_recheck(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
     let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
     let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW * 2);
@@ -283,11 +289,11 @@ fn look_again(turn: &mut Turn<'_>) {
     });
 }
 
-fn everybody_else(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Vec<Asked> {
+fn peers_except_leader(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) -> Vec<PeerTarget> {
     let others = cluster.members.values().filter(|it| it.name != *leader);
     others
         .filter_map(|member| turn.asked(member, true))
-        .map(|asked| Asked {
+        .map(|asked| PeerTarget {
             time_limit: RESPONSE_TIMEOUT,
             ..asked
         })
@@ -315,7 +321,7 @@ pub(super) fn is_continued_by(turn: &Turn<'_>, name: &MemberName) -> bool {
 }
 
 /// Decides whether this member takes over, once it is cut off and enough other voters can be.
-fn stand(
+fn decide_takeover(
     turn: &mut Turn<'_>,
     cluster: &Cluster,
     leader: &Leader,
@@ -371,7 +377,7 @@ fn stand(
         return (Step::Rest, why);
     }
     let now = turn.obs.now;
-    let since = *turn.memory.takeover.gives_way.get_or_insert(now);
+    let since = *turn.memory.takeover.is_yielding.get_or_insert(now);
     if let Some(why) = first.filter(|_| now.since(since) < BETTER_CANDIDATE_TIMEOUT) {
         return (Step::Rest, why);
     }
@@ -418,12 +424,12 @@ fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<W
     (lag > obs.settings.maximum_lag_on_failover).then_some(Why::LagsBehind { bytes: lag })
 }
 
-/// Lets a live leader take back the members that have cut themselves off, by writing the same synchronous state under a new revision.
-pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+/// Lets a live leader readmit the members that have cut themselves off, by writing the same synchronous state under a new revision.
+pub(super) fn readmit_standbys(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let away = WalLink::Cut(cluster.sync.revision?);
     let mut others = cluster.members.values().filter(|it| it.name != turn.obs.me);
     let owner = cluster.sync.leader.as_ref() == Some(&turn.obs.me);
-    if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.tie == away) {
+    if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.wal_link == away) {
         return PASS;
     }
     turn.memory.tenure.sync_sent = Some(cluster.sync.revision);
@@ -431,5 +437,5 @@ pub(super) fn take_back(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         edition: cluster.sync.edition + 1,
         ..cluster.sync.clone()
     };
-    Some((Step::Write(Write::Sync(again)), Why::TakingBack))
+    Some((Step::Write(Write::Sync(again)), Why::ReadmittingStandbys))
 }

@@ -93,7 +93,7 @@ impl<'a> Turn<'a> {
         };
         self.memory.history.diverged.take_if(other);
         if !self.leads || self.obs.postgres.follows != Some(Upstream::Nobody) {
-            self.memory.switchover.handing_on = None;
+            self.memory.switchover.disconnected_since = None;
         }
         if self.is_restarting() {
             // After the restart the standbys have to reconnect, and the value in force has to be observed again.

@@ -78,7 +78,7 @@ pub enum Why {
     /// The store rejected the renewal, so it is read again to see whether it accepts this member at all.
     RenewalRejected,
     /// This member takes no more writes, so it releases the members from their promises.
-    FreeingMembers,
+    ReleasingPromises,
     /// The store answers again, and the leader takes back the key that it lost meanwhile.
     FailsafeTakesKeyBack,
     /// This member is bound by its failsafe promise to a leader, so it does not try for the key.
@@ -467,14 +467,14 @@ pub enum Why {
     LastWalArrives {
         leader: MemberName,
     },
-    /// This standby has cut itself off from a leader that turned out to be alive, and waits to be taken back.
-    TurnedAway {
+    /// This standby has cut itself off from a leader that turned out to be alive, and waits to be readmitted.
+    CertificateRejected {
         leader: MemberName,
     },
     /// The cut-off ends because the synchronous state has changed.
     CutEnds,
-    /// The leader takes back the members that have cut themselves off from it.
-    TakingBack,
+    /// The leader readmits the members that have cut themselves off from it.
+    ReadmittingStandbys,
     /// This member took the key early, and must keep it until the previous leader's lease has ended.
     KeyIsOwed {
         until: Moment,
@@ -617,7 +617,7 @@ pub enum Why {
         leader: Source,
     },
     /// Replay is paused by settings that are smaller than the primary's.
-    RestartingForRoom,
+    RestartingWithPrimaryLimits,
     /// A primary is stopped because another member leads.
     SomebodyElseLeads {
         leader: MemberName,
@@ -800,7 +800,7 @@ impl Why {
             Why::RenewalRejected => {
                 says("the store rejects the renewal of the lock; reading it to see whether it lets me in at all").waits_for(STORE_RESPONSE)
             }
-            Why::FreeingMembers => says("PostgreSQL is down: the members need not wait for me any more"),
+            Why::ReleasingPromises => says("PostgreSQL is down: the members need not wait for me any more"),
             Why::FailsafeTakesKeyBack => {
                 says("DCS is accessible again; taking the leader lock back that failsafe mode has kept for me")
             }
@@ -1180,12 +1180,12 @@ impl Why {
                 "the container of {leader}, which led, has ended; standbys still receive WAL that it had sent"
             ))
             .waits_for("that WAL"),
-            Why::TurnedAway { leader } => says(format!(
+            Why::CertificateRejected { leader } => says(format!(
                 "{leader} leads and answers again; waiting until it takes this member back"
             ))
             .waits_for(format!("{leader} to write the synchronous state again")),
             Why::CutEnds => says("the synchronous state has changed; receiving WAL again"),
-            Why::TakingBack => says("taking back members that had turned away from me"),
+            Why::ReadmittingStandbys => says("taking back members that had turned away from me"),
             Why::KeyIsOwed { until } => {
                 says("keeping the leader lock until the lease of the member that it was taken from is over")
                     .waits_for("the end of that lease")
@@ -1295,7 +1295,7 @@ impl Why {
             }
             Why::LeaderUnknown { leader } => says(format!("{leader} leads, but its member key is missing; waiting"))
                 .waits_for(format!("the member key of {leader}")),
-            Why::RestartingForRoom => says(
+            Why::RestartingWithPrimaryLimits => says(
                 "replay has paused, because max_connections or a setting like it is lower here than on the primary: restarting PostgreSQL with as much",
             )
             .waits_for(POSTGRES_START),

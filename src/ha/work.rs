@@ -29,7 +29,7 @@ pub enum Job {
     /// Stop the server and stay down.
     Stop {
         mode: StopMode,
-        /// The timeout after which the stop escalates to immediate mode. With `None` the job waits until the server is down.
+        /// The timeout after which the stop escalates to immediate mode. With `None` it escalates only if it stalls or a session does not end.
         bound: Option<Duration>,
         /// Run a CHECKPOINT first to make the stop short.
         checkpoint: bool,

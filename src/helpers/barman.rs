@@ -90,7 +90,7 @@ pub(super) async fn run(arguments: &[String], say: &mut LogFn<'_>) -> u8 {
                 1
             }
             Ok(switch) => {
-                if let Err(why) = api.is_well().await {
+                if let Err(why) = api.check_api_status().await {
                     say(&why);
                     return EXIT_API_NOT_OK;
                 }
@@ -111,7 +111,7 @@ pub(super) async fn run(arguments: &[String], say: &mut LogFn<'_>) -> u8 {
             return EXIT_USAGE;
         }
     };
-    if let Err(why) = api.is_well().await {
+    if let Err(why) = api.check_api_status().await {
         say(&why);
         return EXIT_API_NOT_OK;
     }
@@ -286,7 +286,7 @@ impl Api {
         }
     }
 
-    async fn is_well(&self) -> Result<(), String> {
+    async fn check_api_status(&self) -> Result<(), String> {
         let status = self.call("status", None).await?;
         if status.trim() == "\"OK\"" {
             Ok(())

@@ -157,7 +157,7 @@ impl Restore {
             .tool(&["backup-fetch", &self.datadir, "LATEST"])
             .status();
         match fetched {
-            Ok(status) if status.success() => match self.mend_wal_directory() {
+            Ok(status) if status.success() => match self.ensure_wal_directory() {
                 Ok(()) => EXIT_RESTORED,
                 Err(why) => {
                     say(&format!("{}: {why}", self.datadir));
@@ -232,7 +232,7 @@ impl Restore {
 
     /// Creates the WAL directory if it is missing. A backup need not contain it. If the server kept its WAL elsewhere, the backup has a symbolic
     /// link instead, which may be dangling here.
-    fn mend_wal_directory(&self) -> std::io::Result<()> {
+    fn ensure_wal_directory(&self) -> std::io::Result<()> {
         let data = Path::new(&self.datadir);
         let version = fs::read_to_string(data.join("PG_VERSION")).unwrap_or_default();
         // `PG_VERSION` has two numbers up to 9.6, and one from version 10 on.

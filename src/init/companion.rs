@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 
 use super::restart::{Crashes, Ended};
-use super::{in_words, say};
+use super::{describe_exit, say};
 use crate::types::Moment;
 
 /// Repeated exits within this time increase the restart delay.
@@ -83,7 +83,10 @@ impl RouterSupervisor {
             Some(wait) => format!(": starting it again in {} ms", wait.as_millis()),
             None => String::new(),
         };
-        say("WARNING", &format!("the router {}{next}", in_words(ended)));
+        say(
+            "WARNING",
+            &format!("the router {}{next}", describe_exit(ended)),
+        );
         true
     }
 }

@@ -82,7 +82,7 @@ impl Container {
     ) -> anyhow::Result<Vec<(OsString, OsString)>> {
         let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
         if geteuid().is_root() {
-            return Err(self.step_down(&passwd, arg0, args));
+            return Err(self.drop_privileges(&passwd, arg0, args));
         }
         remove_placeholder(&self.data_dir);
         own_volume(&self.data_dir);
@@ -92,7 +92,7 @@ impl Container {
         if users(&passwd).any(|user| user.uid == geteuid().as_raw()) {
             return Ok(Vec::new());
         }
-        Ok(self.name_for_nameless(&passwd))
+        Ok(self.provide_user_name(&passwd))
     }
 
     /// Places besides the data directory where users mount volumes that PostgreSQL writes to.
@@ -101,14 +101,14 @@ impl Container {
         sockets.into_iter().chain(self.wal_dir.clone())
     }
 
-    fn step_down(&self, passwd: &str, arg0: &OsString, args: &[OsString]) -> anyhow::Error {
-        match self.try_step_down(passwd, arg0, args) {
+    fn drop_privileges(&self, passwd: &str, arg0: &OsString, args: &[OsString]) -> anyhow::Error {
+        match self.try_drop_privileges(passwd, arg0, args) {
             Ok(never) => match never {},
             Err(error) => error,
         }
     }
 
-    fn try_step_down(
+    fn try_drop_privileges(
         &self,
         passwd: &str,
         arg0: &OsString,
@@ -157,7 +157,7 @@ impl Container {
 
     /// Gives the current uid a user name, which PostgreSQL's programs require. The name comes from a private copy of the user list. Returns the
     /// variables that make the agent and its children use that copy.
-    fn name_for_nameless(&self, passwd: &str) -> Vec<(OsString, OsString)> {
+    fn provide_user_name(&self, passwd: &str) -> Vec<(OsString, OsString)> {
         let Some(library) = NSS_WRAPPER_PATHS
             .iter()
             .find(|place| Path::new(place).exists())
@@ -279,7 +279,7 @@ fn hand_over(data_dir: &Path, user: &User) -> anyhow::Result<()> {
         give(parent, user, false)?;
     }
     // PostgreSQL must own its data directory even if that is world-writable, as a tmpfs is.
-    give_tree(data_dir, user, true)
+    chown_tree(data_dir, user, true)
 }
 
 fn is_mount_point(path: &Path) -> bool {
@@ -304,14 +304,14 @@ fn give(path: &Path, user: &User, also_open: bool) -> anyhow::Result<bool> {
 }
 
 /// Gives a tree to the user. It descends only into directories that root owned, and leaves those of other users unchanged.
-fn give_tree(path: &Path, user: &User, also_open: bool) -> anyhow::Result<()> {
+fn chown_tree(path: &Path, user: &User, also_open: bool) -> anyhow::Result<()> {
     if !give(path, user, also_open)?
         || !fs::symlink_metadata(path).is_ok_and(|found| found.is_dir())
     {
         return Ok(());
     }
     for entry in fs::read_dir(path).with_context(|| format!("read {}", path.display()))? {
-        give_tree(
+        chown_tree(
             &entry
                 .with_context(|| format!("read {}", path.display()))?
                 .path(),

@@ -125,12 +125,12 @@ impl Guard {
 
     /// Arms the guard or moves its deadline. PostgreSQL may stay writable until `deadline`, and not longer.
     ///
-    /// `deadline` is the lease's end minus the margin for clock drift: the time the confirmed renewal was SENT + ttl − margin. The stop begins
+    /// `deadline` is the end of the lease minus [`crate::lease::Margins::fence`]. The stop begins
     /// [`crate::lease::QUIT_LEAD`] earlier, so that it is complete by then.
     ///
     /// # Errors
     /// Fails if the message cannot be sent. The earlier promise then still applies.
-    pub fn promise(&self, deadline: Moment) -> Result<(), GuardError> {
+    pub fn set_deadline(&self, deadline: Moment) -> Result<(), GuardError> {
         self.send(&Message::Promise(deadline))
     }
 
@@ -233,7 +233,7 @@ impl Lifelines {
     pub fn hold(&self, line: impl AsFd) -> io::Result<()> {
         let held = lifeline::send(self.entry.as_fd(), line.as_fd());
         // Request the clean-up even if the queue was full, because dropping the lines of departed standbys makes room.
-        let GuardError(error) = match self.guard.send(&Message::SortOutLifelines) {
+        let GuardError(error) = match self.guard.send(&Message::PruneLifelines) {
             Ok(()) => return held,
             Err(error) => error,
         };
@@ -255,7 +255,7 @@ mod tests {
     fn without_init_nothing_happens() {
         let guard = Guard::none();
         assert!(!guard.is_active());
-        assert!(guard.promise(Moment(Duration::from_secs(1))).is_ok());
+        assert!(guard.set_deadline(Moment(Duration::from_secs(1))).is_ok());
         assert!(guard.watch(i32::MAX).is_ok());
     }
 
@@ -264,7 +264,7 @@ mod tests {
         // Programs that other tests start must not inherit the read end.
         let (read, write) = pipe_with(PipeFlags::CLOEXEC).unwrap();
         let guard = Guard::on(write).unwrap();
-        guard.promise(Moment(Duration::from_nanos(7))).unwrap();
+        guard.set_deadline(Moment(Duration::from_nanos(7))).unwrap();
         guard.release().unwrap();
         assert!(guard.watch(i32::MAX).is_err());
         let mut buffer = [0; 64];

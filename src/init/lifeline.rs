@@ -19,7 +19,7 @@ use rustix::net::{
 use rustix::process::Pid;
 
 use super::restart::Ended;
-use super::{in_words, say};
+use super::{describe_exit, say};
 
 /// The sleeping child's argument, longer than any container runs. Not every `sleep` supports `infinity`.
 const FOREVER: &str = "2147483647";
@@ -67,7 +67,10 @@ impl Anchor {
         self.sleeper = None;
         let again = match ended {
             Ended::Signal(_) => self.start_sleeper(),
-            Ended::Status(_) => Err(io::Error::other(format!("/bin/sleep {}", in_words(ended)))),
+            Ended::Status(_) => Err(io::Error::other(format!(
+                "/bin/sleep {}",
+                describe_exit(ended)
+            ))),
         };
         if let Err(error) = again {
             say(

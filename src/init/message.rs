@@ -24,7 +24,7 @@ pub(super) enum Message {
     /// Run a router beside the agent, with the settings that have this fingerprint. `None` means no router.
     Router(Option<String>),
     /// A standby's lifeline was added, so drop those of standbys that have left.
-    SortOutLifelines,
+    PruneLifelines,
 }
 
 impl fmt::Display for Message {
@@ -42,7 +42,7 @@ impl fmt::Display for Message {
             Message::Watchdog(None) => f.write_str("watchdog"),
             Message::Router(Some(settings)) => write!(f, "router {settings}"),
             Message::Router(None) => f.write_str("router"),
-            Message::SortOutLifelines => f.write_str("lifelines"),
+            Message::PruneLifelines => f.write_str("lifelines"),
         }
     }
 }
@@ -73,7 +73,7 @@ impl Message {
                 (!rest.is_empty()).then(|| PathBuf::from(rest)),
             )),
             "router" => Some(Message::Router((!rest.is_empty()).then(|| rest.to_owned()))),
-            "lifelines" => Some(Message::SortOutLifelines),
+            "lifelines" => Some(Message::PruneLifelines),
             "data" => Some(Message::DataDir(PathBuf::from(rest))),
             _ => None,
         }
@@ -119,7 +119,7 @@ mod tests {
             Message::Watchdog(None),
             Message::Router(Some("5f".to_owned())),
             Message::Router(None),
-            Message::SortOutLifelines,
+            Message::PruneLifelines,
         ] {
             assert_eq!(Message::parse(&message.to_string()), Some(message));
         }

@@ -110,8 +110,10 @@ fn refusal(answer: &str) -> Option<(&str, &str)> {
     let status = lines.next()?.split_once(' ')?.1;
     let length = lines.find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        let is_it = name.eq_ignore_ascii_case("content-length");
-        is_it.then(|| value.trim().parse::<usize>().ok()).flatten()
+        let is_same_slot = name.eq_ignore_ascii_case("content-length");
+        is_same_slot
+            .then(|| value.trim().parse::<usize>().ok())
+            .flatten()
     });
     (!status.starts_with("101") && body.len() >= length.unwrap_or(0)).then_some((status, body))
 }

@@ -457,7 +457,7 @@ pub(crate) fn suppress_logging() -> String {
 }
 
 /// A statement that undoes [`suppress_logging`].
-fn speak_again() -> String {
+fn restore_logging() -> String {
     let names = NO_LOGGING_SETTINGS.map(|(name, _)| format!("'{name}'"));
     format!(
         "SELECT pg_catalog.set_config(name, reset_val, false) FROM pg_catalog.pg_settings WHERE name IN ({})",
@@ -514,7 +514,7 @@ async fn write_role(
         .batch_execute(&user_statement(user, password, attributes))
         .await;
     // Restore the settings even after a failure, because the connection is used for other things.
-    client.batch_execute(&speak_again()).await?;
+    client.batch_execute(&restore_logging()).await?;
     written
 }
 

@@ -403,8 +403,8 @@ async fn base_backup(
         return Err(Failure::Failed("no source".to_owned()));
     };
     let failed = |error: FileError| Failure::Failed(error.to_string());
-    let given_up = request.replace == Some(Removal::Reinitialise);
-    let landing = CloneLocations::prepare(options, source.sql.as_ref(), source.version, given_up);
+    let may_delete = request.replace == Some(Removal::Reinitialise);
+    let landing = CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete);
     let landing = landing
         .await
         .map_err(|error| Failure::Failed(error.to_string()))?;

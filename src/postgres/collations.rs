@@ -313,7 +313,7 @@ pub async fn rebuild(settings: &Settings, found: &[StaleObjects]) -> Result<(), 
     for stale in found {
         let session = target.clone().database(&stale.database).connect().await?;
         match rebuild_in(&session, stale).await? {
-            more if more.is_empty() => write_down(&session, &stale.database).await?,
+            more if more.is_empty() => record_versions(&session, &stale.database).await?,
             more => refused.extend(more),
         }
     }
@@ -378,7 +378,7 @@ async fn remove_unfinished(session: &Session, index: &Index) {
     }
 }
 
-async fn write_down(session: &Session, database: &str) -> Result<(), SqlError> {
+async fn record_versions(session: &Session, database: &str) -> Result<(), SqlError> {
     // All indexes that use one of these collations have been rebuilt.
     let changed = "SELECT pg_catalog.format('%I.%I', n.nspname, c.collname) FROM pg_catalog.pg_collation c \
          JOIN pg_catalog.pg_namespace n ON n.oid = c.collnamespace \

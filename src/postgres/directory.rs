@@ -369,7 +369,7 @@ fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {
 /// # Errors
 /// The marker could not be written next to the directory.
 pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
-    leave_mark(&with_suffix(data_dir, REWINDING_SUFFIX))
+    write_marker(&with_suffix(data_dir, REWINDING_SUFFIX))
 }
 
 /// Writes a marker inside the directory, after pg_rewind has ended without finishing.
@@ -377,10 +377,10 @@ pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// The marker could not be written.
 pub fn mark_half_rewound(data_dir: &Path) -> Result<(), FileError> {
-    leave_mark(&data_dir.join(HALF_REWOUND_MARKER))
+    write_marker(&data_dir.join(HALF_REWOUND_MARKER))
 }
 
-fn leave_mark(path: &Path) -> Result<(), FileError> {
+fn write_marker(path: &Path) -> Result<(), FileError> {
     fs::File::create(path)
         .and_then(|file| file.sync_all())
         .and_then(|()| path.parent().map_or(Ok(()), sync_directory))
@@ -551,16 +551,16 @@ pub enum SetAside {
 /// Renames a diverged data directory before a clone replaces it, so that commits which only this node had can still be looked up. It does so only if
 /// the clone will fit next to it and the directory has at most `limit` bytes.
 ///
-/// `given_up` means that the directory may be deleted. It then becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
+/// `may_delete` means that the directory may be deleted. It then becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
 /// `<data_dir>.unrewindable`, unless that exists already.
 #[must_use]
-pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAside {
-    let suffix = if given_up {
+pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetAside {
+    let suffix = if may_delete {
         DIVERGED_SUFFIX
     } else {
         UNREWINDABLE_SUFFIX
     };
-    let done = may_stand_beside(data_dir, limit, given_up)
+    let done = check_can_keep(data_dir, limit, may_delete)
         .and_then(|()| rename_with_links(data_dir, suffix).map_err(|error| error.to_string()));
     match done {
         Ok(path) => SetAside::Kept(path),
@@ -573,7 +573,7 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, given_up: bool) -> SetAsi
 /// # Errors
 /// The reason why it cannot be set aside.
 pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
-    may_stand_beside(data_dir, limit, false)?;
+    check_can_keep(data_dir, limit, false)?;
     let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
     match first_mount_point(data_dir, &parts) {
         Some(place) => Err(format!("{} is a mount point", place.display())),
@@ -589,8 +589,8 @@ fn first_mount_point<'a>(data_dir: &'a Path, parts: &'a [outside::Part]) -> Opti
 }
 
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
-fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), String> {
-    if !given_up {
+fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), String> {
+    if !may_delete {
         if data_dir.is_symlink() {
             return Err("it is a link, and the new copy would land outside its volume".to_owned());
         }
@@ -603,7 +603,7 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
             return Err(format!("{} is kept already", kept.display()));
         }
     }
-    match lack_of_room(data_dir, limit, given_up) {
+    match space_shortage(data_dir, limit, may_delete) {
         Ok(None) => Ok(()),
         Ok(Some(reason)) => Err(reason),
         Err(error) => Err(format!("the free space is unknown: {error}")),
@@ -611,8 +611,8 @@ fn may_stand_beside(data_dir: &Path, limit: u64, given_up: bool) -> Result<(), S
 }
 
 /// The reason why this directory is too large to keep next to a new copy, if it is. WAL and tablespaces are counted on their own file systems.
-/// The space of an older `.diverged` copy counts as free only if this directory is `given_up`, because only then does it replace that copy.
-fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Option<String>> {
+/// The space of an older `.diverged` copy counts as free only if this directory is `may_delete`, because only then does it replace that copy.
+fn space_shortage(data_dir: &Path, limit: u64, may_delete: bool) -> io::Result<Option<String>> {
     let parts = outside::parts(data_dir).map_err(io::Error::other)?;
     // Each directory, and the place of its older copy. A tablespace's copy is inside the renamed location.
     let mut sources = vec![(data_dir.to_owned(), with_suffix(data_dir, DIVERGED_SUFFIX))];
@@ -634,7 +634,7 @@ fn lack_of_room(data_dir: &Path, limit: u64, given_up: bool) -> io::Result<Optio
             Entry::Vacant(volume) => volume.insert((0, free_space(&part)?)),
         };
         *used += size(&part);
-        if given_up {
+        if may_delete {
             *free = free.saturating_add(size(&older));
         }
     }

@@ -115,7 +115,7 @@ impl Process {
     }
 
     /// Blocks until the process has ended or `until` has passed. Returns whether it has ended.
-    fn gone_by(&self, until: Moment) -> bool {
+    fn wait_for_exit(&self, until: Moment) -> bool {
         let left = until.since(clock::now());
         let left = rustix::time::Timespec {
             tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
@@ -379,7 +379,7 @@ pub(super) fn kill_tree_now(process: &Process, limit: Duration) {
     }
     let until = clock::now() + limit;
     for process in &all {
-        process.gone_by(until);
+        process.wait_for_exit(until);
     }
 }
 
@@ -518,7 +518,7 @@ mod tests {
         let process = Process::open(child.id() as i32).unwrap().unwrap();
         let process = process.collecting();
         assert!(process.signal(Signal::KILL).unwrap());
-        assert!(process.gone_by(clock::now() + Duration::from_secs(60)));
+        assert!(process.wait_for_exit(clock::now() + Duration::from_secs(60)));
         assert!(process.is_dead_or_killed());
         assert!(Stat::read(process.pid()).is_none(), "a zombie stays");
     }

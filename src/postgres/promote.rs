@@ -1,7 +1,7 @@
 //! Promotes a standby as `pg_ctl promote` does, and waits for the promotion to finish (spec §5).
 //!
 //! The startup process of a standby that has just lost its primary can miss the wake-up of a promotion, and then sleep for a whole
-//! `wal_retrieve_retry_interval` (5 s by default). There are two harmless remedies: [`cut_receiver`] stops the WAL receiver before the promotion, and
+//! `wal_retrieve_retry_interval` (5 s by default). There are two harmless remedies: [`stop_wal_receiver`] stops the WAL receiver before the promotion, and
 //! [`finished`] keeps waking the startup process until the promotion is visible. Neither needs a connection to the server.
 
 use std::fs;
@@ -16,7 +16,7 @@ use crate::postgres::directory::promotion;
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::{self, Postmaster, Process};
 
-/// How long [`cut_receiver`] waits for the WAL receiver to exit.
+/// How long [`stop_wal_receiver`] waits for the WAL receiver to exit.
 pub const RECEIVER_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before the startup process is first woken. It doubles each time, up to a second.
@@ -129,7 +129,7 @@ pub fn wake_startup(postmaster: &Postmaster) {
 ///
 /// # Errors
 /// `rewrite` failed, or signalling the postmaster is not permitted.
-pub async fn cut_receiver(
+pub async fn stop_wal_receiver(
     postmaster: &Postmaster,
     rewrite: impl Future<Output = io::Result<()>>,
 ) -> io::Result<bool> {

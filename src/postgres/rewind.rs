@@ -79,9 +79,9 @@ pub enum RewindError {
         /// The last lines of pg_rewind's output.
         output: String,
         /// WAL that pg_rewind needs is missing from this directory and there is no archive, so no later attempt can succeed.
-        for_good: bool,
+        is_permanent: bool,
         /// pg_rewind may have changed files, so no server may start there ([`directory::half_rewound`]).
-        half_done: bool,
+        may_have_changed_files: bool,
     },
     /// The source has another cluster's data. The directory is unchanged.
     #[error("no rewind of {}: another cluster's server has the address of the source", data_dir.display())]
@@ -122,7 +122,7 @@ pub async fn run(
         write_passwords(&settings.pgpass, passwords.expose())?;
     }
     let mut cancelled = std::pin::pin!(cancelled);
-    look_for_room(request, cancelled.as_mut()).await?;
+    check_free_space(request, cancelled.as_mut()).await?;
     // A rewind without this marker is still better than none. It goes unnoticed only if it is interrupted together with this process.
     if let Err(error) = directory::mark_rewinding(&settings.data_dir) {
         tracing::warn!(
@@ -132,8 +132,11 @@ pub async fn run(
     // If the future is dropped, pg_rewind is killed first and this guard is dropped after it.
     let mut unfinished = UnfinishedRewindGuard(Some(&settings.data_dir));
     let result = rewind(request, cancelled).await;
-    let half_done = match &result {
-        Err(RewindError::Failed { half_done, .. }) => *half_done,
+    let may_have_changed_files = match &result {
+        Err(RewindError::Failed {
+            may_have_changed_files,
+            ..
+        }) => *may_have_changed_files,
         Err(RewindError::NotRun(ToolError::Cancelled { .. })) => true,
         Ok(())
         | Err(
@@ -143,7 +146,7 @@ pub async fn run(
             | RewindError::File(_),
         ) => false,
     };
-    if !half_done {
+    if !may_have_changed_files {
         unfinished.0 = None;
         directory::clear_rewind_markers(&settings.data_dir)?;
     }
@@ -194,7 +197,7 @@ async fn rewind(
         let restore = request
             .restore_command
             .filter(|command| !command.is_empty());
-        let for_good = missing.is_some() && restore.is_none();
+        let is_permanent = missing.is_some() && restore.is_none();
         let restore = restore.filter(|_| !restores_itself);
         // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)
@@ -209,7 +212,7 @@ async fn rewind(
                 continue;
             }
         }
-        let half_done = may_have_written(&output);
+        let may_have_changed_files = may_have_written(&output);
         let text = if output.stderr.trim().is_empty() {
             output.stdout
         } else {
@@ -218,8 +221,8 @@ async fn rewind(
         return Err(RewindError::Failed {
             data_dir: settings.data_dir.clone(),
             output: in_message(&last_lines(&text, 5)),
-            for_good,
-            half_done,
+            is_permanent,
+            may_have_changed_files,
         });
     }
     if !version.at_least(11) {
@@ -263,7 +266,7 @@ const FREE_SPACE_MARGIN_MB: u64 = 64;
 
 /// Checks with a dry run that the rewind fits, if little space is free. A rewind that runs out of space leaves a directory that can be neither
 /// started nor rewound.
-async fn look_for_room(
+async fn check_free_space(
     request: &RewindRequest<'_>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<(), RewindError> {
@@ -424,7 +427,7 @@ mod tests {
             (format!("{begun}; echo 'connection lost' >&2; exit 1"), true),
             ("kill -9 $$".to_owned(), true),
         ];
-        for (ends, half_done) in cases {
+        for (ends, may_have_changed_files) in cases {
             // The script checks that the marker exists before anything is changed.
             let mark = mark.display();
             let script = format!("#!/bin/sh\ntest -e {mark} || {{ {begun}; exit 1; }}\n{ends}\n");
@@ -445,7 +448,11 @@ mod tests {
             let result = run(&request, std::future::pending()).await;
             assert_eq!(result.is_ok(), ends == "exit 0", "{result:?}");
             let found = directory::half_rewound(&settings.data_dir);
-            assert_eq!(found.is_some(), half_done, "{ends}: {result:?}");
+            assert_eq!(
+                found.is_some(),
+                may_have_changed_files,
+                "{ends}: {result:?}"
+            );
             directory::clear_rewind_markers(&settings.data_dir).unwrap();
         }
     }

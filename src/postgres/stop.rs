@@ -120,10 +120,10 @@ const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL_CHECKS: u32 = 10;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Stops a postmaster. `rung` is the timeout for the requested mode. After it, an immediate stop gets a second, or `rung` if that is less, and what
+/// Stops a postmaster. `timeout` is the timeout for the requested mode. After it, an immediate stop gets a second, or `timeout` if that is less, and what
 /// is left is killed. With `None`, a smart stop has no timeout, a fast stop has none unless a client hangs, and an immediate stop gets a second.
 ///
-/// The time spent in hooks counts towards `rung`, and a hook is dropped when that timeout ends. A hook that must not be interrupted hands its work to
+/// The time spent in hooks counts towards `timeout`, and a hook is dropped when that timeout ends. A hook that must not be interrupted hands its work to
 /// a task. If the future is dropped, the server goes on stopping.
 ///
 /// # Errors
@@ -132,10 +132,10 @@ pub async fn stop(
     settings: &Settings,
     postmaster: &Postmaster,
     mode: Mode,
-    rung: Option<Duration>,
+    timeout: Option<Duration>,
     hooks: &mut dyn Hooks,
 ) -> Result<Stopped, StopError> {
-    let rung = rung.or((mode == Mode::Immediate).then_some(IMMEDIATE_STOP_TIMEOUT));
+    let timeout = timeout.or((mode == Mode::Immediate).then_some(IMMEDIATE_STOP_TIMEOUT));
     let signal = |signal| {
         postmaster.signal(signal).map_err(|source| StopError {
             pid: postmaster.pid(),
@@ -153,7 +153,7 @@ pub async fn stop(
     };
     let began = clock::now();
     let consumers = hooks.before_signal().await;
-    let rung = rung.map(|rung| rung.saturating_sub(clock::now().since(began)));
+    let timeout = timeout.map(|timeout| timeout.saturating_sub(clock::now().since(began)));
     signal(mode.signal())?;
 
     let mut progress = Progress {
@@ -162,7 +162,7 @@ pub async fn stop(
         consumers,
     };
     let stepwise = step(settings, postmaster, mode, hooks, &mut progress);
-    let in_time = match rung {
+    let in_time = match timeout {
         None => stepwise.await,
         Some(limit) => tokio::time::timeout(limit, stepwise).await.unwrap_or(false),
     };
@@ -176,8 +176,8 @@ pub async fn stop(
             signal(Signal::QUIT)?;
             how = Stopped::Immediate;
         }
-        let limit = rung.map_or(IMMEDIATE_STOP_TIMEOUT, |rung| {
-            rung.min(IMMEDIATE_STOP_TIMEOUT)
+        let limit = timeout.map_or(IMMEDIATE_STOP_TIMEOUT, |timeout| {
+            timeout.min(IMMEDIATE_STOP_TIMEOUT)
         });
         let exited = mode != Mode::Immediate
             && tokio::time::timeout(limit, postmaster.exited())
@@ -269,8 +269,8 @@ async fn step(
     hooks: &mut dyn Hooks,
     progress: &mut Progress,
 ) -> bool {
-    heard(settings, postmaster).await;
-    let leaving = clients_gone(postmaster);
+    await_signal_handled(settings, postmaster).await;
+    let leaving = await_clients_exit(postmaster);
     match mode {
         Mode::Smart => leaving.await,
         Mode::Fast | Mode::Immediate => {
@@ -329,7 +329,8 @@ async fn shut_down(
         hooks.safepoint().await;
     }
     if mode != Mode::Immediate
-        && let Some(control) = written_down(settings, postmaster, progress.old_shutdown).await
+        && let Some(control) =
+            await_shutdown_checkpoint(settings, postmaster, progress.old_shutdown).await
     {
         if !progress.safepoint {
             // The postmaster exited before the check above. But the shutdown checkpoint is written only after every client has exited.
@@ -342,7 +343,7 @@ async fn shut_down(
 }
 
 /// Waits until the postmaster has reacted to the signal. Until then it may still accept a client.
-async fn heard(settings: &Settings, postmaster: &Postmaster) {
+async fn await_signal_handled(settings: &Settings, postmaster: &Postmaster) {
     let mut watch = Watch::new(&settings.data_dir, Duration::from_millis(10));
     while postmaster.is_alive() {
         match PidFile::read(&settings.data_dir).map(|file| file.status) {
@@ -360,7 +361,7 @@ async fn heard(settings: &Settings, postmaster: &Postmaster) {
 
 /// Waits until the control file says "shut down" and returns it. Returns `None` if that will not happen, because the server is a standby or the
 /// postmaster ended in another way.
-async fn written_down(
+async fn await_shutdown_checkpoint(
     settings: &Settings,
     postmaster: &Postmaster,
     old: Option<Lsn>,
@@ -390,7 +391,7 @@ async fn written_down(
 
 /// Waits until the postmaster has no client backend, or has ended itself. Meant for a server that has been told to stop and
 /// so accepts no new ones.
-pub async fn clients_gone(postmaster: &Postmaster) {
+pub async fn await_clients_exit(postmaster: &Postmaster) {
     let cluster_name = cluster_name(postmaster);
     while postmaster.is_alive() {
         let clients = postmaster.children_that(|title| is_client(title, cluster_name.as_deref()));

@@ -135,7 +135,7 @@ pub struct Prepared {
 }
 
 /// The working directory of the upgrade's programs, where they leave their reports.
-fn workplace(data_dir: &Path) -> PathBuf {
+fn work_dir(data_dir: &Path) -> PathBuf {
     with_suffix(&Replacement::Upgrade.staging_path(data_dir), ".work")
 }
 
@@ -146,7 +146,7 @@ fn workplace(data_dir: &Path) -> PathBuf {
 pub async fn abandon(data_dir: &Path) -> Result<(), FileError> {
     end(data_dir).await;
     marks::restore_control_file(data_dir)?;
-    remove(&workplace(data_dir), Removal::Scratch)?;
+    remove(&work_dir(data_dir), Removal::Scratch)?;
     Replacement::Upgrade.clear(data_dir)
 }
 
@@ -158,7 +158,7 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
     if marks::is_unused(data_dir) {
         return Ok(());
     }
-    remove(&workplace(data_dir), Removal::Scratch)?;
+    remove(&work_dir(data_dir), Removal::Scratch)?;
     remove(
         &Replacement::Upgrade.kept_path(data_dir),
         Removal::ReplacedByUpgrade,
@@ -168,7 +168,7 @@ pub fn tidy(data_dir: &Path) -> Result<(), FileError> {
 /// Kills the programs of an upgrade and their servers, which a killed agent may have left running.
 async fn end(data_dir: &Path) {
     let places = [
-        workplace(data_dir),
+        work_dir(data_dir),
         Replacement::Upgrade.staging_path(data_dir),
     ];
     let [Ok(work), Ok(new), Ok(old)] =
@@ -218,7 +218,7 @@ impl Preparation {
         abandon(data_dir).await?;
         tidy(data_dir)?;
         let new = Replacement::Upgrade.begin(data_dir)?;
-        let work = workplace(data_dir);
+        let work = work_dir(data_dir);
         fs::DirBuilder::new()
             .mode(0o700)
             .create(&work)
@@ -373,7 +373,7 @@ impl Prepared {
     /// # Errors
     /// No upgrade was prepared, or its file cannot be read.
     pub fn read(data_dir: &Path) -> Result<Prepared, FileError> {
-        let path = workplace(data_dir).join(PREPARED_FILE);
+        let path = work_dir(data_dir).join(PREPARED_FILE);
         let text = fs::read(&path);
         text.and_then(|text| serde_json::from_slice(&text).map_err(io::Error::other))
             .map_err(FileError::wrap("read", &path))
@@ -381,7 +381,7 @@ impl Prepared {
 
     /// Records why the upgrade failed, for the task that prepared it ([`Prepared::failure`]).
     pub fn give_up(data_dir: &Path, reason: &str) {
-        let path = workplace(data_dir).join(FAILURE_FILE);
+        let path = work_dir(data_dir).join(FAILURE_FILE);
         if let Err(error) = fs::write(&path, reason) {
             tracing::warn!("cannot write {}: {error}", path.display());
         }
@@ -390,7 +390,7 @@ impl Prepared {
     /// Why the upgrade failed, or `None` if no reason was recorded.
     #[must_use]
     pub fn failure(data_dir: &Path) -> Option<String> {
-        fs::read_to_string(workplace(data_dir).join(FAILURE_FILE)).ok()
+        fs::read_to_string(work_dir(data_dir).join(FAILURE_FILE)).ok()
     }
 
     /// Runs `pg_upgrade --link` and copies the configuration files to the new directory. The server must be stopped. Returns the settings that were
@@ -427,7 +427,7 @@ impl Prepared {
         if !self.sorting.is_empty() {
             marks::mark_started(&settings.data_dir)?;
         }
-        let work = workplace(&settings.data_dir);
+        let work = work_dir(&settings.data_dir);
         let mut refused = Vec::new();
         for reindex_collations in &self.sorting {
             match reindex_collations.run(&new, &work, archives).await {
@@ -442,7 +442,7 @@ impl Prepared {
     }
 
     async fn run(&self, settings: &Settings, mode: &str) -> Result<(), UpgradeError> {
-        let work = workplace(&settings.data_dir);
+        let work = work_dir(&settings.data_dir);
         let output = binaries::run(self.command(settings, mode, &work)).await?;
         if output.status.success() {
             return Ok(());

@@ -35,7 +35,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// An event for the follower's loop.
 enum FollowerEvent {
     /// A member's stream has connected. The member may have been restarted with another IP address.
-    Voice,
+    Connected,
     Report(String, Report),
     /// A snapshot of the store, or `None` if the store does not answer.
     Store(Option<ClusterSnapshot>),
@@ -105,7 +105,7 @@ impl Follower {
                 .for_each(|backend| names.fill_in(backend));
             let known = RoutingSummary {
                 is_ready: routes.primary.is_some() || !routes.replicas.is_empty(),
-                speakers: routing.speakers(),
+                speakers: routing.reporting_urls(),
             };
             (self.known).send_if_modified(|before| {
                 let is_new = *before != known;
@@ -116,10 +116,10 @@ impl Follower {
             (self.primary).send_if_modified(|before| std::mem::replace(before, primary) != primary);
             if routes != told {
                 log_change(&told, &routes);
-                self.route_sender.tell(routes.clone());
+                self.route_sender.send(routes.clone());
                 told = routes;
             }
-            let found = routing.strangers();
+            let found = routing.misdirected_members();
             for (member, who) in found.iter().filter(|it| strangers.get(it.0) != Some(it.1)) {
                 tracing::warn!("no connections go to {member}: {who}");
             }
@@ -154,7 +154,7 @@ impl Follower {
 fn take(news: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
     match news {
         FollowerEvent::Report(url, report) => routing.hear(&url, report),
-        FollowerEvent::Voice => names.look_up_all(),
+        FollowerEvent::Connected => names.look_up_all(),
         FollowerEvent::Store(seen) => routing.record_store_snapshot(seen),
         FollowerEvent::Silence(url) => routing.lose(&url),
         FollowerEvent::Owner(url, owner) => routing.record_identity(&url, owner),
@@ -247,7 +247,7 @@ async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<Followe
         match client.events(&url, "router").await {
             Ok(mut events) => {
                 complaint = None;
-                let _ = news.send(FollowerEvent::Voice);
+                let _ = news.send(FollowerEvent::Connected);
                 while let Some(event) = events.next().await {
                     if let Some(report) = Report::parse(&event)
                         && news

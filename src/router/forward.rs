@@ -35,7 +35,7 @@ const BUFFER_SIZE: usize = 64 << 10;
 /// Time for a server to accept a connection, before another of its addresses or another server is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a server that refused is tried again.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Once this many connections to servers have closed without an answer, the time spent on them counts as the client's waiting time.
 const MAX_LOST_CONNECTIONS: u8 = 3;
 /// A host that answers nothing for this long counts as gone, unless the cluster reports that earlier.
@@ -60,7 +60,7 @@ pub(super) struct RouteSender {
 }
 
 impl RouteSender {
-    pub(super) fn tell(&self, routes: Routes) {
+    pub(super) fn send(&self, routes: Routes) {
         // The forwarding thread ends only with the process, so errors can be ignored.
         let _ = self.news.send(routes);
         let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
@@ -89,7 +89,7 @@ enum Side {
 /// The source of an epoll event, which is encoded in the event's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
-    Bell,
+    Waker,
     Listener(usize),
     Session(Key, Side),
 }
@@ -98,7 +98,7 @@ impl Source {
     /// Encodes the source. Session numbers start at 1, so 0 is free for the other sources.
     fn data(self) -> epoll::EventData {
         epoll::EventData::new_u64(match self {
-            Source::Bell => 0,
+            Source::Waker => 0,
             Source::Listener(at) => 1 + at as u64,
             Source::Session(Key { place, number }, side) => {
                 u64::from(number) << 32 | u64::from(place) << 1 | u64::from(side == Side::Server)
@@ -110,7 +110,7 @@ impl Source {
         let data = data.u64();
         let (number, low) = ((data >> 32) as u32, data as u32);
         match (number, low) {
-            (0, 0) => Source::Bell,
+            (0, 0) => Source::Waker,
             (0, at) => Source::Listener(at as usize - 1),
             (number, low) => {
                 let place = low >> 1;
@@ -133,14 +133,14 @@ pub(super) struct Forwarder {
     requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     routes: Routes,
     limits: Limits,
-    figures: Arc<LiveCounters>,
+    counters: Arc<LiveCounters>,
     sessions: Table,
     /// The number of sessions that count against the client limit.
     clients: usize,
     /// The pending timers, earliest first.
     due: BTreeSet<(Moment, Key)>,
     /// Whether `due` holds the timer for the next round.
-    makes_rounds: bool,
+    is_round_scheduled: bool,
     /// The sessions that have more data to forward than they may in one pass.
     busy: Vec<(Key, Side)>,
     /// For each replica, its number of sessions and the value of `given` when it last got one.
@@ -166,7 +166,7 @@ impl Forwarder {
         epoll::add(
             &poll,
             &waker,
-            Source::Bell.data(),
+            Source::Waker.data(),
             epoll::EventFlags::IN | epoll::EventFlags::ET,
         )?;
         for (at, (_, listener)) in listeners.iter().enumerate() {
@@ -188,11 +188,11 @@ impl Forwarder {
             requests,
             routes: Routes::default(),
             limits,
-            figures,
+            counters: figures,
             sessions: Table::default(),
             clients: 0,
             due: BTreeSet::new(),
-            makes_rounds: false,
+            is_round_scheduled: false,
             busy: Vec::new(),
             load: BTreeMap::new(),
             given: 0,
@@ -216,16 +216,16 @@ impl Forwarder {
             for event in &events {
                 let (data, flags) = (event.data, event.flags);
                 match Source::of(data) {
-                    Source::Bell => self.hear(),
+                    Source::Waker => self.hear(),
                     Source::Listener(at) => self.accept(at),
-                    Source::Session(key, side) => self.happened(key, side, flags),
+                    Source::Session(key, side) => self.handle_event(key, side, flags),
                 }
             }
             for (key, side) in std::mem::take(&mut self.busy) {
                 self.carry(key, side);
             }
             if !self.due.is_empty() {
-                self.look_at_the_clock();
+                self.run_due_timers();
             }
         }
     }
@@ -279,7 +279,7 @@ impl Forwarder {
                         self.find_server(key);
                     }
                 }
-                Stage::Greeting | Stage::Refused(_) | Stage::Parting(_) => {}
+                Stage::Greeting | Stage::Refused(_) | Stage::Closing(_) => {}
             }
         }
     }
@@ -305,7 +305,7 @@ impl Forwarder {
         Ok(())
     }
 
-    fn happened(&mut self, key: Key, side: Side, flags: epoll::EventFlags) {
+    fn handle_event(&mut self, key: Key, side: Side, flags: epoll::EventFlags) {
         use epoll::EventFlags as Flags;
         let Some(session) = self.sessions.get(key) else {
             return;
@@ -334,7 +334,7 @@ impl Forwarder {
             }
             (Stage::Connecting, Side::Server) => self.connected(key),
             (Stage::Greeting | Stage::Refused(_), Side::Client) => self.listen(key),
-            (Stage::Parting(ending), Side::Client) => self.finish_forwarding(key, ending),
+            (Stage::Closing(ending), Side::Client) => self.finish_forwarding(key, ending),
             (Stage::Waiting | Stage::Connecting, Side::Client) if hung_up => {
                 self.end(key, CloseReason::Client);
             }
@@ -345,7 +345,7 @@ impl Forwarder {
     /// Sends a cancel request to every server that may have the session. The session may go through another router, and only its server knows its
     /// key.
     fn cancel(&mut self, key: Key) {
-        let Some(asking) = self.take_out(key, CloseReason::Client) else {
+        let Some(asking) = self.remove_session(key, CloseReason::Client) else {
             return;
         };
         let named = self.routes.in_use(asking.port).iter();
@@ -375,7 +375,7 @@ impl Forwarder {
         let now = clock::now();
         let until = session.since.unwrap_or(now) + self.limits.wait;
         // The client's own first message may be why servers close, and each attempt costs them a process.
-        let backoff = AGAIN * u32::from(session.lost.max(1));
+        let backoff = RETRY_DELAY * u32::from(session.lost.max(1));
         let (port, unreachable) = (session.port, session.unreachable.clone());
         let Some(place) = self.choose(port, &unreachable) else {
             if now >= until {
@@ -422,7 +422,7 @@ impl Forwarder {
             };
             session.server = None;
             let Some(address) = session.untried.pop() else {
-                return self.unreached(key);
+                return self.handle_connect_failure(key);
             };
             let Ok(server) = connect(address) else {
                 continue;
@@ -435,7 +435,7 @@ impl Forwarder {
         }
     }
 
-    fn unreached(&mut self, key: Key) {
+    fn handle_connect_failure(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;
         };
@@ -462,8 +462,8 @@ impl Forwarder {
             return;
         }
         session.stage = Stage::Open;
-        session.dialogue = ProtocolState::Opening;
-        session.dialogue.on_client_bytes(&session.unanswered);
+        session.protocol = ProtocolState::Opening;
+        session.protocol.on_client_bytes(&session.unanswered);
         let sent = server.send(&session.unanswered);
         let can_be_repeated = protocol::opening(&session.unanswered) != Opening::Other;
         if !can_be_repeated {
@@ -472,7 +472,7 @@ impl Forwarder {
         self.set_due(key, None);
         self.schedule_round();
         if sent.is_err() {
-            return self.unreached(key);
+            return self.handle_connect_failure(key);
         }
         if !can_be_repeated {
             self.stop_waiting(key);
@@ -504,7 +504,7 @@ impl Forwarder {
             // The client first asked for encryption, which this server declined, and then sent a cancel request.
             return self.cancel(key);
         }
-        if session.is_leaving && session.dialogue.is_idle() && !session.client.is_behind() {
+        if session.is_leaving && session.protocol.is_idle() && !session.client.is_behind() {
             return self.release(key);
         }
         match carried {
@@ -552,13 +552,13 @@ impl Forwarder {
             if session.lost < MAX_LOST_CONNECTIONS {
                 session.reset_for_retry();
             }
-            self.unreached(key);
+            self.handle_connect_failure(key);
             return false;
         }
-        if matches!(session.dialogue, ProtocolState::Clear(_))
+        if matches!(session.protocol, ProtocolState::Clear(_))
             && protocol::is_temporary_refusal(answer)
         {
-            self.unreached(key);
+            self.handle_connect_failure(key);
             return false;
         }
         if protocol::opening(&session.unanswered) == Opening::AsksTls {
@@ -566,7 +566,7 @@ impl Forwarder {
         }
         session.unanswered = Vec::new();
         session.answered = Some(clock::now());
-        session.dialogue.on_server_bytes(answer);
+        session.protocol.on_server_bytes(answer);
         if session.client.send(answer).is_err() {
             self.end(key, CloseReason::Broken);
             return false;
@@ -582,7 +582,7 @@ impl Forwarder {
         session.unreachable.clear();
         session.stage = Stage::Waiting;
         if !std::mem::replace(&mut session.has_to_wait, true) {
-            add(&self.figures.of(session.port).waiting, 1);
+            add(&self.counters.of(session.port).waiting, 1);
         }
         self.set_due(key, Some(until));
     }
@@ -596,7 +596,7 @@ impl Forwarder {
         }
         let now = clock::now();
         let waited = now.since(session.since.unwrap_or(now));
-        let counts = self.figures.of(session.port);
+        let counts = self.counters.of(session.port);
         take(&counts.waiting, 1);
         add(&counts.waited, 1);
         add(
@@ -617,7 +617,7 @@ impl Forwarder {
         }
     }
 
-    fn look_at_the_clock(&mut self) {
+    fn run_due_timers(&mut self) {
         let now = clock::now();
         while let Some((at, key)) = self.due.first().copied()
             && at <= now
@@ -634,7 +634,7 @@ impl Forwarder {
             match self.sessions.get(key).map(|session| session.stage) {
                 Some(Stage::Waiting) => self.find_server(key),
                 Some(Stage::Connecting) => self.dial(key),
-                Some(Stage::Greeting | Stage::Refused(_) | Stage::Parting(_)) => self.give_up(key),
+                Some(Stage::Greeting | Stage::Refused(_) | Stage::Closing(_)) => self.give_up(key),
                 Some(Stage::Open) | None => {}
             }
         }
@@ -655,20 +655,20 @@ impl Forwarder {
         }
     }
 
-    fn take_out(&mut self, key: Key, ending: CloseReason) -> Option<Box<Session>> {
+    fn remove_session(&mut self, key: Key, ending: CloseReason) -> Option<Box<Session>> {
         self.stop_waiting(key);
         self.set_due(key, None);
         self.leave_server(key);
         self.release_client_slot(key);
         let session = self.sessions.remove(key)?;
-        let counts = self.figures.of(session.port);
+        let counts = self.counters.of(session.port);
         take(&counts.open, 1);
         counts.end(ending);
         Some(session)
     }
 
     fn end(&mut self, key: Key, ending: CloseReason) {
-        let Some(session) = self.take_out(key, ending) else {
+        let Some(session) = self.remove_session(key, ending) else {
             return;
         };
         let client = &session.client.stream;

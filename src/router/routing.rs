@@ -146,7 +146,7 @@ struct ReceivedReport {
     seen: Option<ClusterSnapshot>,
     /// How recent `seen` is: the leader key's revision, and whether the key was seen to vanish after it.
     rank: (Revision, bool),
-    is_heard: bool,
+    is_connected: bool,
     /// Whether the source can currently read the store.
     is_current: bool,
     /// The sequence number of the report.
@@ -220,16 +220,16 @@ impl RoutingState {
             is_current: cluster.is_some(),
             seen: cluster.or(before.and_then(|before| before.seen)),
             rank,
-            is_heard: true,
+            is_connected: true,
             at: self.count,
         };
         self.told.insert(url.to_owned(), told);
         self.unheard.remove(url);
-        self.judge_whose();
+        self.choose_cluster();
     }
 
     /// Decides which cluster to follow: the judge's, or else the one that most members report. A tie keeps the current choice.
-    fn judge_whose(&mut self) {
+    fn choose_cluster(&mut self) {
         let judge = self.judge.as_ref().and_then(|judge| self.told.get(judge));
         let judge = judge.map(|told| &told.whose);
         let is_named =
@@ -265,7 +265,7 @@ impl RoutingState {
     pub(super) fn lose(&mut self, url: &str) {
         self.unheard.remove(url);
         if let Some(told) = self.told.get_mut(url) {
-            told.is_heard = false;
+            told.is_connected = false;
             told.is_current = false;
         }
     }
@@ -300,11 +300,11 @@ impl RoutingState {
     /// Describes who answers at this member's URL, if it is not the member itself.
     fn stranger(&self, member: &ListedMember) -> Option<String> {
         let url = member.api_url.as_ref()?;
-        if self.own_word(&member.name).is_some() {
+        if self.self_reported_availability(&member.name).is_some() {
             return None;
         }
         let sought = self.sought(&member.name);
-        let told = self.told.get(url).filter(|told| told.is_heard);
+        let told = self.told.get(url).filter(|told| told.is_connected);
         match told.and_then(|told| Some((&told.whose, told.itself.as_ref()?))) {
             Some((whose, (name, _))) => {
                 let said = ReportedIdentity {
@@ -326,7 +326,7 @@ impl RoutingState {
     }
 
     /// The members at whose URL another member answers, each with a description of that one.
-    pub(super) fn strangers(&self) -> BTreeMap<MemberName, String> {
+    pub(super) fn misdirected_members(&self) -> BTreeMap<MemberName, String> {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
         // The members of a new cluster learn its system identifier one after the other. That does not make them members of another cluster.
         let is_being_created = |member: &&ListedMember| {
@@ -356,8 +356,8 @@ impl RoutingState {
     }
 
     /// The URLs at which members of this cluster currently stream reports.
-    pub(super) fn speakers(&self) -> Vec<String> {
-        let heard = self.told.iter().filter(|(_, told)| told.is_heard);
+    pub(super) fn reporting_urls(&self) -> Vec<String> {
+        let heard = self.told.iter().filter(|(_, told)| told.is_connected);
         let members = heard.filter(|(_, told)| told.itself.is_some());
         let ours = members.filter(|(_, told)| told.whose.agrees(&self.ours));
         ours.map(|(url, _)| url.clone()).collect()
@@ -375,14 +375,14 @@ impl RoutingState {
     }
 
     /// A member's availability according to its own latest report, or `None` if it is not connected.
-    fn own_word(&self, member: &MemberName) -> Option<Availability> {
+    fn self_reported_availability(&self, member: &MemberName) -> Option<Availability> {
         let last = self.heard().filter(|(_, name, _)| *name == member);
         last.max_by_key(|(at, ..)| *at).map(|(.., itself)| itself)
     }
 
     /// The connected members, each with the sequence number and the availability of its last report.
     fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Availability)> {
-        let heard = self.ours().filter(|told| told.is_heard);
+        let heard = self.ours().filter(|told| told.is_connected);
         heard.filter_map(|told| {
             let (name, itself) = told.itself.as_ref()?;
             Some((told.at, name, *itself))
@@ -394,7 +394,7 @@ impl RoutingState {
         let leader = self.latest().and_then(|seen| seen.leader.as_ref());
         let leader = leader.map(|(name, _)| name);
         let leader = leader.or(routes.primary.as_ref().map(|backend| &backend.name));
-        let itself = leader.and_then(|name| self.own_word(name));
+        let itself = leader.and_then(|name| self.self_reported_availability(name));
         match &routes.primary {
             _ if itself.is_some_and(|itself| itself.draining) => Primary::Drains,
             Some(_) => Primary::Serves,
@@ -406,17 +406,20 @@ impl RoutingState {
         let Some(seen) = self.latest() else {
             return Routes::default();
         };
-        let availability = |member: &ListedMember| match self.own_word(&member.name) {
-            Some(own) => own,
-            None if self.stranger(member).is_some() => Availability::default(),
-            None => member.availability,
-        };
+        let availability =
+            |member: &ListedMember| match self.self_reported_availability(&member.name) {
+                Some(own) => own,
+                None if self.stranger(member).is_some() => Availability::default(),
+                None => member.availability,
+            };
         let find = |name: &MemberName| seen.members.iter().find(|member| member.name == *name);
         let holder = match &seen.leader {
             Some((name, _)) => find(name),
             // In a paused cluster, the primary keeps running without the key.
-            None => (seen.members.iter())
-                .find(|member| self.own_word(&member.name).is_some_and(|own| own.primary)),
+            None => (seen.members.iter()).find(|member| {
+                self.self_reported_availability(&member.name)
+                    .is_some_and(|own| own.primary)
+            }),
         };
         let primary = holder.filter(|member| availability(member).primary);
         let is_near = |lag| rules.maximum_lag.is_none_or(|most| lag <= most);

@@ -131,7 +131,7 @@ pub(super) enum Stage {
     /// The session is refused. The client gets the error as soon as the protocol allows it.
     Refused(Refusal),
     /// The client has been sent the reason why the session ends.
-    Parting(CloseReason),
+    Closing(CloseReason),
 }
 
 /// A client, and its server as soon as there is one.
@@ -155,13 +155,13 @@ pub(super) struct Session {
     pub(super) lost: u8,
     /// When the server gave its first answer. Cleared when the client sends more.
     pub(super) answered: Option<Moment>,
-    pub(super) dialogue: ProtocolState,
+    pub(super) protocol: ProtocolState,
     /// When the session began to need a server.
     pub(super) since: Option<Moment>,
     /// Whether the session counts as waiting, because no server was available at first.
     pub(super) has_to_wait: bool,
     /// The number of consecutive rounds that found the session idle.
-    pub(super) rounds_at_rest: u32,
+    pub(super) idle_rounds: u32,
     /// How often the session has been picked to move to a replica.
     pub(super) turns: u32,
     /// Whether the session ends as soon as it is idle.
@@ -184,10 +184,10 @@ impl Session {
             unanswered: Vec::new(),
             lost: 0,
             answered: None,
-            dialogue: ProtocolState::Opening,
+            protocol: ProtocolState::Opening,
             since: None,
             has_to_wait: false,
-            rounds_at_rest: 0,
+            idle_rounds: 0,
             turns: 0,
             is_leaving: false,
             due: None,
@@ -203,7 +203,7 @@ impl Session {
 
     /// Since when the server has waited for the client's reply to its first answer. Returns `None` if the client has replied or is logged in.
     pub(super) fn silent_since(&self) -> Option<Moment> {
-        self.answered.filter(|_| !self.dialogue.has_begun())
+        self.answered.filter(|_| !self.protocol.has_begun())
     }
 
     /// Forwards data from the client to its server.
@@ -211,9 +211,9 @@ impl Session {
         let Some(server) = &mut self.server else {
             return Ok(ForwardOutcome::All);
         };
-        let (dialogue, unanswered) = (&mut self.dialogue, &mut self.unanswered);
+        let (dialogue, unanswered) = (&mut self.protocol, &mut self.unanswered);
         let answered = &mut self.answered;
-        self.rounds_at_rest = 0;
+        self.idle_rounds = 0;
         self.client.forward_to(server, buffer, |said| {
             *answered = None;
             let begins = *dialogue == ProtocolState::Opening;
@@ -235,7 +235,7 @@ impl Session {
         let Some(server) = &mut self.server else {
             return Ok(ForwardOutcome::All);
         };
-        let dialogue = &mut self.dialogue;
+        let dialogue = &mut self.protocol;
         server.forward_to(&mut self.client, buffer, |said| {
             dialogue.on_server_bytes(said)
         })

@@ -17,7 +17,7 @@ const MAX_UNANSWERED_PROBES: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TcpHealth {
     /// The number of retransmissions or window probes since the host last acknowledged anything.
-    in_vain: u8,
+    unacknowledged_attempts: u8,
     /// The time since the last acknowledgement from the host.
     silence: Duration,
 }
@@ -36,14 +36,14 @@ impl TcpHealth {
         let info = getsockopt(stream, Beginning)?;
         let [_, _, retransmits, probes] = info[0].to_ne_bytes();
         Ok(TcpHealth {
-            in_vain: retransmits.max(probes),
+            unacknowledged_attempts: retransmits.max(probes),
             silence: Duration::from_millis(info[14].into()),
         })
     }
 
     /// Whether the host has ignored repeated retransmissions or probes, and has been silent for at least `time_limit`.
     pub(super) fn is_lost(self, time_limit: Duration) -> bool {
-        self.in_vain >= MAX_UNANSWERED_PROBES && self.silence >= time_limit
+        self.unacknowledged_attempts >= MAX_UNANSWERED_PROBES && self.silence >= time_limit
     }
 }
 

@@ -220,7 +220,7 @@ impl Connection {
     async fn carry(self, mut client: TcpStream, port: u16) -> io::Result<()> {
         tokio::select! {
             biased;
-            _ = self.passable() => {}
+            _ = self.await_passage() => {}
             // A real network would not have established this connection, so none of its data may arrive later.
             () = abandoned(&client) => return Ok(()),
         }
@@ -238,7 +238,7 @@ impl Connection {
     }
 
     /// Waits while the connection is cut, and returns its delay.
-    async fn passable(&self) -> Duration {
+    async fn await_passage(&self) -> Duration {
         let mut state = self.network.0.subscribe();
         loop {
             let link = state.borrow_and_update().link(self.ends, self.callee);
@@ -255,7 +255,7 @@ impl Connection {
     async fn arrival(&self, sent: crate::types::Moment) {
         let mut state = self.network.0.subscribe();
         loop {
-            let delay = self.passable().await;
+            let delay = self.await_passage().await;
             let left = delay.saturating_sub(clock::now().since(sent));
             if left.is_zero() || tokio::time::timeout(left, state.changed()).await.is_err() {
                 return;
@@ -282,7 +282,7 @@ impl Connection {
                 self.arrival(sent).await;
                 to.write_all(&chunk).await?;
             }
-            self.passable().await;
+            self.await_passage().await;
             to.shutdown().await
         };
         // A side that cannot be written to has gone, which the other direction notices and passes on.

@@ -45,7 +45,7 @@ impl Trust {
         provider: &Arc<CryptoProvider>,
     ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         Ok(match self {
-            Trust::Authorities(pem) => believing(pem.roots()?, provider)
+            Trust::Authorities(pem) => verifier_for(pem.roots()?, provider)
                 .map_err(|detail| TlsError::of(pem.name(), detail))?,
             Trust::System => Arc::new(SystemAuthorities::new(Arc::clone(provider))),
             Trust::Anybody => RelaxedVerifier::nothing(Arc::clone(provider)),
@@ -56,7 +56,7 @@ impl Trust {
     }
 }
 
-fn believing(
+fn verifier_for(
     roots: RootCertStore,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {

@@ -252,14 +252,14 @@ impl Node {
         let parent = postmaster.as_raw_nonzero().get();
         let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"));
         let children = children.unwrap_or_default();
-        let is_meant = |pid: &i32| {
+        let is_selected = |pid: &i32| {
             let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             title.contains(word)
         };
         let pids = children
             .split_whitespace()
             .filter_map(|pid| pid.parse().ok());
-        pids.filter(is_meant).filter_map(Pid::from_raw).collect()
+        pids.filter(is_selected).filter_map(Pid::from_raw).collect()
     }
 
     /// Waits for the daemon to exit, without signalling it.

@@ -54,14 +54,14 @@ impl Node {
 fn at_work(node: &Node, word: &str) -> Vec<Pid> {
     let pids = fs::read_dir("/proc").unwrap().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let is_meant = |pid: &i32| {
+    let is_selected = |pid: &i32| {
         let place = fs::read_link(format!("/proc/{pid}/cwd"));
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         place.is_ok_and(|place| place.starts_with(&node.dir))
             && line.split('\0').any(|given| given == "pgbackrest")
             && line.split('\0').any(|given| given == word)
     };
-    pids.filter(is_meant).filter_map(Pid::from_raw).collect()
+    pids.filter(is_selected).filter_map(Pid::from_raw).collect()
 }
 
 /// Whether pgBackRest read the files of the backup `label` from a standby.

@@ -70,28 +70,28 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
         "end-with-primary" => {
             start_postgres(dir, &guard, OBEDIENT);
             let deadline = clock::now() + Duration::from_secs(60);
-            guard.promise(deadline).unwrap();
+            guard.set_deadline(deadline).unwrap();
             return ExitCode::from(0);
         }
         // A primary that promises a deadline this many milliseconds ahead, and never renews it.
         "promise" => {
             start_postgres(dir, &guard, OBEDIENT);
             guard
-                .promise(clock::now() + Duration::from_millis(number(2)))
+                .set_deadline(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
         // Like "promise", but PostgreSQL and its child ignore the shutdown signals.
         "promise-stubborn" => {
             start_postgres(dir, &guard, STUBBORN);
             guard
-                .promise(clock::now() + Duration::from_millis(number(2)))
+                .set_deadline(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
         // The agent never announces the postmaster, so init must find it by its lock file.
         "promise-unannounced" => {
             start_postgres(dir, &Guard::none(), OBEDIENT);
             guard
-                .promise(clock::now() + Duration::from_millis(number(2)))
+                .set_deadline(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
         }
         // The agent waits until the guard has stopped PostgreSQL, and then crashes at every start.
@@ -99,7 +99,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
             if starts(dir) == 1 {
                 start_postgres(dir, &guard, OBEDIENT);
                 guard
-                    .promise(clock::now() + Duration::from_millis(number(2)))
+                    .set_deadline(clock::now() + Duration::from_millis(number(2)))
                     .unwrap();
                 wait_until("the guard has fired", 10, || {
                     ProcessId::of(postmaster(dir)).is_none()
@@ -115,7 +115,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
                 fs::write(&device, "").unwrap();
                 guard.watchdog(Some(&device)).unwrap();
                 guard
-                    .promise(clock::now() + Duration::from_millis(number(2)))
+                    .set_deadline(clock::now() + Duration::from_millis(number(2)))
                     .unwrap();
             } else {
                 let left = howdah::init::watchdog_left_armed();
@@ -126,7 +126,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
         // A start of PostgreSQL that begins before the deadline and finishes after it.
         "late-start" => {
             guard
-                .promise(clock::now() + Duration::from_millis(number(2)))
+                .set_deadline(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
             let log = dir.join("log");
             wait_until("the promised time has come", 10, || {
@@ -139,7 +139,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
         "release" => {
             start_postgres(dir, &guard, OBEDIENT);
             guard
-                .promise(clock::now() + Duration::from_millis(number(2)))
+                .set_deadline(clock::now() + Duration::from_millis(number(2)))
                 .unwrap();
             guard.release().unwrap();
         }
@@ -148,7 +148,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
             note(dir, "ready", "");
             loop {
                 guard
-                    .promise(clock::now() + Duration::from_millis(number(2)))
+                    .set_deadline(clock::now() + Duration::from_millis(number(2)))
                     .unwrap();
                 std::thread::sleep(Duration::from_millis(50));
             }

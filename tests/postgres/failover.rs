@@ -50,7 +50,7 @@ async fn fail_over(cut_first: bool) -> Duration {
             standby.configure("primary_conninfo = ''\n");
             Ok(())
         };
-        assert!(promote::cut_receiver(&new, rewrite).await.unwrap());
+        assert!(promote::stop_wal_receiver(&new, rewrite).await.unwrap());
         assert!(promote::receivers(&new).is_empty());
     }
     promote::promote(&standby.settings, &new).await.unwrap();

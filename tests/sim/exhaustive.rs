@@ -145,7 +145,7 @@ fn upstream(node: usize) -> Upstream {
 }
 
 const ALLOWED: Allowed = Allowed {
-    members_timeout: None,
+    silence_failover_timeout: None,
     rewind: true,
     replace: true,
     hand_over: true,
@@ -298,7 +298,7 @@ impl Model {
                 howdah::cluster::Tags::default(),
                 Lsn(n.pg.end),
             );
-            member.tie = n.memory.published_tie();
+            member.wal_link = n.memory.published_wal_link();
             cluster.members.insert(name(node), member);
         }
         cluster
@@ -603,7 +603,7 @@ impl Model {
             }
             Step::Reload
             | Step::AskFailsafe { .. }
-            | Step::FreeMembers
+            | Step::ReleasePromises
             | Step::CancelJob
             | Step::Kill
             | Step::ArmWatchdog

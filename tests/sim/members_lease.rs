@@ -15,7 +15,7 @@ const SEEDS: u64 = 20;
 
 fn switch_on(world: &mut World) {
     world.allowed.fast = true;
-    world.allowed.members_timeout = Some(MIN_SILENCE_FAILOVER_TIMEOUT);
+    world.allowed.silence_failover_timeout = Some(MIN_SILENCE_FAILOVER_TIMEOUT);
     world.store.dynamic = Dynamic::PLAIN;
 }
 

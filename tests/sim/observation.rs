@@ -103,18 +103,18 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         standby_cluster: dynamic.standby_cluster.then(remote),
         may_bootstrap: true,
         may_rewind: allowed.rewind,
-        may_replace_diverged: allowed.replace,
-        may_replace_unrewindable: allowed.replace,
+        may_remove_diverged: allowed.replace,
+        may_remove_after_failed_rewind: allowed.replace,
         may_set_aside: allowed.replace,
         may_clone_without_leader: allowed.restore,
         watchdog_required: allowed.watchdog == Watchdog::Required,
         use_slots: true,
         hand_over: allowed.hand_over,
-        members_timeout: allowed.members_timeout.filter(|_| allowed.fast),
+        silence_failover_timeout: allowed.silence_failover_timeout.filter(|_| allowed.fast),
         stop_margin: howdah::lease::stop_margin(TTL),
         reset_margin: Duration::ZERO,
         fast_failover: allowed.fast,
-        silence_limit: allowed.fast.then_some(SILENCE),
+        fast_failover_timeout: allowed.fast.then_some(SILENCE),
     }
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn member(
         pause: false,
         cannot_serve: None,
         instance: None,
-        tie: WalLink::Unknown,
+        wal_link: WalLink::Unknown,
         slot: None,
         certificate: None,
     }

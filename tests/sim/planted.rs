@@ -317,7 +317,7 @@ pub(crate) fn leads_without_votes(obs: &Observation, memory: &Memory) -> Decisio
 /// Replaces a diverged data directory although the settings forbid it.
 pub(crate) fn replaces_regardless(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
-    obs.settings.may_replace_diverged = true;
+    obs.settings.may_remove_diverged = true;
     decide(&obs, memory)
 }
 

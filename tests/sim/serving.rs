@@ -54,11 +54,11 @@ fn planted_hidden_ailment_is_found() {
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
         // With its higher priority, this member wins the election unless it reports its problem.
-        let ailing = other(leader, 3);
-        world.nodes[ailing].tags.failover_priority = Some(2);
+        let impairment = other(leader, 3);
+        world.nodes[impairment].tags.failover_priority = Some(2);
         world.core = core;
         world.inject(Fault::CannotServe {
-            node: number(ailing),
+            node: number(impairment),
             millis: 20 * ttl(),
         });
         world.after(2 * ttl());

@@ -125,7 +125,7 @@ fn forgets_that_it_was_cut_off(obs: &Observation, memory: &Memory) -> Decision {
 /// Planted fault: ends the cut-off without waiting for a new revision of `sync`.
 fn comes_back_by_itself(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    if let Why::TurnedAway { .. } | Why::TooFewVotes { .. } = decision.why {
+    if let Why::CertificateRejected { .. } | Why::TooFewVotes { .. } = decision.why {
         return Decision {
             step: Step::EndCut,
             ..decision

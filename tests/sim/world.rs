@@ -118,7 +118,7 @@ pub(crate) struct Allowed {
     /// A silent leader is replaced before its lease ends.
     pub(crate) fast: bool,
     /// `silence_failover_timeout`.
-    pub(crate) members_timeout: Option<Duration>,
+    pub(crate) silence_failover_timeout: Option<Duration>,
 }
 
 /// The default `primary_start_timeout` of a run.
@@ -196,13 +196,13 @@ impl World {
             reloads: true,
             restore: false,
             fast: false,
-            members_timeout: None,
+            silence_failover_timeout: None,
         };
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         let mut plan = Plan::new(&mut rng, count);
         plan.without_store(&mut Rng::new(seed ^ STREAM), count);
         plan.leader_alone(&mut Rng::new(seed ^ (2 * STREAM)));
-        plan.ailing(&mut Rng::new(seed ^ (3 * STREAM)), count);
+        plan.impairment(&mut Rng::new(seed ^ (3 * STREAM)), count);
         allowed.watchdog = plan.watchdogs(&mut Rng::new(seed ^ (4 * STREAM)), count);
         plan.lost_data(&mut Rng::new(seed ^ (5 * STREAM)), count);
         plan.hung_disks(&mut Rng::new(seed ^ (11 * STREAM)), count);
@@ -210,7 +210,8 @@ impl World {
         let upgrades = plan.upgrade(&mut Rng::new(seed ^ (12 * STREAM)));
         allowed.fast = Rng::new(seed ^ (10 * STREAM)).per_mille(800);
         let has_lease = Rng::new(seed ^ (13 * STREAM)).per_mille(500);
-        allowed.members_timeout = has_lease.then_some(howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT);
+        allowed.silence_failover_timeout =
+            has_lease.then_some(howdah::lease::MIN_SILENCE_FAILOVER_TIMEOUT);
         let mut chance = Rng::new(seed ^ (6 * STREAM));
         if chance.per_mille(300) {
             // With a timeout of zero, a crashed primary gives up the leader key at once.
@@ -248,7 +249,7 @@ impl World {
             reloads: true,
             restore: false,
             fast: false,
-            members_timeout: None,
+            silence_failover_timeout: None,
         };
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         for node in &mut nodes {

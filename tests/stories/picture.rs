@@ -82,7 +82,7 @@ fn member(who: &str, role: Role) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: WalLink::Unknown,
+        wal_link: WalLink::Unknown,
     }
 }
 
@@ -157,8 +157,8 @@ impl Picture {
                 standby_cluster: None,
                 may_bootstrap: true,
                 may_rewind: true,
-                may_replace_diverged: false,
-                may_replace_unrewindable: false,
+                may_remove_diverged: false,
+                may_remove_after_failed_rewind: false,
                 may_set_aside: false,
                 may_clone_without_leader: false,
                 watchdog_required: false,
@@ -167,8 +167,8 @@ impl Picture {
                 stop_margin: Duration::from_secs(5),
                 reset_margin: Duration::ZERO,
                 fast_failover: true,
-                silence_limit: Some(Duration::from_millis(1200)),
-                members_timeout: None,
+                fast_failover_timeout: Some(Duration::from_millis(1200)),
+                silence_failover_timeout: None,
             },
             tags: Tags::default(),
             store: StoreView::Fresh(Arc::new(cluster.clone())),
@@ -380,13 +380,13 @@ impl Picture {
             "heard" => self.heard(rest)?,
             "tied" => {
                 for member in self.cluster.members.values_mut() {
-                    member.tie = WalLink::Kept;
+                    member.wal_link = WalLink::Kept;
                 }
             }
             "away" => {
                 let who = name(rest.first().ok_or("who?")?);
                 let tie = self.away();
-                self.cluster.members.get_mut(&who).ok_or("who?")?.tie = tie;
+                self.cluster.members.get_mut(&who).ok_or("who?")?.wal_link = tie;
             }
             "silence" => self.silence(rest)?,
             "container" => self.death(rest)?,
@@ -653,9 +653,9 @@ impl Picture {
                 from: upstream(who).source().ok_or("nobody")?,
                 detail: "forked at 0/3E8".to_owned(),
             },
-            ["rewind", "failed", "from", who, for_good @ ..] => Divergence::RewindFailed {
+            ["rewind", "failed", "from", who, is_permanent @ ..] => Divergence::RewindFailed {
                 from: upstream(who).source().ok_or("nobody")?,
-                for_good: *for_good == ["for", "good"],
+                is_permanent: *is_permanent == ["for", "good"],
             },
             _ => Divergence::Unchecked,
         };
@@ -744,7 +744,7 @@ impl Picture {
 
     /// Parses "peers b=standby@900 c=none d=stopped e=starting". In place of `standby`, a peer can be:
     ///
-    /// - `primary`, `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
+    /// - `primary`, `nofailover`, `preferred`, `impairment` (cannot serve) or `replaying`
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
     /// - `heir` (has the WAL of `b`)
@@ -863,8 +863,8 @@ impl Picture {
             ["no-bootstrap"] => settings.may_bootstrap = false,
             ["replace"] => {
                 (
-                    settings.may_replace_diverged,
-                    settings.may_replace_unrewindable,
+                    settings.may_remove_diverged,
+                    settings.may_remove_after_failed_rewind,
                 ) = (true, true)
             }
             ["clone-without-leader"] => settings.may_clone_without_leader = true,
@@ -881,7 +881,7 @@ impl Picture {
             ["no-disk-timeout"] => settings.disk_timeout = None,
             ["no-hand-over"] => settings.hand_over = false,
             ["no-fast-failover"] => {
-                settings.silence_limit = None;
+                settings.fast_failover_timeout = None;
                 settings.fast_failover = false;
             }
             ["synchronous", mode, how @ ..] => {

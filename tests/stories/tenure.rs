@@ -20,7 +20,7 @@ pub(crate) fn change(
     words: &[&str],
 ) -> Result<(), String> {
     match words {
-        ["offered"] => obs.settings.members_timeout = Some(TIMEOUT),
+        ["offered"] => obs.settings.silence_failover_timeout = Some(TIMEOUT),
         [edition, "of", leader, "lists", names @ ..] => {
             cluster.tenure_revision = Some(Revision(number(edition)?));
             cluster.tenure = Some(Tenure {

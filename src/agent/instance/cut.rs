@@ -39,7 +39,7 @@ impl Agent {
     /// Writes the marker file, rewrites the configuration, and waits for the WAL receiver to exit. Members that learn of the cut-off rely on all
     /// three.
     pub(in crate::agent) async fn cut_off(&mut self, from: Revision, obs: &mut Observation) {
-        let outcome = self.turn_away(from).await;
+        let outcome = self.disconnect_from_leader(from).await;
         if outcome != Outcome::Done {
             tracing::warn!("PostgreSQL may still receive WAL; trying again");
         }
@@ -49,14 +49,14 @@ impl Agent {
         obs.postgres = self.observe_postgres().await;
     }
 
-    async fn turn_away(&mut self, from: Revision) -> Outcome {
+    async fn disconnect_from_leader(&mut self, from: Revision) -> Outcome {
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let limit = self.budget(CUT_OFF_TIMEOUT);
         let writing = self
             .instance
             .blocking_worker
             .run(limit, move || cut::write(&data_dir, from));
-        if let Err(error) = flat(writing.await) {
+        if let Err(error) = flatten(writing.await) {
             tracing::error!("{error}");
             return Outcome::Refused;
         }
@@ -86,7 +86,7 @@ impl Agent {
             .instance
             .blocking_worker
             .run(limit, move || cut::remove(&data_dir));
-        if let Err(error) = flat(removing.await) {
+        if let Err(error) = flatten(removing.await) {
             tracing::error!("{error}");
         }
         obs.postgres = self.observe_postgres().await;
@@ -108,6 +108,6 @@ impl Agent {
     }
 }
 
-fn flat(done: std::io::Result<Result<(), FileError>>) -> anyhow::Result<()> {
+fn flatten(done: std::io::Result<Result<(), FileError>>) -> anyhow::Result<()> {
     Ok(done??)
 }

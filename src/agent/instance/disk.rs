@@ -54,7 +54,7 @@ impl Agent {
         {
             let data_dir = self.instance.plan().effective.settings.data_dir.clone();
             self.disk.last_trial = Some(now);
-            self.disk.trial.begin(move || try_out(&data_dir));
+            self.disk.trial.begin(move || probe_disks(&data_dir));
         }
         let blocking_workers = [&self.disk.trial, &self.instance.blocking_worker];
         blocking_workers
@@ -126,12 +126,12 @@ impl Agent {
 }
 
 /// Writes and flushes a small file in the data directory and in the WAL directory. An error also shows that the disk answers.
-fn try_out(data_dir: &Path) {
+fn probe_disks(data_dir: &Path) {
     let began = clock::now();
     let wal = ["pg_wal", "pg_xlog"].map(|name| data_dir.join(name));
     let places = std::iter::once(data_dir).chain(wal.iter().map(AsRef::as_ref));
     for place in places.filter(|place| place.is_dir()) {
-        if let Err(error) = try_place(place) {
+        if let Err(error) = probe_directory(place) {
             tracing::debug!("a trial in {}: {error}", place.display());
         }
     }
@@ -139,7 +139,7 @@ fn try_out(data_dir: &Path) {
     tracing::debug!("the disk took {took} ms for a trial");
 }
 
-fn try_place(place: &Path) -> io::Result<()> {
+fn probe_directory(place: &Path) -> io::Result<()> {
     let path = place.join(PROBE_FILE);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(b"\n")?;
@@ -157,12 +157,12 @@ mod tests {
     fn a_trial_leaves_nothing_behind() {
         let data = tempfile::tempdir().unwrap();
         fs::create_dir(data.path().join("pg_wal")).unwrap();
-        try_out(data.path());
+        probe_disks(data.path());
         let names = |path: &Path| fs::read_dir(path).unwrap().count();
         assert_eq!(
             (names(data.path()), names(&data.path().join("pg_wal"))),
             (1, 0)
         );
-        assert!(try_place(&data.path().join("missing")).is_err());
+        assert!(probe_directory(&data.path().join("missing")).is_err());
     }
 }

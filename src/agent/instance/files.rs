@@ -51,7 +51,7 @@ pub(in crate::agent) struct Files {
 
 impl Files {
     /// The state before the disk has answered for the first time.
-    pub(in crate::agent) fn unseen() -> Files {
+    pub(in crate::agent) fn unknown() -> Files {
         Files {
             seen: false,
             directory: Directory::Inaccessible("its disk does not answer".to_owned()),
@@ -87,7 +87,7 @@ impl Files {
     ) -> Files {
         let data_dir = &settings.data_dir;
         let postmaster = server.find(settings);
-        let (directory, control) = runtime.block_on(whole(settings));
+        let (directory, control) = runtime.block_on(inspect_directory(settings));
         let look = postmaster.as_ref().map(|it| ready::now(settings, it));
         Files {
             seen: true,
@@ -108,7 +108,7 @@ impl Files {
     }
 }
 
-async fn whole(settings: &Settings) -> (Directory, Option<ControlData>) {
+async fn inspect_directory(settings: &Settings) -> (Directory, Option<ControlData>) {
     let data_dir = &settings.data_dir;
     let control = match directory::contents(data_dir) {
         Err(error) => return (Directory::Inaccessible(error.to_string()), None),

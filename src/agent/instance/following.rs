@@ -20,7 +20,7 @@ const MIN_RESET_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Instance {
     /// Whether the standby may have been pointed at another upstream.
-    fn seems_astray(&self) -> bool {
+    fn may_have_wrong_upstream(&self) -> bool {
         let (Some(sample), Some(address)) =
             (&self.sample, self.follows.as_ref().and_then(address_of))
         else {
@@ -79,7 +79,7 @@ impl Agent {
             && self.instance.version().at_least(12)
             && !self.settings.pause
             && self.instance.cut().is_none();
-        if !is_due || self.instance.is_unsettled() || !self.instance.seems_astray() {
+        if !is_due || self.instance.is_unsettled() || !self.instance.may_have_wrong_upstream() {
             return;
         }
         self.replication.settings_compared = Some(now);

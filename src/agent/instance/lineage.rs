@@ -92,7 +92,7 @@ impl Agent {
     }
 
     /// Updates the remote server's timeline: from the WAL receiver while it streams, otherwise by a query beside the loop.
-    async fn look_at_the_remote(&mut self) {
+    async fn update_remote_timeline(&mut self) {
         let remote = self.settings.standby_cluster.as_ref();
         let Some(remote) = remote.and_then(address_of) else {
             self.remote = Remote::default();
@@ -130,7 +130,7 @@ impl Agent {
         if !self.instance.restores() {
             return;
         }
-        self.look_at_the_remote().await;
+        self.update_remote_timeline().await;
         let (settings, newest) = (
             self.instance.plan().effective.settings.clone(),
             self.newest_history(),

@@ -46,7 +46,7 @@ impl Agent {
                 "the data are of PostgreSQL {}, and no programs of that version are found here",
                 major.major()
             );
-            if self.logged.problems.programs.is_news(&line) {
+            if self.logged.problems.programs.is_new_line(&line) {
                 tracing::error!("{line}");
             }
             return;
@@ -85,8 +85,8 @@ impl Agent {
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
         let limit = self.budget(FILE_IO_TIMEOUT);
-        let taking_back = move || marks::take_back(&data_dir);
-        let done = self.instance.blocking_worker.run(limit, taking_back).await;
+        let undoing = move || marks::undo(&data_dir);
+        let done = self.instance.blocking_worker.run(limit, undoing).await;
         let done = done.map_err(anyhow::Error::from);
         match done.and_then(|done| Ok(done?)) {
             Ok(()) => {

@@ -70,11 +70,11 @@ impl ReceiverMonitor {
         forgotten: watch::Receiver<Option<SilentConnection>>,
     ) -> Self {
         let (standby, watched) = watch::channel(None);
-        tokio::task::spawn_local(watch_over(watched, client, forgotten));
+        tokio::task::spawn_local(monitor_receiver(watched, client, forgotten));
         ReceiverMonitor(standby)
     }
 
-    fn attend(&self, standby: Option<Standby>) {
+    fn set_standby(&self, standby: Option<Standby>) {
         self.0.send_if_modified(|attended| {
             let changed = *attended != standby;
             *attended = standby;
@@ -86,7 +86,7 @@ impl ReceiverMonitor {
 impl Agent {
     /// Tells the reconnection task which running standby to watch, if any.
     pub(in crate::agent) fn watch_receiver(&self) {
-        self.reconnection.attend(self.receiving_standby());
+        self.reconnection.set_standby(self.receiving_standby());
     }
 
     fn receiving_standby(&self) -> Option<Standby> {
@@ -116,7 +116,7 @@ impl Agent {
     }
 }
 
-async fn watch_over(
+async fn monitor_receiver(
     mut watched: watch::Receiver<Option<Standby>>,
     client: Client,
     mut forgotten: watch::Receiver<Option<SilentConnection>>,

@@ -32,7 +32,7 @@ const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 #[derive(Debug, Default)]
 pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
-    said: BTreeSet<String>,
+    logged: BTreeSet<String>,
     is_stale: bool,
 }
 
@@ -140,11 +140,11 @@ impl Agent {
             }
             Err(error) => tracing::warn!("cannot read PostgreSQL's own files: {error}"),
         }
-        self.name_unused();
+        self.warn_of_unused_settings();
     }
 
     /// Warns about each setting in a file that the server does not use.
-    fn name_unused(&mut self) {
+    fn warn_of_unused_settings(&mut self) {
         let plan = self.instance.plan();
         let used = plan.layout(self.instance.version(), &StartAs::Primary, None);
         let used = &used.wanted.parameters;
@@ -184,10 +184,10 @@ impl Agent {
                 file.display()
             ));
         }
-        for line in unused.difference(&self.server_files.said) {
+        for line in unused.difference(&self.server_files.logged) {
             tracing::warn!("{line}");
         }
-        self.server_files.said = unused;
+        self.server_files.logged = unused;
     }
 }
 

@@ -69,7 +69,7 @@ impl HealthChecker {
     ) -> HealthChecker {
         let (checks, wanted) = watch::channel(checks);
         let (found, serving_problem) = watch::channel(None);
-        tokio::task::spawn_local(look_again_and_again(api, wanted, found));
+        tokio::task::spawn_local(run_checks(api, wanted, found));
         HealthChecker {
             checks,
             serving_problem,
@@ -122,7 +122,7 @@ impl ApiHealth {
     }
 }
 
-async fn look_again_and_again(
+async fn run_checks(
     api: watch::Receiver<SocketAddr>,
     mut wanted: watch::Receiver<CheckSettings>,
     found: watch::Sender<Option<String>>,
@@ -178,7 +178,7 @@ async fn answers(api: SocketAddr) -> bool {
 async fn files(checks: CheckSettings, blocking_worker: &BlockingWorker) -> Option<String> {
     let data_dir = checks.data_dir.clone();
     match blocking_worker
-        .run(FILE_SYSTEM_CHECK_TIMEOUT, move || wrong_with(&checks))
+        .run(FILE_SYSTEM_CHECK_TIMEOUT, move || storage_problem(&checks))
         .await
     {
         Ok(serving_problem) => serving_problem,
@@ -191,15 +191,15 @@ async fn files(checks: CheckSettings, blocking_worker: &BlockingWorker) -> Optio
 }
 
 /// Returns what is wrong with the data or WAL directory. A directory that does not exist yet is not a problem.
-fn wrong_with(checks: &CheckSettings) -> Option<String> {
+fn storage_problem(checks: &CheckSettings) -> Option<String> {
     let wal = ["pg_wal", "pg_xlog"].map(|name| checks.data_dir.join(name));
     let directories = std::iter::once(&checks.data_dir).chain(&wal);
     directories
         .filter(|path| !matches!(path.try_exists(), Ok(false)))
-        .find_map(|path| wrong_with_directory(path, checks.free_space))
+        .find_map(|path| directory_problem(path, checks.free_space))
 }
 
-fn wrong_with_directory(path: &Path, free_space: u64) -> Option<String> {
+fn directory_problem(path: &Path, free_space: u64) -> Option<String> {
     let shown = path.display();
     let access = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
     if let Err(error) = rustix::fs::access(path, access) {
@@ -241,8 +241,8 @@ mod tests {
     #[test]
     fn too_little_space_is_named_with_its_place() {
         let here = tempfile::tempdir().unwrap();
-        assert_eq!(wrong_with(&checks(here.path(), 1)), None);
-        let wrong = wrong_with(&checks(here.path(), u64::MAX)).unwrap();
+        assert_eq!(storage_problem(&checks(here.path(), 1)), None);
+        let wrong = storage_problem(&checks(here.path(), u64::MAX)).unwrap();
         assert!(wrong.contains("less than candidate_free_space"), "{wrong}");
         assert!(
             wrong.contains(&here.path().display().to_string()),
@@ -254,7 +254,7 @@ mod tests {
     fn a_directory_that_is_not_there_yet_is_no_ailment() {
         let here = tempfile::tempdir().unwrap();
         let missing = here.path().join("data");
-        assert_eq!(wrong_with(&checks(&missing, u64::MAX)), None);
+        assert_eq!(storage_problem(&checks(&missing, u64::MAX)), None);
     }
 
     #[tokio::test]

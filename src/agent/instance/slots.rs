@@ -125,7 +125,7 @@ impl Slots {
     }
 
     /// Logs each problem once, and again if it returns after having gone away.
-    fn complain(&mut self, logged: Vec<String>) {
+    fn log_problems(&mut self, logged: Vec<String>) {
         let logged: BTreeSet<String> = logged.into_iter().collect();
         for complaint in logged.difference(&self.logged) {
             tracing::error!("{complaint}");
@@ -226,7 +226,7 @@ impl Agent {
     pub(in crate::agent) async fn keep_slots(&mut self, obs: &Observation) {
         let found = self.slots.collect().await;
         let missing_before = std::mem::take(&mut self.slots.missing);
-        let given = self.failsafe.pledge.given(obs.now);
+        let given = self.failsafe.promise_lock.given(obs.now);
         // In failsafe mode, use the last known snapshot (spec/ha.md §5.13). No slot is dropped then.
         let last = self.last_cluster.clone();
         let known = obs.cluster().or_else(|| {
@@ -290,7 +290,7 @@ impl Agent {
         let configured = self.logical_slots();
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
-        let mut logged = complaints_about(&desired, &taken, &configured, version);
+        let mut logged = slot_problems(&desired, &taken, &configured, version);
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
@@ -300,7 +300,7 @@ impl Agent {
             let absent = slots::awaited(awaited)
                 .filter(|name| *name != own_slot && !is_there(name))
                 .filter(|name| !desired.slots.contains_key(*name));
-            logged.extend(absent.map(of_awaited));
+            logged.extend(absent.map(missing_slot_message));
         }
 
         let ignored: Vec<IgnoreSlot> = self.ignored_slots();
@@ -349,12 +349,12 @@ impl Agent {
                 })
                 .zip(feedback_slot);
             let slots = &mut self.slots;
-            slots.take_in(found, address.as_ref(), &present, &logical, &mut logged);
+            slots.record_copies(found, address.as_ref(), &present, &logical, &mut logged);
             let copies = slots::copies(&present, &logical, published, &slots.broken, replayed);
             slots.missing = copies.missing;
             copy.behind = copies.behind;
             copy.ask = address.filter(|_| slots.readiness.waiting().next().is_some());
-            slots.tend_copies(copy);
+            slots.maintain_copies(copy);
             if slots
                 .missing
                 .iter()
@@ -363,7 +363,7 @@ impl Agent {
                 self.wake_by(clock::now());
             }
         }
-        self.slots.complain(logged);
+        self.slots.log_problems(logged);
         if !matches!(obs.job, JobView::Running { .. }) {
             self.slots
                 .forget_fetched(&settings, &self.instance.blocking_worker);
@@ -393,7 +393,7 @@ impl Agent {
 
 impl Slots {
     /// Records which slot copies exist, and what the last task has found.
-    fn take_in(
+    fn record_copies(
         &mut self,
         found: Option<LogicalSlotsReport>,
         leader: Option<&(conninfo::Upstream, String)>,
@@ -438,7 +438,7 @@ impl Slots {
         }
     }
 
-    fn tend_copies(&mut self, work: CopyWork) {
+    fn maintain_copies(&mut self, work: CopyWork) {
         if self.logical.is_some() || (work.behind.is_empty() && work.ask.is_none()) {
             return;
         }
@@ -638,13 +638,13 @@ async fn statements(
             }
         }
     }
-    failed.extend(no_room_for(&without_room));
+    failed.extend(slot_limit_message(&without_room));
     note_failures(failures, failed);
     Some(session)
 }
 
 /// Returns a single log line for all slots that exceed `max_replication_slots`.
-fn no_room_for(slots: &[&str]) -> Option<String> {
+fn slot_limit_message(slots: &[&str]) -> Option<String> {
     const MAX_NAMES_SHOWN: usize = 5;
     let more = match slots.len().saturating_sub(MAX_NAMES_SHOWN) {
         0 => String::new(),
@@ -676,14 +676,14 @@ fn note_failures(known: &RefCell<BTreeSet<String>>, failures: BTreeSet<String>) 
 }
 
 /// Returns the log line for an awaited slot that does not exist. PostgreSQL itself logs that only once subscribers are already waiting.
-fn of_awaited(slot: &str) -> String {
+fn missing_slot_message(slot: &str) -> String {
     format!(
         "logical replication waits: {} names the slot {slot:?}, which no member and no permanent slot has; take it out of the setting, or bring its member back",
         slots::SYNCHRONIZED_STANDBY_SLOTS
     )
 }
 
-fn complaints_about(
+fn slot_problems(
     desired: &slots::DesiredSlots,
     taken: &[String],
     logical: &BTreeMap<String, LogicalSlot>,

@@ -23,7 +23,7 @@ impl JobContext {
 
     /// Archives the WAL up to the shutdown checkpoint when the cluster becomes a standby cluster. The cluster that continues from the archive needs
     /// that last record too, so that no rewind is needed here later (spec/postgres-management.md §4.4).
-    pub(super) async fn archive_the_end(&self) {
+    pub(super) async fn archive_through_shutdown(&self) {
         let Some(command) = self.archive_command().await else {
             return;
         };

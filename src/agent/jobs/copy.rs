@@ -87,9 +87,12 @@ impl JobContext {
             tracing::warn!("{problem}");
         }
         let begins_there = matches!(methods.first(), Some(clone::Method::BaseBackup(_)));
-        let is_unasked = because.is_some_and(|because| !because.on_request());
-        self.check_source(from, is_unasked || (replace.is_some() && begins_there))
-            .await?;
+        let is_predecessor_unchecked = because.is_some_and(|because| !because.on_request());
+        self.check_source(
+            from,
+            is_predecessor_unchecked || (replace.is_some() && begins_there),
+        )
+        .await?;
         let followed = self.followed_backup(from).await?;
         let follows_archive = followed.is_some();
         if let Some(backup) = followed {

@@ -102,7 +102,7 @@ impl JobContext {
                 .await?
             }
         }
-        write::bring_to_config_dir(settings)?;
+        write::copy_to_config_dir(settings)?;
         if let Some(section) = &self.plan.bootstrap.custom {
             return self.finish_custom(section, DataOrigin::Method).await;
         }
@@ -315,7 +315,7 @@ impl JobContext {
         let recovered = async {
             self.spawn_postmaster(&layout).await?;
             self.end_of_recovery().await?;
-            match (origin, command_to_the_end(section)) {
+            match (origin, restore_command_without_target(section)) {
                 (DataOrigin::Backup { end: Some(end), .. }, _) => {
                     reached::check(settings, end).await?;
                 }
@@ -380,7 +380,7 @@ impl JobContext {
 }
 
 /// Returns the `restore_command` of a custom bootstrap, if it has no recovery target.
-fn command_to_the_end(section: &serde_json::Map<String, Value>) -> Option<&str> {
+fn restore_command_without_target(section: &serde_json::Map<String, Value>) -> Option<&str> {
     let recovery = section.get("recovery_conf")?.as_object()?;
     let is_target = |name: &str| {
         name.starts_with("recovery_target")

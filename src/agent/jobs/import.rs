@@ -139,17 +139,17 @@ impl Importer<'_> {
 
     /// Returns the source's version, and finds out whether it accepts `options`. If it does not, queries still set what matters within their
     /// transaction, and PostgreSQL's dump programs themselves make sure that they call only built-in functions.
-    async fn greet(&mut self) -> anyhow::Result<PgVersion> {
-        match self.version_there().await {
+    async fn probe_source(&mut self) -> anyhow::Result<PgVersion> {
+        match self.source_version().await {
             Ok(version) => Ok(version),
             Err(error) => {
                 self.takes_options = false;
-                self.version_there().await.map_err(|_| error)
+                self.source_version().await.map_err(|_| error)
             }
         }
     }
 
-    async fn version_there(&self) -> anyhow::Result<PgVersion> {
+    async fn source_version(&self) -> anyhow::Result<PgVersion> {
         let version = rows(self.outside("psql", &self.first), "SHOW server_version_num").await?;
         let version = version.first().and_then(|row| row.first()?.parse().ok());
         Ok(PgVersion(
@@ -159,7 +159,7 @@ impl Importer<'_> {
 
     /// Checks the source and returns the databases to copy: the `wanted` ones, or all if that list is empty.
     async fn look(&mut self, wanted: &[String]) -> anyhow::Result<Vec<Database>> {
-        let theirs = self.greet().await?;
+        let theirs = self.probe_source().await?;
         if theirs.0 / 10_000 > self.version.0 / 10_000 {
             bail!(
                 "it runs PostgreSQL {}, and this member has {}, whose tools cannot read that: take an image or programs of the later version",

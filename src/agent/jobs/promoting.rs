@@ -54,7 +54,7 @@ impl JobContext {
         let cutting = async {
             match is_at_end {
                 true => Ok(()),
-                false => self.cut_receiver(&postmaster).await,
+                false => self.stop_wal_receiver(&postmaster).await,
             }
         };
         let (cut, ()) = tokio::join!(cutting, self.notify_citus(Phase::BeforePromote));
@@ -128,7 +128,7 @@ impl JobContext {
     }
 
     /// Stops the WAL receiver first, so that the promotion does not wait for it. This needs version 13 or later.
-    async fn cut_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
+    async fn stop_wal_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
         if !self.version.at_least(13) {
             return Ok(());
         }
@@ -144,7 +144,7 @@ impl JobContext {
                 .map(|_| ())
                 .map_err(std::io::Error::other)
         };
-        if !promote::cut_receiver(postmaster, rewrite).await? {
+        if !promote::stop_wal_receiver(postmaster, rewrite).await? {
             tracing::warn!("the WAL receiver is still there; promoting anyway");
         }
         Ok(())

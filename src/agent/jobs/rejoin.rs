@@ -159,10 +159,10 @@ impl JobContext {
                 | RewindError::NotRun(_)
                 | RewindError::File(_)),
             ) => Err(error.into()),
-            Err(error @ RewindError::Failed { for_good, .. }) => {
+            Err(error @ RewindError::Failed { is_permanent, .. }) => {
                 let from = self.source_of(from)?;
                 Ok(Ended {
-                    divergence: Some(Divergence::RewindFailed { from, for_good }),
+                    divergence: Some(Divergence::RewindFailed { from, is_permanent }),
                     ..JobEnd::Failed(error.to_string()).into()
                 })
             }

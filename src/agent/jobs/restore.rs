@@ -112,7 +112,7 @@ impl JobContext {
         }
         // The source's archive settings would write into the source's archive.
         archive::forget_commands(settings)?;
-        write::bring_to_config_dir(settings)?;
+        write::copy_to_config_dir(settings)?;
         // PostgreSQL itself checks that an explicit target is reached, so only a restore to the end needs a check here.
         let end = found.newest.as_ref();
         let end = end.filter(|_| found.restore.target == Target::End);

@@ -72,17 +72,17 @@ impl JobContext {
             | StopPurpose::CannotLead
             | StopPurpose::Maintenance => SessionShutdown::CutOff,
         };
-        let mut moments = CheckpointReporter {
+        let mut hooks = CheckpointReporter {
             work: self,
             reporter,
             positions: None,
         };
         let how = self
-            .stop_server(&postmaster, mode, bound, sessions, &mut moments)
+            .stop_server(&postmaster, mode, bound, sessions, &mut hooks)
             .await?;
         self.caller.run_callback(&self.plan, CallbackState::stopped);
         tracing::info!("PostgreSQL is stopped{}", how.log_suffix());
-        let positions = moments.positions;
+        let positions = hooks.positions;
         Ok(self.stopped(positions).await)
     }
 
@@ -94,12 +94,12 @@ impl JobContext {
         mode: Mode,
         bound: Option<Duration>,
         sessions: SessionShutdown,
-        moments: &mut impl Hooks,
+        hooks: &mut impl Hooks,
     ) -> anyhow::Result<stop::Stopped> {
         let began = clock::now();
         // An immediate stop is for a server that must accept no more writes, so it waits for nothing.
         if mode == Mode::Immediate {
-            return Ok(stop::stop(self.settings(), postmaster, mode, bound, moments).await?);
+            return Ok(stop::stop(self.settings(), postmaster, mode, bound, hooks).await?);
         }
         if let Some(command) = &self.plan.effective.before_stop {
             let limit = bound.unwrap_or(Duration::from_secs(60));
@@ -130,7 +130,7 @@ impl JobContext {
                 SessionShutdown::CutOff => Duration::ZERO,
             },
             consumers: time_for_consumers(sessions, bound),
-            moments,
+            hooks,
         };
         Ok(stop::stop(self.settings(), postmaster, mode, bound, &mut drained).await?)
     }
@@ -172,7 +172,7 @@ struct Drained<'a, Inner> {
     work: &'a JobContext,
     limit: Duration,
     consumers: Option<Duration>,
-    moments: &'a mut Inner,
+    hooks: &'a mut Inner,
 }
 
 #[async_trait(?Send)]
@@ -203,11 +203,11 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
     }
 
     async fn safepoint(&mut self) {
-        self.moments.safepoint().await;
+        self.hooks.safepoint().await;
     }
 
     async fn shut_down(&mut self, control: &ControlData) {
-        self.moments.shut_down(control).await;
+        self.hooks.shut_down(control).await;
     }
 }
 

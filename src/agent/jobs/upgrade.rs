@@ -25,7 +25,7 @@ const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
-fn no_place_beside(data_dir: &Path) -> Option<String> {
+fn staging_obstacle(data_dir: &Path) -> Option<String> {
     if let Err(error) = Replacement::Upgrade.begin(data_dir) {
         return Some(error.to_string());
     }
@@ -128,7 +128,7 @@ impl JobContext {
         let data_dir = &settings.data_dir;
         let because = ReplaceReason::Upgraded;
         self.check_source(from, true).await?;
-        if let Some(reason) = no_place_beside(data_dir) {
+        if let Some(reason) = staging_obstacle(data_dir) {
             tracing::warn!("the data from before the upgrade are given up first: {reason}");
             return self.replace(from, because, reporter).await;
         }

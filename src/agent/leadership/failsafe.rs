@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dcs::{Freshness, Store};
-use crate::ha::decision::Asked;
+use crate::ha::decision::PeerTarget;
 use crate::ha::observation::{FailsafeView, Observation, Outcome, Promise, StoreView};
 use crate::ha::{ATTEMPTS, FailsafeRequest, Objection, Recipient, objection};
 use crate::mutex::lock;
@@ -132,7 +132,7 @@ impl PromiseLock {
 /// Spawns the task that answers failsafe requests and releases. It forwards all other commands to the returned receiver.
 pub(in crate::agent) fn spawn_responder(
     mut commands: CommandReceiver,
-    pledge: PromiseLock,
+    promise_lock: PromiseLock,
     view: ViewReceiver,
     store: Store,
 ) -> CommandReceiver {
@@ -141,19 +141,20 @@ pub(in crate::agent) fn spawn_responder(
         while let Some(command) = commands.recv().await {
             let command = match command {
                 Command::FailsafePing { ping, reply } => {
-                    let (view, pledge) = (view.borrow().clone(), pledge.clone());
+                    let (view, promise_lock) = (view.borrow().clone(), promise_lock.clone());
                     let (store, sender) = (Arc::clone(&store), sender.clone());
                     let answering = async move {
                         let heard = match ping.refused {
                             true => ask_own_store(&store, &view).await,
                             false => StoreStatus::known(&view, store.lists_silent_members()),
                         };
-                        let (answer, first) = answer(ping, &view, &heard, &pledge, clock::now());
+                        let (answer, first) =
+                            answer(ping, &view, &heard, &promise_lock, clock::now());
                         if reply.send(answer).is_err() {
                             tracing::debug!("nobody waits for the failsafe answer any more");
                         }
                         if first {
-                            hand_on(&sender, Command::Wake);
+                            forward(&sender, Command::Wake);
                         }
                     };
                     // The store may be slow, and other commands must not wait for it.
@@ -161,7 +162,7 @@ pub(in crate::agent) fn spawn_responder(
                     continue;
                 }
                 Command::FailsafeRelease { release, reply } => {
-                    let released = pledge.release(&release);
+                    let released = promise_lock.release(&release);
                     if reply.send(released).is_err() {
                         tracing::debug!("nobody waits for the answer to a release any more");
                     }
@@ -174,7 +175,7 @@ pub(in crate::agent) fn spawn_responder(
                 }
                 other => other,
             };
-            if !hand_on(&sender, command) {
+            if !forward(&sender, command) {
                 return;
             }
         }
@@ -183,7 +184,7 @@ pub(in crate::agent) fn spawn_responder(
 }
 
 /// Forwards a command without waiting, so that a busy loop does not delay the next failsafe request. Returns `false` if the loop has ended.
-fn hand_on(sender: &mpsc::Sender<Command>, command: Command) -> bool {
+fn forward(sender: &mpsc::Sender<Command>, command: Command) -> bool {
     match sender.try_send(command) {
         Ok(()) | Err(mpsc::error::TrySendError::Full(Command::Wake)) => true,
         Err(mpsc::error::TrySendError::Full(_)) => {
@@ -232,7 +233,7 @@ fn answer(
     ping: FailsafePing,
     view: &NodeView,
     heard: &StoreStatus,
-    pledge: &PromiseLock,
+    promise_lock: &PromiseLock,
     now: Moment,
 ) -> (FailsafeOutcome, bool) {
     if !view.settings.failsafe_mode {
@@ -271,11 +272,11 @@ fn answer(
         };
         return (outcome, false);
     }
-    if is_stranger(&ping, view) {
+    if is_from_other_cluster(&ping, view) {
         return (FailsafeOutcome::Stranger, false);
     }
     let (name, ttl) = (ping.name.clone(), view.settings.ttl);
-    let Some(first) = pledge.give(ping, now, ttl) else {
+    let Some(first) = promise_lock.give(ping, now, ttl) else {
         return (FailsafeOutcome::RunningAsLeader, false);
     };
     if first {
@@ -292,7 +293,7 @@ fn answer(
 
 /// Whether the request comes from the leader of another cluster, one of whose members had this member's address. Not every program checks whom it
 /// asks. Without a snapshot of the store, the cluster's members are unknown and the result is `false`.
-fn is_stranger(ping: &FailsafePing, view: &NodeView) -> bool {
+fn is_from_other_cluster(ping: &FailsafePing, view: &NodeView) -> bool {
     let Some(snapshot) = &view.snapshot else {
         return false;
     };
@@ -332,7 +333,11 @@ impl Agent {
     /// The core's view of failsafe mode.
     pub(in crate::agent) fn failsafe_view(&self, now: Moment) -> FailsafeView {
         FailsafeView {
-            promise: self.failsafe.pledge.given(now).map(|given| given.promise),
+            promise: self
+                .failsafe
+                .promise_lock
+                .given(now)
+                .map(|given| given.promise),
             agreed_until: self.failsafe.agreement.until,
             bound_until: self
                 .failsafe
@@ -346,7 +351,7 @@ impl Agent {
     pub(in crate::agent) fn failsafe_until(&self, now: Moment) -> Option<Moment> {
         let given = self
             .failsafe
-            .pledge
+            .promise_lock
             .given(now)
             .map(|given| given.promise.until);
         self.failsafe.agreement.until.max(given)
@@ -363,7 +368,11 @@ impl Agent {
     }
 
     /// Asks all members to agree, and retries a silent store meanwhile. If all agree, the lease holds for another `ttl` from when they were asked.
-    pub(in crate::agent) async fn ask_failsafe(&mut self, whom: &[Asked], obs: &mut Observation) {
+    pub(in crate::agent) async fn ask_failsafe(
+        &mut self,
+        whom: &[PeerTarget],
+        obs: &mut Observation,
+    ) {
         let sent = clock::now();
         let attempt = whom.iter().map(|asked| asked.time_limit).max();
         let attempt = attempt.unwrap_or_default();
@@ -380,7 +389,7 @@ impl Agent {
         let answers = tokio::select! {
             biased;
             answers = round => Ok(answers),
-            cluster = comes_back(&store), if silent => Err(cluster),
+            cluster = await_store(&store), if silent => Err(cluster),
         };
         let now = clock::now();
         let bound_until = &mut self.failsafe.agreement.bound_until;
@@ -439,11 +448,11 @@ impl Agent {
 
     /// Releases the members from their promises, so that they may try for the key at once. This node accepts no writes any more, and will not without
     /// the key. The rest of the lease is dropped first, so that nothing here can start under it again.
-    pub(in crate::agent) async fn free_members(&mut self, obs: &mut Observation) {
+    pub(in crate::agent) async fn release_promises(&mut self, obs: &mut Observation) {
         if self.lead.end().is_some() {
             self.publish_not_leader();
         }
-        self.failsafe.pledge.lost();
+        self.failsafe.promise_lock.lost();
         let agreement = std::mem::take(&mut self.failsafe.agreement);
         obs.failsafe.bound_until = None;
         obs.failsafe.agreed_until = None;
@@ -482,7 +491,7 @@ impl Agent {
 }
 
 /// Resolves with a snapshot when the store answers again.
-async fn comes_back(store: &Store) -> crate::cluster::Cluster {
+async fn await_store(store: &Store) -> crate::cluster::Cluster {
     loop {
         if let Ok(cluster) = store.load(Freshness::Latest).await {
             return cluster;
@@ -515,10 +524,16 @@ mod tests {
     fn answer(
         ping: FailsafePing,
         view: &NodeView,
-        pledge: &PromiseLock,
+        promise_lock: &PromiseLock,
         now: Moment,
     ) -> (FailsafeOutcome, bool) {
-        super::answer(ping, view, &StoreStatus::known(view, false), pledge, now)
+        super::answer(
+            ping,
+            view,
+            &StoreStatus::known(view, false),
+            promise_lock,
+            now,
+        )
     }
 
     fn view() -> NodeView {
@@ -531,41 +546,44 @@ mod tests {
 
     #[test]
     fn a_word_binds_for_one_ttl_and_the_race_excludes_it() {
-        let pledge = PromiseLock::default();
-        let (answered, first) = answer(ping("b"), &view(), &pledge, at(100));
+        let promise_lock = PromiseLock::default();
+        let (answered, first) = answer(ping("b"), &view(), &promise_lock, at(100));
         assert_eq!((answered, first), (FailsafeOutcome::Accepted(None), true));
-        let again = answer(ping("b"), &view(), &pledge, at(110));
+        let again = answer(ping("b"), &view(), &promise_lock, at(110));
         assert_eq!(again, (FailsafeOutcome::Accepted(None), false));
-        assert!(!pledge.may_try(at(139)), "bound until 140");
-        assert_eq!(pledge.given(at(139)).unwrap().promise.leader.as_str(), "b");
-        assert!(pledge.may_try(at(140)) && pledge.given(at(140)).is_none());
-        let racing = answer(ping("b"), &view(), &pledge, at(141));
+        assert!(!promise_lock.may_try(at(139)), "bound until 140");
+        assert_eq!(
+            promise_lock.given(at(139)).unwrap().promise.leader.as_str(),
+            "b"
+        );
+        assert!(promise_lock.may_try(at(140)) && promise_lock.given(at(140)).is_none());
+        let racing = answer(ping("b"), &view(), &promise_lock, at(141));
         assert_eq!(racing.0, FailsafeOutcome::RunningAsLeader);
-        pledge.lost();
-        let (answered, _) = answer(ping("b"), &view(), &pledge, at(142));
+        promise_lock.lost();
+        let (answered, _) = answer(ping("b"), &view(), &promise_lock, at(142));
         assert_eq!(answered, FailsafeOutcome::Accepted(None));
     }
 
     #[test]
     fn only_the_leadership_that_is_over_releases_from_a_word() {
-        let pledge = PromiseLock::default();
+        let promise_lock = PromiseLock::default();
         let release = |leadership: &str| {
-            pledge.release(&FailsafeRelease {
+            promise_lock.release(&FailsafeRelease {
                 name: MemberName::new("b").unwrap(),
                 leadership: leadership.to_owned(),
             })
         };
-        answer(ping("b"), &view(), &pledge, at(100));
-        assert!(!release("another") && !pledge.may_try(at(101)));
-        assert!(release("first") && pledge.may_try(at(101)));
-        pledge.lost();
+        answer(ping("b"), &view(), &promise_lock, at(100));
+        assert!(!release("another") && !promise_lock.may_try(at(101)));
+        assert!(release("first") && promise_lock.may_try(at(101)));
+        promise_lock.lost();
         // The leader leads again, and the first release arrives a second time.
         let again = FailsafePing {
             leadership: Some("second".to_owned()),
             ..ping("b")
         };
-        answer(again, &view(), &pledge, at(110));
-        assert!(!release("first") && !pledge.may_try(at(139)));
+        answer(again, &view(), &promise_lock, at(110));
+        assert!(!release("first") && !promise_lock.may_try(at(139)));
     }
 
     #[test]
@@ -580,38 +598,49 @@ mod tests {
             answers,
             lists_silent_members: false,
         };
-        let pledge = PromiseLock::default();
-        let said = |answers| super::answer(refused(), &view(), &heard(answers), &pledge, at(100)).0;
+        let promise_lock = PromiseLock::default();
+        let said =
+            |answers| super::answer(refused(), &view(), &heard(answers), &promise_lock, at(100)).0;
         assert_eq!(said(true), FailsafeOutcome::Refused);
-        assert!(pledge.may_try(at(100)), "no promise was given");
-        pledge.lost();
+        assert!(promise_lock.may_try(at(100)), "no promise was given");
+        promise_lock.lost();
         assert_eq!(said(false), FailsafeOutcome::Accepted(None));
     }
 
     #[test]
     fn a_longer_ttl_that_was_in_force_counts_if_the_leader_states_none() {
-        let pledge = PromiseLock::default();
-        pledge.note_ttl(Duration::from_secs(60));
-        answer(ping("b"), &view(), &pledge, at(100));
-        assert!(!pledge.may_try(at(159)) && pledge.may_try(at(160)));
+        let promise_lock = PromiseLock::default();
+        promise_lock.note_ttl(Duration::from_secs(60));
+        answer(ping("b"), &view(), &promise_lock, at(100));
+        assert!(!promise_lock.may_try(at(159)) && promise_lock.may_try(at(160)));
     }
 
     #[test]
     fn a_longer_ttl_that_only_the_leader_knows_counts() {
-        let pledge = PromiseLock::default();
+        let promise_lock = PromiseLock::default();
         let ttl = Some(Duration::from_secs(120));
-        answer(FailsafePing { ttl, ..ping("b") }, &view(), &pledge, at(100));
-        assert!(!pledge.may_try(at(219)) && pledge.may_try(at(220)));
+        answer(
+            FailsafePing { ttl, ..ping("b") },
+            &view(),
+            &promise_lock,
+            at(100),
+        );
+        assert!(!promise_lock.may_try(at(219)) && promise_lock.may_try(at(220)));
     }
 
     #[test]
     fn a_promise_lasts_the_stated_ttl_and_is_never_shortened() {
-        let pledge = PromiseLock::default();
-        pledge.note_ttl(Duration::from_secs(600));
+        let promise_lock = PromiseLock::default();
+        promise_lock.note_ttl(Duration::from_secs(600));
         let bound_until = |seconds, now| {
             let ttl = Some(Duration::from_secs(seconds));
-            answer(FailsafePing { ttl, ..ping("b") }, &view(), &pledge, at(now));
-            pledge.given(at(now)).unwrap().promise.until
+            answer(
+                FailsafePing { ttl, ..ping("b") },
+                &view(),
+                &promise_lock,
+                at(now),
+            );
+            promise_lock.given(at(now)).unwrap().promise.until
         };
         assert_eq!(bound_until(120, 100), at(220));
         assert_eq!(bound_until(10, 110), at(220));
@@ -623,10 +652,10 @@ mod tests {
         let refused = |change: &dyn Fn(&mut NodeView)| {
             let mut view = view();
             change(&mut view);
-            let pledge = PromiseLock::default();
-            let outcome = answer(ping("b"), &view, &pledge, at(100)).0;
+            let promise_lock = PromiseLock::default();
+            let outcome = answer(ping("b"), &view, &promise_lock, at(100)).0;
             assert!(
-                pledge.given(at(100)).is_none(),
+                promise_lock.given(at(100)).is_none(),
                 "no promise with {outcome:?}"
             );
             outcome

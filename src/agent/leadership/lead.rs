@@ -84,7 +84,7 @@ impl Leadership {
         self.authority.grant(held.before_expiry(margins.stop));
         if !pause {
             self.is_promised = true;
-            if let Err(error) = self.guard.promise(held.before_expiry(margins.fence)) {
+            if let Err(error) = self.guard.set_deadline(held.before_expiry(margins.fence)) {
                 tracing::error!("{error}");
             }
         }
@@ -107,7 +107,7 @@ impl Leadership {
     }
 
     /// Whether init may hold a deadline, at which it stops PostgreSQL.
-    pub(in crate::agent) fn is_promised(&self) -> bool {
+    pub(in crate::agent) fn has_guard_deadline(&self) -> bool {
         self.is_promised
     }
 
@@ -121,7 +121,7 @@ impl Leadership {
         }
         if self.watchdog.armed().is_some() || self.watchdog.is_armed_by_predecessor() {
             self.watchdog.disarm();
-            self.tell_of_watchdog();
+            self.report_watchdog_to_init();
         }
     }
 
@@ -130,7 +130,7 @@ impl Leadership {
         let was_armed = self.watchdog.armed().is_some();
         self.watchdog.configure(rules);
         if was_armed {
-            self.tell_of_watchdog();
+            self.report_watchdog_to_init();
         }
     }
 
@@ -141,7 +141,7 @@ impl Leadership {
 
     pub(in crate::agent) fn arm_watchdog(&mut self) {
         self.watchdog.arm();
-        self.tell_of_watchdog();
+        self.report_watchdog_to_init();
     }
 
     pub(in crate::agent) fn watchdog_view(&self) -> WatchdogView {
@@ -151,7 +151,7 @@ impl Leadership {
         }
     }
 
-    fn tell_of_watchdog(&self) {
+    fn report_watchdog_to_init(&self) {
         let armed = self.watchdog.armed().map(|(device, _)| device);
         if let Err(error) = self.guard.watchdog(armed) {
             tracing::error!("{error}");

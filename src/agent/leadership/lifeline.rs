@@ -117,7 +117,7 @@ async fn listen(
         let changed = match leader {
             None => whom.changed().await,
             Some(leader) => tokio::select! {
-                () = outlive(&client, &leader, &findings) => {
+                () = await_container_exit(&client, &leader, &findings) => {
                     findings.send_replace(Findings {
                         watched: None,
                         trouble: None,
@@ -139,7 +139,11 @@ async fn listen(
 }
 
 /// Returns when every process of the leader's container has ended.
-async fn outlive(client: &Client, leader: &WatchedLeader, findings: &watch::Sender<Findings>) {
+async fn await_container_exit(
+    client: &Client,
+    leader: &WatchedLeader,
+    findings: &watch::Sender<Findings>,
+) {
     let client = client.only(leader.member.clone());
     let name = &leader.member.name;
     let mut pause = INITIAL_RETRY_DELAY;

@@ -117,9 +117,9 @@ impl MembersLease {
 
     /// Brings the records and the observation up to date with each other, before each decision.
     pub(in crate::agent) fn observe(&mut self, obs: &mut Observation) {
-        let is_set = obs.settings.members_timeout.is_some();
+        let is_set = obs.settings.silence_failover_timeout.is_some();
         let obstacle = if self.shared.is_unguarded.load(Ordering::Relaxed) {
-            obs.settings.members_timeout = None;
+            obs.settings.silence_failover_timeout = None;
             Some("no init process guards it; set PATRONI_GUARD=on")
         } else {
             (obs.settings.watchdog_required).then_some("watchdog.mode is required")
@@ -202,7 +202,7 @@ async fn run(client: Client, mut wanted: watch::Receiver<Option<Requests>>, shar
         let changed = match requests {
             None => wanted.changed().await,
             Some(requests) => tokio::select! {
-                never = keep_asking(&client, &requests, &shared) => match never {},
+                never = renew_periodically(&client, &requests, &shared) => match never {},
                 changed = wanted.changed() => changed,
             },
         };
@@ -213,7 +213,7 @@ async fn run(client: Client, mut wanted: watch::Receiver<Option<Requests>>, shar
 }
 
 /// Asks every member at each interval, without waiting for the slow ones.
-async fn keep_asking(
+async fn renew_periodically(
     client: &Client,
     requests: &Requests,
     shared: &Shared,

@@ -42,7 +42,7 @@ pub(in crate::agent) async fn ensure_unique_name(
     client: &Client,
     me: Identity<'_>,
     mut leftover: Option<Leftover<'_>>,
-    pledge: &PromiseLock,
+    promise_lock: &PromiseLock,
 ) -> anyhow::Result<Predecessor> {
     let mut changes = store.changes();
     let mut said = None;
@@ -67,7 +67,7 @@ pub(in crate::agent) async fn ensure_unique_name(
                     said = Some(line);
                 }
                 if let Some(leftover) = &mut leftover
-                    && (pledge.given(clock::now()).is_some() || leftover.settle().await)
+                    && (promise_lock.given(clock::now()).is_some() || leftover.settle().await)
                 {
                     return Ok(Predecessor::Unknown);
                 }
@@ -123,9 +123,9 @@ pub(in crate::agent) struct Namesakes {
     /// The writer that was asked last, and when. It is remembered so that a silent one does not delay every turn.
     asked: Option<(Writer, Moment)>,
     /// The store has not yet shown which process had this name before.
-    is_unasked: bool,
+    is_predecessor_unchecked: bool,
     /// The reason why this process exits in favour of the other one.
-    gives_way: Option<String>,
+    is_yielding: Option<String>,
 }
 
 impl Namesakes {
@@ -138,8 +138,8 @@ impl Namesakes {
         Namesakes {
             me,
             asked: known.map(|member| (Writer::of(member), clock::now())),
-            is_unasked: matches!(predecessor, Predecessor::Unknown),
-            gives_way: None,
+            is_predecessor_unchecked: matches!(predecessor, Predecessor::Unknown),
+            is_yielding: None,
         }
     }
 
@@ -148,13 +148,13 @@ impl Namesakes {
     }
 
     /// Whether this process is exiting in favour of the other. It then must not write the member document, or the other might exit too.
-    pub(in crate::agent) fn gives_way(&self) -> bool {
-        self.gives_way.is_some()
+    pub(in crate::agent) fn is_yielding(&self) -> bool {
+        self.is_yielding.is_some()
     }
 
     /// Returns how the loop ended. If this process gave way to a namesake, logs that as the last line and returns a failure.
     pub(in crate::agent) fn end(&self, end: End) -> End {
-        match &self.gives_way {
+        match &self.is_yielding {
             Some(why) => {
                 crate::telemetry::critical(why);
                 End::Failure
@@ -164,7 +164,7 @@ impl Namesakes {
     }
 
     /// Returns the writer of this member's document, unless it is this process or was asked within `time_limit`.
-    fn stranger(&self, member: &Member, time_limit: Duration) -> Option<Writer> {
+    fn other_writer(&self, member: &Member, time_limit: Duration) -> Option<Writer> {
         let writer = Writer::of(member);
         let is_known = self
             .asked
@@ -178,18 +178,19 @@ impl Agent {
     /// Checks whether another process has written this member's document, and decides which of the two exits: the one without data, or else the one
     /// that does not lead.
     pub(in crate::agent) async fn handle_namesake(&mut self, obs: &mut Observation) {
-        let is_first = obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_unasked);
+        let is_first =
+            obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_predecessor_unchecked);
         if is_first {
             let member = obs.cluster().and_then(|it| it.members.get(&self.me));
             let restart = member.and_then(published_restart);
             self.inbox.scheduled_restart = self.inbox.scheduled_restart.take().or(restart);
         }
-        if self.stopping || self.stranger(obs).is_none() {
+        if self.stopping || self.other_writer(obs).is_none() {
             return;
         }
         // A cached snapshot may not yet contain this process's last write.
         obs.store = self.load(Freshness::Latest).await;
-        let Some(writer) = self.stranger(obs) else {
+        let Some(writer) = self.other_writer(obs) else {
             return;
         };
         let api_url = writer.api_url.clone().unwrap_or_default();
@@ -217,7 +218,7 @@ impl Agent {
                 self.touch_member(obs).await;
             }
             Some(_) => {
-                self.namesakes.gives_way = Some(taken);
+                self.namesakes.is_yielding = Some(taken);
                 self.stopping = true;
                 obs.stopping = true;
             }
@@ -231,8 +232,8 @@ impl Agent {
         }
     }
 
-    fn stranger(&self, obs: &Observation) -> Option<Writer> {
+    fn other_writer(&self, obs: &Observation) -> Option<Writer> {
         let member = obs.cluster()?.members.get(&self.me)?;
-        self.namesakes.stranger(member, self.settings.ttl)
+        self.namesakes.other_writer(member, self.settings.ttl)
     }
 }

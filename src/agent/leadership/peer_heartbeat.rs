@@ -114,7 +114,7 @@ async fn listen(
         members.rotate_left(1);
         let asked = clock::now();
         let answered = tokio::select! {
-            answered = is_anybody_there(members.make_contiguous()) => answered,
+            answered = any_member_answers(members.make_contiguous()) => answered,
             changed = whom.changed() => match changed {
                 Ok(()) => {
                     whom.mark_changed();
@@ -164,7 +164,7 @@ async fn falls_silent(member: &mut MonitoredPeer, round: &watch::Sender<Round>) 
 
 /// Whether any member gives any answer. Another process at a member's address does not count. The first member is asked alone for a while, which is
 /// usually enough.
-async fn is_anybody_there(members: &mut [MonitoredPeer]) -> bool {
+async fn any_member_answers(members: &mut [MonitoredPeer]) -> bool {
     let Some((first, others)) = members.split_first_mut() else {
         return false;
     };
@@ -227,11 +227,11 @@ mod tests {
     async fn one_member_that_answers_is_enough_whoever_is_asked_first() {
         let mut members = [member(false).await, member(true).await, member(false).await];
         for _ in 0..members.len() {
-            assert!(is_anybody_there(&mut members).await);
+            assert!(any_member_answers(&mut members).await);
             members.rotate_left(1);
         }
         let mut silent = [member(false).await, member(false).await];
-        assert!(!is_anybody_there(&mut silent).await);
-        assert!(!is_anybody_there(&mut []).await);
+        assert!(!any_member_answers(&mut silent).await);
+        assert!(!any_member_answers(&mut []).await);
     }
 }

@@ -289,7 +289,7 @@ impl BackupWorker {
                 REFRESH_INTERVAL.min(Duration::from_millis(left))
             });
         };
-        if self.said.is_news(&trouble) {
+        if self.said.is_new_line(&trouble) {
             tracing::error!("backups: {trouble}");
         }
         self.failed = self.failed.saturating_add(1);
@@ -301,7 +301,7 @@ impl BackupWorker {
     /// `false` if the agent has ended.
     async fn rest(&mut self, pause: Duration) -> bool {
         let mut over = std::pin::pin!(tokio::time::sleep(pause));
-        let was_on_duty = is_on_duty(&self.context.view.borrow_and_update(), clock::now());
+        let was_on_duty = is_responsible(&self.context.view.borrow_and_update(), clock::now());
         let mut check_archive = clock::beat(Duration::ZERO);
         loop {
             tokio::select! {
@@ -324,7 +324,7 @@ impl BackupWorker {
                     if changed.is_err() {
                         return false;
                     }
-                    if is_on_duty(&self.context.view.borrow_and_update(), clock::now()) != was_on_duty {
+                    if is_responsible(&self.context.view.borrow_and_update(), clock::now()) != was_on_duty {
                         return true;
                     }
                 }
@@ -352,7 +352,7 @@ impl BackupWorker {
                     }
                     None => "WAL waits for the archive",
                 };
-                if self.waits.is_news(line) {
+                if self.waits.is_new_line(line) {
                     let (segments, free) = (archive.waiting, archive.free >> 20);
                     tracing::error!(segments, "{line}; {free} MB are free there");
                 }
@@ -429,14 +429,14 @@ impl BackupWorker {
         self.consider_trial(backup, settings, &inventory).await;
         let system_id = {
             let view = self.context.view.borrow();
-            let on_duty = is_on_duty(&view, clock::now());
+            let on_duty = is_responsible(&view, clock::now());
             view.system_id.clone().filter(|_| on_duty)
         };
         let Some(system_id) = system_id else {
             update_report(&self.report, |report| report.archive = None);
             return Ok(false);
         };
-        let duty = duty_ended(self.context.view.clone());
+        let duty = responsibility_ended(self.context.view.clone());
         let leading = self.lead(backup, settings, inventory, system_id);
         let done = tokio::select! {
             done = leading => done.map(|restored| (true, restored)),
@@ -448,8 +448,11 @@ impl BackupWorker {
         update_report(&self.report, |report| report.running = None);
         let (on_duty, restored) = done?;
         match restored {
-            // This is outside the `select!` above because it stops the server, which makes `duty_ended` complete.
-            Some(restored) => self.put_in_place(backup, settings, restored).await,
+            // This is outside the `select!` above because it stops the server, which makes `responsibility_ended` complete.
+            Some(restored) => {
+                self.swap_in_restored_files(backup, settings, restored)
+                    .await
+            }
             None => self.no_restore("this member does not lead any more"),
         }
         Ok(on_duty)
@@ -464,7 +467,7 @@ impl BackupWorker {
             return;
         };
         tracing::info!(backup = last.label, "backups: trying a restore");
-        let mut changed = std::pin::pin!(changes_part(self.context.view.clone()));
+        let mut changed = std::pin::pin!(leadership_changed(self.context.view.clone()));
         let busy = "a restore is being tried here; ask again when it is over";
         let busy = RequestOutcome::Trouble(busy.to_owned());
         let trying = self.run_while_answering(try_restore(backup, settings, last), &busy);
@@ -794,7 +797,7 @@ fn named(backup: &Backup, number: u32) -> String {
 }
 
 /// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
-fn is_on_duty(view: &NodeView, now: Moment) -> bool {
+fn is_responsible(view: &NodeView, now: Moment) -> bool {
     view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
 }
 
@@ -822,7 +825,7 @@ fn is_tester(view: &NodeView, now: Moment) -> bool {
 }
 
 /// Completes when this member begins or ceases to lead.
-async fn changes_part(mut view: ViewReceiver) {
+async fn leadership_changed(mut view: ViewReceiver) {
     let leads = view.borrow_and_update().is_leader(clock::now());
     while view.changed().await.is_ok() {
         if view.borrow_and_update().is_leader(clock::now()) != leads {
@@ -831,13 +834,13 @@ async fn changes_part(mut view: ViewReceiver) {
     }
 }
 
-/// Completes when this member stops being responsible for the backups ([`is_on_duty`]).
-async fn duty_ended(mut view: ViewReceiver) {
+/// Completes when this member stops being responsible for the backups ([`is_responsible`]).
+async fn responsibility_ended(mut view: ViewReceiver) {
     loop {
         let now = clock::now();
         let until = {
             let view = view.borrow_and_update();
-            view.leader_until.filter(|_| is_on_duty(&view, now))
+            view.leader_until.filter(|_| is_responsible(&view, now))
         };
         let Some(until) = until else { return };
         tokio::select! {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::agent::{Agent, Failure};
 use crate::clock;
-use crate::dcs::copy::{Copy, heartbeat};
+use crate::dcs::copy::{KeyCache, heartbeat};
 use crate::dcs::keys::Keys;
 
 /// Runs for as long as the store's handle lives.
-pub(super) async fn run(agent: Arc<Agent>, copy: Arc<Copy>, keys: Keys) {
+pub(super) async fn run(agent: Arc<Agent>, copy: Arc<KeyCache>, keys: Keys) {
     let mut restarted = false;
     loop {
         if let Err(failure) = follow(&agent, &copy, &keys, restarted).await {
@@ -23,7 +23,12 @@ pub(super) async fn run(agent: Arc<Agent>, copy: Arc<Copy>, keys: Keys) {
 }
 
 /// Reads all keys and then follows their changes until the first failure.
-async fn follow(agent: &Agent, copy: &Copy, keys: &Keys, restarted: bool) -> Result<(), Failure> {
+async fn follow(
+    agent: &Agent,
+    copy: &KeyCache,
+    keys: &Keys,
+    restarted: bool,
+) -> Result<(), Failure> {
     let mut index = read(agent, copy, keys).await?;
     if restarted {
         copy.announce();
@@ -48,7 +53,7 @@ async fn follow(agent: &Agent, copy: &Copy, keys: &Keys, restarted: bool) -> Res
 }
 
 /// Reads all keys consistently into the copy. Returns the index up to which they are complete.
-async fn read(agent: &Agent, copy: &Copy, keys: &Keys) -> Result<u64, Failure> {
+async fn read(agent: &Agent, copy: &KeyCache, keys: &Keys) -> Result<u64, Failure> {
     let begun = copy.mark();
     let (contents, index) = agent.cluster(agent.deadline(), keys, None).await?;
     copy.replace(contents, index, Some(begun));
@@ -124,7 +129,7 @@ mod tests {
     async fn a_server_that_may_be_behind_does_not_confirm_the_copy() {
         for (consistency, confirms) in [("stale", false), ("default", true)] {
             let (listener, agent, keys) = agent(consistency).await;
-            let copy = Copy::new(None);
+            let copy = KeyCache::new(None);
             let serving = async {
                 answer(&listener, |_| ("a", 9)).await;
                 // Each request shows that the previous answer has been processed.
@@ -152,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_is_behind_does_not_bring_the_previous_leader_back() {
         let (listener, agent, keys) = agent("stale").await;
-        let copy = Copy::new(None);
+        let copy = KeyCache::new(None);
         let leader = || {
             let cluster = copy.recent(Duration::from_secs(60))?;
             Some(cluster.leader?.name.to_string())

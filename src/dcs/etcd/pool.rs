@@ -237,7 +237,7 @@ impl Pool {
             };
             let attempt = clock::now() + share.max(MIN_ATTEMPT_TIMEOUT);
             let detail = match node.ask(attempt.min(deadline), &request).await {
-                Ok(answer) => match understand(&answer) {
+                Ok(answer) => match classify(&answer) {
                     AttemptOutcome::Reply(told) => {
                         let index = answer.number("x-etcd-index").unwrap_or(0);
                         return Ok(IndexedReply { told, index });
@@ -245,7 +245,7 @@ impl Pool {
                     AttemptOutcome::Rejected(detail) => {
                         return Err(Failure::Rejected(format!("{}: {detail}", node.url())));
                     }
-                    AttemptOutcome::NotCarriedOut(detail) => detail,
+                    AttemptOutcome::NotApplied(detail) => detail,
                     AttemptOutcome::Ambiguous(detail) if kind == RequestKind::Once => {
                         self.leave(&node);
                         return Err(Failure::Ambiguous(error(node.url(), &detail)));
@@ -295,13 +295,13 @@ impl Pool {
         };
         let request = self.request(Method::GET, target, None);
         match node.ask(deadline, &request).await {
-            Ok(answer) => match understand(&answer) {
+            Ok(answer) => match classify(&answer) {
                 AttemptOutcome::Reply(told) => Ok(Some(IndexedReply {
                     told,
                     index: answer.number("x-etcd-index").unwrap_or(0),
                 })),
                 AttemptOutcome::Rejected(detail)
-                | AttemptOutcome::NotCarriedOut(detail)
+                | AttemptOutcome::NotApplied(detail)
                 | AttemptOutcome::Ambiguous(detail) => {
                     self.leave(&node);
                     Err(Failure::Unreachable(error(node.url(), &detail)))
@@ -425,13 +425,13 @@ impl Pool {
 enum AttemptOutcome {
     Reply(Reply),
     /// The request was not carried out. It may succeed on another node, or later.
-    NotCarriedOut(String),
+    NotApplied(String),
     Ambiguous(String),
     Rejected(String),
 }
 
 /// Classifies an answer by etcd's error codes (spec/dcs.md §5.2; etcd v2 documentation, "errorcode.md").
-fn understand(answer: &Answer) -> AttemptOutcome {
+fn classify(answer: &Answer) -> AttemptOutcome {
     let body = answer.json();
     let code = body.as_ref().and_then(|body| body["errorCode"].as_u64());
     match (answer.status, code) {
@@ -443,7 +443,7 @@ fn understand(answer: &Answer) -> AttemptOutcome {
         (_, Some(101 | 105)) => AttemptOutcome::Reply(Reply::Conflict),
         (_, Some(400 | 401)) => AttemptOutcome::Reply(Reply::Cleared),
         // No leader yet.
-        (_, Some(301)) => AttemptOutcome::NotCarriedOut(answer.text()),
+        (_, Some(301)) => AttemptOutcome::NotApplied(answer.text()),
         (500.., _) => AttemptOutcome::Ambiguous(answer.text()),
         (status, _) => AttemptOutcome::Rejected(format!("{status}: {}", answer.text())),
     }

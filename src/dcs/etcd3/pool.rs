@@ -136,7 +136,7 @@ struct Nodes {
 /// How one attempt at one node went wrong.
 enum AttemptFailure {
     /// The request cannot have been carried out. It may succeed on another node.
-    NotCarriedOut(String),
+    NotApplied(String),
     /// The request may have been carried out.
     Ambiguous(String),
     /// The token is missing or too old.
@@ -147,7 +147,7 @@ enum AttemptFailure {
     /// The login is refused, or the user's rights do not suffice.
     Forbidden(String),
     /// This node does not accept the client's certificate; another one may.
-    TurnedAway(String),
+    CertificateRejected(String),
     Rejected(String),
 }
 
@@ -300,7 +300,7 @@ impl Pool {
                     }
                     continue;
                 }
-                Err(AttemptFailure::TurnedAway(detail)) => {
+                Err(AttemptFailure::CertificateRejected(detail)) => {
                     turned_away += 1;
                     if turned_away >= nodes {
                         return Err(Failure::Forbidden(format!("{}: {detail}", node.url)));
@@ -314,7 +314,7 @@ impl Pool {
                         return Err(Failure::Ambiguous(last));
                     }
                 }
-                Err(AttemptFailure::NotCarriedOut(detail)) => last = error(&node.url, &detail),
+                Err(AttemptFailure::NotApplied(detail)) => last = error(&node.url, &detail),
                 Err(AttemptFailure::Stale) => {
                     stale += 1;
                     last = error(&node.url, "its answer is older than one seen before");
@@ -350,7 +350,7 @@ impl Pool {
         let ready = tokio::time::timeout(share, self.connected(node));
         let client = ready.await.unwrap_or_else(|_| {
             node.disconnect();
-            Err(AttemptFailure::NotCarriedOut("no login in time".to_owned()))
+            Err(AttemptFailure::NotApplied("no login in time".to_owned()))
         })?;
         let left = clock::now().until(deadline);
         match tokio::time::timeout(left, request(client)).await {
@@ -379,11 +379,11 @@ impl Pool {
         match connected {
             Ok(Ok(client)) => Ok((client, node.url.clone())),
             Ok(Err(
-                AttemptFailure::NotCarriedOut(detail)
+                AttemptFailure::NotApplied(detail)
                 | AttemptFailure::Ambiguous(detail)
                 | AttemptFailure::Unauthenticated(detail)
                 | AttemptFailure::Forbidden(detail)
-                | AttemptFailure::TurnedAway(detail)
+                | AttemptFailure::CertificateRejected(detail)
                 | AttemptFailure::Rejected(detail),
             )) => Err(Failure::Unreachable(error(&node.url, &detail))),
             Ok(Err(AttemptFailure::Stale | AttemptFailure::LeaseGone)) | Err(_) => Err(
@@ -413,7 +413,7 @@ impl Pool {
                 Err(error) => {
                     // A login changes nothing, so nothing has been carried out yet.
                     return Err(match self.judge(&error) {
-                        AttemptFailure::Ambiguous(detail) => AttemptFailure::NotCarriedOut(detail),
+                        AttemptFailure::Ambiguous(detail) => AttemptFailure::NotApplied(detail),
                         other => other,
                     });
                 }
@@ -428,7 +428,9 @@ impl Pool {
     /// Classifies an error, taking into account any TLS alert that the node sent about this client's certificate.
     fn judge(&self, error: &Error) -> AttemptFailure {
         match self.tls.take_alert() {
-            Some(alert) => AttemptFailure::TurnedAway(format!("{}: {alert}", message(error))),
+            Some(alert) => {
+                AttemptFailure::CertificateRejected(format!("{}: {alert}", message(error)))
+            }
             None => classify(error),
         }
     }
@@ -684,10 +686,10 @@ fn classify(error: &Error) -> AttemptFailure {
     let text = detailed(error);
     let says = |phrase: &str| text.contains(phrase);
     if is_certificate_rejected(&text) {
-        return AttemptFailure::TurnedAway(text);
+        return AttemptFailure::CertificateRejected(text);
     }
     if never_sent(error) {
-        return AttemptFailure::NotCarriedOut(text);
+        return AttemptFailure::NotApplied(text);
     }
     if says("lease not found") {
         return AttemptFailure::LeaseGone;
@@ -717,10 +719,10 @@ fn classify(error: &Error) -> AttemptFailure {
         || says("too many requests")
         || says("not supported for learner")
     {
-        return AttemptFailure::NotCarriedOut(text);
+        return AttemptFailure::NotApplied(text);
     }
     match status.code() {
-        Code::FailedPrecondition => AttemptFailure::NotCarriedOut(text),
+        Code::FailedPrecondition => AttemptFailure::NotApplied(text),
         Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
@@ -745,10 +747,7 @@ mod tests {
         let refused = Error::GRpcStatus(tonic::Status::from_error(Box::new(tonic::ConnectError(
             "connection refused".into(),
         ))));
-        assert!(matches!(
-            classify(&refused),
-            AttemptFailure::NotCarriedOut(_)
-        ));
+        assert!(matches!(classify(&refused), AttemptFailure::NotApplied(_)));
         for text in [
             "etcdserver: request timed out",
             "etcdserver: request timed out, possibly due to previous leader failure",
@@ -766,7 +765,7 @@ mod tests {
         let no_leader = status(Code::Unavailable, "etcdserver: no leader");
         assert!(matches!(
             classify(&no_leader),
-            AttemptFailure::NotCarriedOut(_)
+            AttemptFailure::NotApplied(_)
         ));
     }
 

@@ -95,7 +95,7 @@ impl Connector {
         let tcp = dial(&self.host, self.port, self.time_limit.connect).await?;
         tcp.set_nodelay(true)?;
         // Without these options the connection still works, and a dead peer is only noticed later.
-        if let Err(error) = self.watch_for_death(&tcp) {
+        if let Err(error) = self.set_keepalive(&tcp) {
             tracing::debug!(%error, host = self.host, "cannot set TCP keepalive");
         }
         let Some(tls) = &self.tls else {
@@ -109,7 +109,7 @@ impl Connector {
         Ok(Box::pin(tls.record_alerts(stream)))
     }
 
-    fn watch_for_death(&self, tcp: &TcpStream) -> io::Result<()> {
+    fn set_keepalive(&self, tcp: &TcpStream) -> io::Result<()> {
         use rustix::net::sockopt;
         let limit = self.time_limit.unacknowledged;
         let idle = limit * 2 / 3;

@@ -13,7 +13,7 @@ use etcd_client::{
 
 use super::pool::{Failure, Pool, RequestKind, error};
 use crate::cluster::Cluster;
-use crate::dcs::copy::{self, Contents, Copy, Stored, Summary};
+use crate::dcs::copy::{self, Contents, KeyCache, Stored, Summary};
 use crate::dcs::keys::Keys;
 use crate::types::{Moment, Revision};
 
@@ -24,7 +24,7 @@ const DENIED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Reads all keys with a linearizable read and updates the copy.
 pub(super) async fn load(
     pool: &Pool,
-    copy: &Copy,
+    copy: &KeyCache,
     keys: &Keys,
     deadline: Moment,
 ) -> Result<Cluster, Failure> {
@@ -39,7 +39,7 @@ pub(super) async fn load(
 /// cluster would read all other members' documents in each turn.
 pub(super) async fn refresh(
     pool: &Pool,
-    copy: &Copy,
+    copy: &KeyCache,
     keys: &Keys,
     deadline: Moment,
 ) -> Result<Cluster, Failure> {
@@ -119,11 +119,11 @@ pub(super) fn session(lease: i64) -> Option<String> {
 }
 
 /// Keeps the copy and the list of nodes up to date for as long as the store's handle lives.
-pub(super) async fn run(pool: Arc<Pool>, copy: Arc<Copy>, keys: Keys) {
+pub(super) async fn run(pool: Arc<Pool>, copy: Arc<KeyCache>, keys: Keys) {
     tokio::join!(keep_following(&pool, &copy, &keys), pool.keep_discovering());
 }
 
-async fn keep_following(pool: &Pool, copy: &Copy, keys: &Keys) {
+async fn keep_following(pool: &Pool, copy: &KeyCache, keys: &Keys) {
     let mut restarted = false;
     loop {
         let end = follow(pool, copy, keys, restarted).await;
@@ -147,7 +147,7 @@ async fn keep_following(pool: &Pool, copy: &Copy, keys: &Keys) {
 /// Runs one watch from its first read to its end, and returns why it ended.
 async fn follow(
     pool: &Pool,
-    copy: &Copy,
+    copy: &KeyCache,
     keys: &Keys,
     restarted: bool,
 ) -> Result<&'static str, Failure> {

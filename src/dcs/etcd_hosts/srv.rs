@@ -169,7 +169,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
             && answer.get(2).is_some_and(|flags| flags & 0x80 != 0)
         {
             if answer[2] & TRUNCATED != 0 {
-                return targets(&ask_at_length(server, &question).await?);
+                return targets(&query_over_tcp(server, &question).await?);
             }
             return targets(answer);
         }
@@ -177,7 +177,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<Target>> {
 }
 
 /// Asks the name server over TCP, for an answer that is too long for one packet.
-async fn ask_at_length(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(question.len()).map_err(io::Error::other)?;
     stream

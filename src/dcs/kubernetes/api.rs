@@ -158,7 +158,7 @@ impl Api {
     }
 
     /// Makes the next request read the token file again. The old token stays in use if that fails.
-    fn doubt_token(&self) {
+    fn mark_token_stale(&self) {
         if let Some((_, read)) = &mut *lock(&self.token) {
             *read = None;
         }
@@ -178,13 +178,13 @@ impl Api {
     }
 
     /// Signals that a server has stopped answering, which restarts the watches.
-    pub(super) fn depart(&self) {
+    pub(super) fn signal_server_lost(&self) {
         self.departures.send_modify(|count| *count += 1);
     }
 
     /// Moves a server that did not answer to the end of the list.
-    fn pass_over(&self, server: &Arc<Server>) {
-        self.depart();
+    fn move_to_back(&self, server: &Arc<Server>) {
+        self.signal_server_lost();
         let mut servers = lock(&self.servers);
         if servers
             .first()
@@ -244,12 +244,12 @@ impl Api {
                     410 => return Err(Failure::Gone),
                     401 if !renewed_token => {
                         renewed_token = true;
-                        self.doubt_token();
+                        self.mark_token_stale();
                         continue;
                     }
                     // An API server that has just started refuses all requests until it has read its roles.
                     403 if was_allowed(&lock(&self.allowed), &request) => {
-                        self.pass_over(&server);
+                        self.move_to_back(&server);
                         rejection(&request, 403, &answer)
                     }
                     403 => return Err(Failure::Forbidden(rejection(&request, 403, &answer))),
@@ -269,13 +269,13 @@ impl Api {
                             return Err(Failure::Ambiguous(self.describe(&text)));
                         }
                         pause = pause.max(retry_after(&answer).min(left / 4));
-                        self.pass_over(&server);
+                        self.move_to_back(&server);
                         text
                     }
                     status => return Err(Failure::Rejected(rejection(&request, status, &answer))),
                 },
                 Err(error) => {
-                    self.pass_over(&server);
+                    self.move_to_back(&server);
                     match error {
                         NoAnswer::Unanswered(detail) if kind == RequestKind::Once => {
                             return Err(Failure::Ambiguous(self.describe(&detail)));
@@ -409,7 +409,7 @@ impl Api {
                 ))),
                 status => {
                     if status == 401 {
-                        self.doubt_token();
+                        self.mark_token_stale();
                     }
                     Err(Failure::Unreachable(
                         self.describe(&format!("watch {path}: {status}")),
@@ -417,7 +417,7 @@ impl Api {
                 }
             },
             Err(error) => {
-                self.pass_over(&server);
+                self.move_to_back(&server);
                 Err(Failure::Unreachable(self.describe(&error.into_text())))
             }
         }
@@ -428,7 +428,7 @@ impl Api {
         let mut forbidden = None;
         for path in API_SERVER_LIST_PATHS {
             let make = |api: &Self| api.request(Method::GET, path);
-            let told = match self.ask_the_service(&make(self)).await {
+            let told = match self.send_via_service(&make(self)).await {
                 Some(answer) => Ok(answer),
                 None => {
                     self.call(self.deadline(), RequestKind::Repeatable, make)
@@ -459,7 +459,7 @@ impl Api {
 
     /// Sends the request through the API servers' Service on a new connection, which reaches a server that is currently in service. A server that was
     /// taken out of service but still runs would list itself for ever.
-    async fn ask_the_service(&self, request: &Request) -> Option<Answer> {
+    async fn send_via_service(&self, request: &Request) -> Option<Answer> {
         let service = self.access.connection().ok()?;
         let attempt = clock::now() + self.attempt(2);
         let answer = service.ask(attempt, request).await.ok()?;

@@ -195,7 +195,7 @@ impl Cache {
         let mut state = self.state();
         let before = self.assemble(&state);
         change(state.of(kind));
-        self.look_at_leader(&mut state);
+        self.track_leader_record(&mut state);
         let after = self.assemble(&state);
         drop(state);
         let leads = self.me.as_ref().is_some_and(|me| before.is_led_by(me));
@@ -204,7 +204,7 @@ impl Cache {
         }
     }
 
-    fn look_at_leader(&self, state: &mut State) {
+    fn track_leader_record(&self, state: &mut State) {
         let name = self.names.name(Part::Leader);
         let record = state.state.objects.get(&name).map(Record::of);
         match (record, &state.seen) {

@@ -196,7 +196,7 @@ impl Kubernetes {
     }
 
     /// Changes the leader object if this member still holds it under `lease`.
-    async fn change_mine(
+    async fn update_if_held(
         &self,
         deadline: Moment,
         lease: &Lease,
@@ -283,7 +283,7 @@ impl Kubernetes {
             }
         }
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
-        let renewed = self.change_mine(deadline, lease, |object| {
+        let renewed = self.update_if_held(deadline, lease, |object| {
             let record = Record::of(object).renewed(ttl, now).signed(&self.process);
             (record, self.routes(Some(object)))
         });
@@ -292,7 +292,7 @@ impl Kubernetes {
 
     /// Releases the key, so that any member can take it.
     pub(super) async fn release_key(&self, lease: &Lease) -> Write {
-        let released = self.change_mine(self.api.deadline(), lease, |object| {
+        let released = self.update_if_held(self.api.deadline(), lease, |object| {
             let record = Record {
                 leader: None,
                 ..Record::of(object)
@@ -305,7 +305,7 @@ impl Kubernetes {
     /// Writes the candidate's name into the key, where the candidate finds it. A Patroni node treats that as its own lease (spec/ha.md §23.4).
     pub(super) async fn hand_over_key(&self, lease: &Lease, candidate: &MemberName) -> Write {
         let (ttl, now) = (self.ttl_seconds(), clock::wall());
-        let given = self.change_mine(self.api.deadline(), lease, |object| {
+        let given = self.update_if_held(self.api.deadline(), lease, |object| {
             let record = Record::of(object).claimed(candidate.as_str(), ttl, now);
             (record, self.routes_nowhere(object))
         });

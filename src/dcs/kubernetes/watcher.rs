@@ -112,7 +112,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
                 _ = departure.changed() => break,
                 () = tokio::time::sleep(clock::now().until(silent)) => {
                     // Either there is no leader or the server hangs. A hung server is silent about the pods too, so restart both watches.
-                    api.depart();
+                    api.signal_server_lost();
                     break;
                 }
             };
@@ -158,14 +158,14 @@ fn apply(cache: &Cache, kind: Kind, event: &Value) -> Option<()> {
 }
 
 /// Periodically refreshes the addresses of the API servers, which come and go. Runs as long as the store's handle lives, or until access is denied.
-pub(super) async fn watch_the_servers(api: Arc<Api>) {
+pub(super) async fn refresh_servers(api: Arc<Api>) {
     while api.learn_servers().await {
         tokio::time::sleep(SERVER_LIST_REFRESH_INTERVAL).await;
     }
 }
 
 /// Announces a change when the leader's lease ends, because the API servers know nothing of the lease. Runs as long as the store's handle lives.
-pub(super) async fn watch_the_lease(cache: Arc<Cache>) {
+pub(super) async fn announce_lease_expiry(cache: Arc<Cache>) {
     let mut changes = cache.changes();
     let mut told = None;
     loop {

@@ -267,7 +267,7 @@ impl Node {
                         () = self.request_admission(&raft, &me) => false,
                         () = self.lead(&raft) => false,
                         () = self.retire(&raft) => false,
-                        () = self.outpaced(&raft, time_limit) => true,
+                        () = self.election_timeout_outdated(&raft, time_limit) => true,
                         error = failure(&raft) => {
                             tracing::error!("raft: this node has stopped: {error}");
                             false
@@ -309,7 +309,11 @@ impl Node {
 
     /// Resolves when Raft must be restarted because its election timeout no longer suits the disk. Raft cannot change the timeout while it runs. A
     /// leader is not restarted, because the timeout matters only to nodes that wait for a leader.
-    async fn outpaced(&self, raft: &Raft<TypeConfig>, time_limit: ElectionTimeout) {
+    async fn election_timeout_outdated(
+        &self,
+        raft: &Raft<TypeConfig>,
+        time_limit: ElectionTimeout,
+    ) {
         let mut pace = self.who.shared.pace.subscribe();
         let mut metrics = raft.server_metrics();
         // Raft was started with elections disabled, so that it first listens for an existing leader.
@@ -544,7 +548,7 @@ impl Node {
     }
 
     /// Pauses between two attempts. A change of leader ends the pause early.
-    async fn breathe(&self) {
+    async fn pause_between_attempts(&self) {
         let mut life = self.life.subscribe();
         let raft = life.borrow_and_update().clone();
         let news = async {
@@ -612,7 +616,7 @@ impl Node {
                 }
                 Route::Nowhere(text) => why = Some(text),
             }
-            self.breathe().await;
+            self.pause_between_attempts().await;
         }
     }
 
@@ -663,7 +667,7 @@ impl Node {
                 }
                 Err(text) => why = Some(text),
             }
-            self.breathe().await;
+            self.pause_between_attempts().await;
         }
     }
 

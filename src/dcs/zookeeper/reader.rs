@@ -11,7 +11,7 @@ use super::proto::{Code, Reply, Request, Session};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::dcs::Timings;
-use crate::dcs::copy::{self, Contents, Copy, Stored, heartbeat};
+use crate::dcs::copy::{self, Contents, KeyCache, Stored, heartbeat};
 use crate::dcs::keys::{self, MEMBERS};
 use crate::types::Moment;
 
@@ -37,7 +37,7 @@ impl ReplyChannel {
 /// The task that reads and watches, on its own session. A new session costs nothing, so it never tries to resume an old one.
 pub(super) struct Reader {
     pub(super) servers: Arc<Servers>,
-    pub(super) copy: Arc<Copy>,
+    pub(super) copy: Arc<KeyCache>,
     /// The cluster's path, without a trailing slash.
     pub(super) base: String,
     /// The path above all Citus groups, without a trailing slash.
@@ -103,7 +103,7 @@ impl Reader {
         let timeout = i32::try_from(ttl.as_millis()).unwrap_or(i32::MAX);
         let fresh = Session::fresh(timeout);
         let connecting = self.servers.connect(&fresh, 0, deadline);
-        let mut connection = match self.while_asked(asked, connecting).await? {
+        let mut connection = match self.await_connection(asked, connecting).await? {
             Ok(connection) => connection,
             Err(detail) => {
                 if let Some((_, answer)) = waiting.take() {
@@ -189,7 +189,7 @@ impl Reader {
     }
 
     /// Waits for a connection. If connecting fails, all queued requests get that error. Returns `None` if the request channel is closed.
-    async fn while_asked(
+    async fn await_connection(
         &self,
         asked: &mut mpsc::Receiver<ReadRequest>,
         connecting: impl Future<Output = Result<Connection, NotConnected>>,

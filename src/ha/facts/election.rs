@@ -7,7 +7,7 @@
 use crate::cluster::{Cluster, FailoverRequest, Schedule, SyncState, WalLink};
 use crate::types::{Lsn, MemberName, Timeline};
 
-use super::super::decision::{Asked, Why};
+use super::super::decision::{PeerTarget, Why};
 use super::super::observation::{PeerAnswer, Synchronous};
 use super::super::turn::Turn;
 use super::peers::limitation;
@@ -172,9 +172,9 @@ impl Turn<'_> {
     pub(in crate::ha) fn able_to_lead(
         &self,
         cluster: &Cluster,
-        whom: Vec<Asked>,
+        whom: Vec<PeerTarget>,
         at: Option<Lsn>,
-    ) -> Result<Vec<(MemberName, PeerAnswer)>, Vec<Asked>> {
+    ) -> Result<Vec<(MemberName, PeerAnswer)>, Vec<PeerTarget>> {
         let Some(answers) = self.answers(&whom) else {
             return Err(whom);
         };

@@ -130,7 +130,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
         return None;
     }
     let detail = match &turn.obs.postgres.divergence {
-        _ if turn.memory.comparison.refuted => None,
+        _ if turn.memory.comparison.has_streamed_since => None,
         Divergence::Diverged { from, detail } if *from == leader.name => Some(detail.clone()),
         Divergence::RewindFailed { from, .. } if *from == leader.name => {
             Some("pg_rewind failed".to_owned())
@@ -207,11 +207,11 @@ pub(in crate::ha) fn can_repair(turn: &Turn<'_>, diverged: &Diverged) -> bool {
     match &turn.obs.postgres.divergence {
         Divergence::RewindFailed { .. } => {
             (settings.may_rewind && !diverged.same_number)
-                || settings.may_replace_diverged
-                || settings.may_replace_unrewindable
+                || settings.may_remove_diverged
+                || settings.may_remove_after_failed_rewind
         }
         Divergence::Unchecked | Divergence::Prefix { .. } | Divergence::Diverged { .. } => {
-            settings.may_replace_diverged
+            settings.may_remove_diverged
                 || match diverged.same_number {
                     true => settings.may_set_aside,
                     false => settings.may_rewind,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::cluster::{Cluster, Member};
 use crate::types::MemberName;
 
-use super::super::decision::Asked;
+use super::super::decision::PeerTarget;
 use super::super::observation::PeerAnswer;
 use super::super::turn::Turn;
 
@@ -20,7 +20,7 @@ impl Turn<'_> {
         &self,
         cluster: &Cluster,
         named: Option<&MemberName>,
-    ) -> Vec<Asked> {
+    ) -> Vec<PeerTarget> {
         cluster
             .members
             .values()
@@ -32,11 +32,11 @@ impl Turn<'_> {
     }
 
     /// Returns how to ask `member`, or `None` if it is this member or has no address.
-    pub(in crate::ha) fn asked(&self, member: &Member, alive: bool) -> Option<Asked> {
+    pub(in crate::ha) fn asked(&self, member: &Member, alive: bool) -> Option<PeerTarget> {
         if member.name == self.obs.me {
             return None;
         }
-        Some(Asked {
+        Some(PeerTarget {
             name: member.name.clone(),
             api_url: member.api_url.clone()?,
             time_limit: if alive {
@@ -55,7 +55,10 @@ impl Turn<'_> {
     }
 
     /// The answers of `whom`, if all of them were asked in this turn.
-    pub(in crate::ha) fn answers(&self, whom: &[Asked]) -> Option<Vec<(MemberName, PeerAnswer)>> {
+    pub(in crate::ha) fn answers(
+        &self,
+        whom: &[PeerTarget],
+    ) -> Option<Vec<(MemberName, PeerAnswer)>> {
         if whom.is_empty() {
             return Some(Vec::new());
         }

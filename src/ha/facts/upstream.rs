@@ -68,13 +68,13 @@ pub(in crate::ha) fn point(
     steady: Why,
 ) -> (Step, Why) {
     let words = named(&upstream);
-    if let Some((last, at)) = &turn.memory.following.pointed_at
+    if let Some((last, at)) = &turn.memory.following.last_upstream_change
         && *last == upstream
         && turn.obs.now.since(*at) < turn.obs.settings.loop_wait
     {
         return (Step::Rest, steady);
     }
-    turn.memory.following.pointed_at = Some((upstream.clone(), turn.obs.now));
+    turn.memory.following.last_upstream_change = Some((upstream.clone(), turn.obs.now));
     turn.memory.following.compared_again = 0;
     turn.memory.received = None;
     // primary_conninfo can be reloaded since PostgreSQL 13.

@@ -1119,7 +1119,7 @@ fn member(index: usize) -> Member {
         instance: None,
         slot: None,
         certificate: None,
-        tie: WalLink::Unknown,
+        wal_link: WalLink::Unknown,
     }
 }
 
@@ -1143,7 +1143,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         now: Moment(Duration::from_secs(1000)),
         wall: WallTime(0),
         settings: Settings {
-            members_timeout: None,
+            silence_failover_timeout: None,
             ttl: Duration::from_secs(30),
             loop_wait: Duration::from_secs(10),
             retry_timeout: Duration::from_secs(10),
@@ -1163,8 +1163,8 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             standby_cluster: None,
             may_bootstrap: true,
             may_rewind: true,
-            may_replace_diverged: false,
-            may_replace_unrewindable: false,
+            may_remove_diverged: false,
+            may_remove_after_failed_rewind: false,
             may_set_aside: false,
             may_clone_without_leader: false,
             watchdog_required: false,
@@ -1173,7 +1173,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             stop_margin: Duration::from_secs(5),
             reset_margin: Duration::ZERO,
             fast_failover: false,
-            silence_limit: None,
+            fast_failover_timeout: None,
         },
         tags: Tags::default(),
         store: StoreView::Fresh(Arc::new(cluster)),

@@ -27,7 +27,7 @@ pub enum Replacement {
 impl Replacement {
     /// The suffix of the directory in which the replacement is prepared. A directory with this name is unfinished and may be removed, so the name
     /// must be one that users would not choose for a manual restore.
-    fn growing(self) -> &'static str {
+    fn staging_suffix(self) -> &'static str {
         match self {
             Replacement::Restore => ".howdah-restoring",
             Replacement::Upgrade => ".howdah-upgrading",
@@ -45,7 +45,7 @@ impl Replacement {
     }
 
     /// The alternative to suggest when the exchange is impossible.
-    fn instead(self) -> &'static str {
+    fn alternative(self) -> &'static str {
         match self {
             Replacement::Restore => "restore into a new cluster",
             Replacement::Upgrade => "import into a new cluster",
@@ -103,7 +103,7 @@ impl Replacement {
     /// The path at which the replacement is prepared.
     #[must_use]
     pub fn staging_path(self, data_dir: &Path) -> PathBuf {
-        self.place(data_dir, self.growing())
+        self.place(data_dir, self.staging_suffix())
     }
 
     /// A path beside the data directory. For an upgrade on a mount point the path is inside it, because the parent is on another volume.
@@ -141,7 +141,7 @@ impl Replacement {
     /// # Errors
     /// [`ExchangeError`] if the exchange is not possible or a file operation fails.
     pub fn begin(self, data_dir: &Path) -> Result<PathBuf, ExchangeError> {
-        let instead = self.instead();
+        let instead = self.alternative();
         let before = self.kept_path(data_dir);
         if before.exists() {
             return Err(ExchangeError::StillKept {
@@ -192,7 +192,7 @@ impl Replacement {
         match outside::parts(data_dir)?.into_iter().next() {
             Some(part) => Err(ExchangeError::Outside {
                 path: part.place,
-                instead: self.instead(),
+                instead: self.alternative(),
             }),
             None => Ok(()),
         }
@@ -204,7 +204,7 @@ impl Replacement {
     /// Fails if a rename or a sync fails. On a mount point, [`contents::resume`] completes the exchange. Elsewhere the exchange is undone.
     /// If that fails too, the old data has the name of the kept directory.
     pub fn exchange(self, data_dir: &Path) -> Result<PathBuf, FileError> {
-        self.exchange_with(data_dir, sync_above)
+        self.exchange_with(data_dir, sync_parent)
     }
 
     /// Like [`Replacement::exchange`], with `sync` to make the new names durable.
@@ -215,7 +215,7 @@ impl Replacement {
     ) -> Result<PathBuf, FileError> {
         let (ready, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
         if self.is_inside(data_dir) {
-            contents::exchange(data_dir, self.kept(), self.growing())?;
+            contents::exchange(data_dir, self.kept(), self.staging_suffix())?;
             return Ok(kept);
         }
         // Rename the replacement first. A directory with the unfinished name may be removed at any time, so the old data must never get that name.
@@ -236,14 +236,14 @@ impl Replacement {
     /// # Errors
     /// Fails if a file operation fails. Then either nothing has changed, or only the replacement's rename is missing, or [`contents::resume`]
     /// completes the operation.
-    pub fn take_back(self, data_dir: &Path) -> Result<(), FileError> {
+    pub fn undo(self, data_dir: &Path) -> Result<(), FileError> {
         let (unfinished, kept) = (self.staging_path(data_dir), self.kept_path(data_dir));
         remove(&unfinished, Removal::UnusedReplacement)?;
         if self.is_inside(data_dir) {
-            return contents::exchange(data_dir, self.growing(), self.kept());
+            return contents::exchange(data_dir, self.staging_suffix(), self.kept());
         }
         swap(data_dir, &kept)?;
-        sync_above(data_dir)?;
+        sync_parent(data_dir)?;
         fs::rename(&kept, &unfinished).map_err(FileError::wrap("rename", &kept))
     }
 }
@@ -255,7 +255,7 @@ fn swap(data_dir: &Path, other: &Path) -> Result<(), FileError> {
 }
 
 /// Makes the names of the data directory and its siblings durable.
-fn sync_above(data_dir: &Path) -> Result<(), FileError> {
+fn sync_parent(data_dir: &Path) -> Result<(), FileError> {
     let parent = above(data_dir);
     sync_directory(parent).map_err(FileError::wrap("sync", parent))
 }
@@ -318,7 +318,7 @@ mod tests {
             "{refused}"
         );
         assert_eq!(which(&kept), "present");
-        RESTORE.take_back(&data).unwrap();
+        RESTORE.undo(&data).unwrap();
         assert_eq!(which(&data), "present");
         assert_eq!(which(&RESTORE.staging_path(&data)), "past");
         assert!(!kept.exists());

@@ -49,12 +49,12 @@ pub(in crate::postgres) enum LandingError {
 
 impl CloneLocations {
     /// Prepares each location for the clone. `source` is asked for its tablespaces; if it does not answer, their locations must be empty. Files left
-    /// by a lost data directory are moved aside, or removed if `given_up` is set.
+    /// by a lost data directory are moved aside, or removed if `may_delete` is set.
     pub(in crate::postgres) async fn prepare(
         options: &[String],
         source: Option<&Target>,
         version: PgVersion,
-        given_up: bool,
+        may_delete: bool,
     ) -> Result<CloneLocations, LandingError> {
         let session = match source {
             Some(target) => target.connect().await.map_err(|error| error.to_string()),
@@ -69,7 +69,7 @@ impl CloneLocations {
                     on_source: "pg_wal".to_owned(),
                     in_the_way: |_, _| true,
                 };
-                let stage = place.make_way(&session, version, given_up).await?;
+                let stage = place.make_way(&session, version, may_delete).await?;
                 landing.options.push(format!("{name}={}", stage.display()));
                 landing.places.push(place.path);
             } else if let Some(mapping) = option.strip_prefix("--tablespace-mapping=") {
@@ -88,7 +88,7 @@ impl CloneLocations {
                 on_source: format!("pg_tblspc/{oid}"),
                 in_the_way: |name, version| name.starts_with(&format!("PG_{}_", version.major())),
             };
-            let stage = place.make_way(&session, version, given_up).await?;
+            let stage = place.make_way(&session, version, may_delete).await?;
             landing.options.push(format!(
                 "--tablespace-mapping={}={}",
                 escape(&location),
@@ -154,7 +154,7 @@ impl Destination {
         &self,
         source: &Result<Session, String>,
         version: PgVersion,
-        given_up: bool,
+        may_delete: bool,
     ) -> Result<PathBuf, LandingError> {
         let stage = self.path.join(STAGING_DIR);
         remove(&stage, Removal::CloneStaging)?;
@@ -168,15 +168,18 @@ impl Destination {
         }
         let is_locked =
             lock::is_locked(&self.path) || left.iter().any(|path| lock::is_locked(path));
-        if is_locked || self.is_the_sources(source).await? {
+        if is_locked || self.is_used_by_source(source).await? {
             return Err(LandingError::InUse(self.path.clone()));
         }
-        self.put_aside(&left, given_up)?;
+        self.clear_leftovers(&left, may_delete)?;
         Ok(stage)
     }
 
     /// Whether the source server keeps its own files in this location. The test creates a directory there and asks whether the source sees it.
-    async fn is_the_sources(&self, source: &Result<Session, String>) -> Result<bool, LandingError> {
+    async fn is_used_by_source(
+        &self,
+        source: &Result<Session, String>,
+    ) -> Result<bool, LandingError> {
         let unknown = |why: String| LandingError::Unknown {
             place: self.path.clone(),
             why,
@@ -196,9 +199,9 @@ impl Destination {
         Ok(rows.iter().flatten().any(Option::is_some))
     }
 
-    fn put_aside(&self, left: &[PathBuf], given_up: bool) -> Result<(), LandingError> {
+    fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LandingError> {
         let place = self.path.display();
-        if given_up {
+        if may_delete {
             tracing::warn!("removing what a data directory that is gone has left in {place}");
             return Ok(left
                 .iter()

@@ -313,7 +313,7 @@ pub fn restore(
         if file.exists() {
             continue;
         }
-        bring_back(settings, file, &files.backup_of(file))?;
+        restore_from_backup(settings, file, &files.backup_of(file))?;
     }
     if parameters.get("ident_file").is_none() && !files.ident.exists() {
         place(settings, &files.ident, "")?;
@@ -335,7 +335,7 @@ fn make_config_dir(settings: &Settings) -> Result<(), FileError> {
 ///
 /// # Errors
 /// Fails if the directory cannot be created or a file cannot be copied.
-pub fn bring_to_config_dir(settings: &Settings) -> Result<(), FileError> {
+pub fn copy_to_config_dir(settings: &Settings) -> Result<(), FileError> {
     if settings.config_dir == settings.data_dir {
         return Ok(());
     }
@@ -349,7 +349,7 @@ pub fn bring_to_config_dir(settings: &Settings) -> Result<(), FileError> {
     ] {
         let is_there = file.exists() || (base_is_there && *file == files.postgresql_conf);
         if !is_there {
-            bring_back(settings, file, &settings.data_dir.join(name))?;
+            restore_from_backup(settings, file, &settings.data_dir.join(name))?;
         }
     }
     Ok(())
@@ -383,11 +383,11 @@ pub fn supply_hba(
 /// Fails if the copy cannot be read or the file cannot be written.
 pub fn restore_hba(settings: &Settings) -> Result<(), FileError> {
     let files = ManagedFiles::of(settings);
-    bring_back(settings, &files.hba, &files.backup_of(&files.hba))
+    restore_from_backup(settings, &files.hba, &files.backup_of(&files.hba))
 }
 
 /// Copies `backup` to `file`. Does nothing if `backup` does not exist.
-fn bring_back(settings: &Settings, file: &Path, backup: &Path) -> Result<(), FileError> {
+fn restore_from_backup(settings: &Settings, file: &Path, backup: &Path) -> Result<(), FileError> {
     match fs::read(backup) {
         Ok(content) => place_bytes(settings, file, &content).map(|_| ()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

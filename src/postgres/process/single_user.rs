@@ -57,7 +57,7 @@ pub async fn recover(
     options.sort();
 
     let mut command = settings.tool("postgres");
-    command.envs(pidfile::excuse(&pidfile::find(settings)));
+    command.envs(pidfile::stale_lock_override(&pidfile::find(settings)));
     command.arg("--single").arg("-D").arg(data);
     for (name, value) in options {
         command.arg("-c").arg(format!("{name}={value}"));
@@ -85,7 +85,7 @@ pub async fn lower_limits(
 ) -> Result<(), SingleUserError> {
     let data = &settings.data_dir;
     let mut command = settings.tool("postgres");
-    command.envs(pidfile::excuse(&pidfile::find(settings)));
+    command.envs(pidfile::stale_lock_override(&pidfile::find(settings)));
     command.arg("--single").arg("-D").arg(data);
     command.args(arguments).arg("template1").current_dir(data);
     let output = run_until(command, std::future::pending::<()>()).await?;

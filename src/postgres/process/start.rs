@@ -51,7 +51,7 @@ pub fn start(
     output: Output,
 ) -> Result<Postmaster, StartError> {
     let found = pidfile::find(settings);
-    let excuse = pidfile::excuse(&found);
+    let excuse = pidfile::stale_lock_override(&found);
     match found {
         Found::Postmaster(running) => return Err(StartError::AlreadyRunning(running)),
         Found::SingleUser(pid) => return Err(StartError::SingleUser(pid)),

@@ -81,9 +81,9 @@ pub fn restore_control_file(dir: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// The old directory could not be put back.
-pub fn take_back(data_dir: &Path) -> Result<(), FileError> {
+pub fn undo(data_dir: &Path) -> Result<(), FileError> {
     restore_control_file(&Replacement::Upgrade.kept_path(data_dir))?;
-    Replacement::Upgrade.take_back(data_dir)
+    Replacement::Upgrade.undo(data_dir)
 }
 
 #[cfg(test)]
@@ -109,7 +109,7 @@ mod tests {
         Replacement::Upgrade.exchange(&data).unwrap();
         assert_eq!(predecessor(&data), Some(before));
         assert!(is_unused(&data));
-        take_back(&data).unwrap();
+        undo(&data).unwrap();
         assert!(data.join("global/pg_control").exists() && predecessor(&data).is_none());
         assert!(!Replacement::Upgrade.kept_path(&data).exists());
     }

@@ -35,13 +35,13 @@ impl Forwarder {
             return;
         };
         let client = &mut session.client;
-        if !session.dialogue.can_insert_message() || client.is_behind() {
+        if !session.protocol.can_insert_message() || client.is_behind() {
             return self.end(key, ending);
         }
         let _ = client.send(&refusal.message(text));
         // Closing at once would cause a reset if the client sends more. The reset can overtake this message and an answer before it.
         let _ = client.stream.shutdown(Shutdown::Write);
-        session.stage = Stage::Parting(ending);
+        session.stage = Stage::Closing(ending);
         self.release_client_slot(key);
         self.set_due(key, Some(clock::now() + DISCONNECT_TIMEOUT));
         self.finish_forwarding(key, ending);
@@ -98,7 +98,7 @@ impl Forwarder {
     /// Closes a session that is already ending or has not begun.
     pub(super) fn give_up(&mut self, key: Key) {
         let ending = match self.sessions.get(key).map(|session| session.stage) {
-            Some(Stage::Parting(ending)) => ending,
+            Some(Stage::Closing(ending)) => ending,
             Some(Stage::Refused(Refusal::TooMany)) => CloseReason::TooMany,
             Some(Stage::Refused(_)) => CloseReason::NoServer,
             _ => CloseReason::Broken,

@@ -21,12 +21,12 @@ impl Forwarder {
                     tracing::warn!("cannot accept a connection: {error}");
                     let (place, number) = (at as u32, LISTENER_KEY_NUMBER);
                     self.due
-                        .insert((clock::now() + AGAIN, Key { place, number }));
+                        .insert((clock::now() + RETRY_DELAY, Key { place, number }));
                     return;
                 }
             };
             self.make_room();
-            let counts = self.figures.of(port);
+            let counts = self.counters.of(port);
             add(&counts.accepted, 1);
             add(&counts.open, 1);
             let key = self.sessions.insert(Session::new(port, client));
@@ -84,7 +84,7 @@ impl Forwarder {
         if let Stage::Refused(refusal) = session.stage {
             return self.refuse(key, refusal);
         }
-        if self.clients >= self.limits.connections && !self.part_with_one_that_hesitates() {
+        if self.clients >= self.limits.connections && !self.evict_stalled_client() {
             return self.refuse(key, Refusal::TooMany);
         }
         if let Some(session) = self.sessions.get(key) {
@@ -97,7 +97,7 @@ impl Forwarder {
 
     /// Frees a client slot by ending the client that has left its server's first answer without a reply for the longest time. Returns `false` if
     /// every client has replied or still has time to.
-    fn part_with_one_that_hesitates(&mut self) -> bool {
+    fn evict_stalled_client(&mut self) -> bool {
         let keys = self.sessions.keys().into_iter();
         let hesitate = keys.filter_map(|key| {
             let session = (self.sessions.get(key)).filter(|session| session.is_client)?;

@@ -18,15 +18,15 @@ const REBALANCE_DIVISOR: usize = 10;
 impl Forwarder {
     /// Schedules the next round, unless one is scheduled. Rounds continue while there are open sessions.
     pub(super) fn schedule_round(&mut self) {
-        if !self.makes_rounds {
-            self.makes_rounds = true;
+        if !self.is_round_scheduled {
+            self.is_round_scheduled = true;
             let pause = self.limits.silence / ROUNDS_PER_TIMEOUT;
             self.due.insert((clock::now() + pause, ROUND_TIMER_KEY));
         }
     }
 
     pub(super) fn make_round(&mut self) {
-        self.makes_rounds = false;
+        self.is_round_scheduled = false;
         let mut misplaced = Vec::new();
         for key in self.sessions.keys() {
             let Some(session) = self.sessions.get(key) else {
@@ -38,20 +38,16 @@ impl Forwarder {
             let tcp_health = session.server.as_ref();
             let tcp_health = tcp_health.and_then(|server| TcpHealth::of(&server.stream).ok());
             if tcp_health.is_some_and(|tcp_health| tcp_health.is_lost(self.limits.silence)) {
-                self.lose(key);
+                self.close_lost_session(key);
                 continue;
             }
             let member = session.member.as_ref();
             let is_misplaced =
                 member.is_some_and(|member| self.routes.has_better(session.port, member));
             if is_misplaced {
-                let is_busy = session.dialogue.is_in_clear() && !session.dialogue.is_idle();
-                session.rounds_at_rest = if is_busy {
-                    0
-                } else {
-                    session.rounds_at_rest + 1
-                };
-                misplaced.push((session.turns, Reverse(session.rounds_at_rest), key));
+                let is_busy = session.protocol.is_in_clear() && !session.protocol.is_idle();
+                session.idle_rounds = if is_busy { 0 } else { session.idle_rounds + 1 };
+                misplaced.push((session.turns, Reverse(session.idle_rounds), key));
             } else {
                 (session.is_leaving, session.turns) = (false, 0);
             }
@@ -65,7 +61,7 @@ impl Forwarder {
                 continue;
             };
             session.turns += 1;
-            if session.dialogue.is_in_clear() {
+            if session.protocol.is_in_clear() {
                 session.is_leaving = true;
                 // First forward any request that the client has just sent.
                 self.carry(*key, Side::Client);
@@ -96,7 +92,7 @@ impl Forwarder {
     }
 
     /// Ends a session whose server's host is gone.
-    fn lose(&mut self, key: Key) {
+    fn close_lost_session(&mut self, key: Key) {
         let Some(session) = self.sessions.get(key) else {
             return;
         };

@@ -89,7 +89,7 @@ impl Router {
         for place in routes.backends_mut() {
             place.addresses = vec![SocketAddr::new(place.host.parse().unwrap(), place.port)];
         }
-        self.route_sender.tell(routes);
+        self.route_sender.send(routes);
     }
 
     /// Connects a client to the port for replicas.
@@ -172,7 +172,7 @@ fn a_client_waits_while_its_connections_are_accepted_and_closed() {
     for _ in 0..MAX_LOST_CONNECTIONS {
         drop(session(&proxy, STARTUP));
     }
-    client.set_read_timeout(Some(AGAIN)).unwrap();
+    client.set_read_timeout(Some(RETRY_DELAY)).unwrap();
     assert!(client.peek(&mut [0]).is_err(), "the client was dropped");
     client.set_read_timeout(Some(LIMITS.wait)).unwrap();
     router.lead_to("b", &next);

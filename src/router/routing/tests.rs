@@ -208,7 +208,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
         let found = primary(&routing);
         assert_eq!((found.as_deref(), &*replicas(&routing, RULES)), expected);
         assert_eq!(writers(&routing), "a");
-        let strangers = routing.strangers();
+        let strangers = routing.misdirected_members();
         assert!(
             strangers[&name(member)].contains(id(2).as_str()),
             "{strangers:?}"
@@ -392,5 +392,5 @@ fn a_member_that_has_yet_to_learn_a_new_clusters_identifier_is_not_called_a_stra
         ..seen
     });
     say(&mut routing, "c", STOPS, before);
-    assert_eq!(routing.strangers(), BTreeMap::new());
+    assert_eq!(routing.misdirected_members(), BTreeMap::new());
 }

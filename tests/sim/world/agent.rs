@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use howdah::cluster::{Cluster, Member};
 use howdah::ha::Memory;
-use howdah::ha::decision::{Asked, Job, Step, Why};
+use howdah::ha::decision::{Job, PeerTarget, Step, Why};
 use howdah::ha::observation::{
     Divergence, JobEnd, JobView, LeaseView, Observation, Peer, Request, StandbyNames, Synchronous,
 };
 use howdah::slots::Retention;
 use howdah::types::{Lsn, MemberName, Moment};
 
-use super::failsafe::{Agreement, FailsafeRequest, Pledge};
+use super::failsafe::{Agreement, FailsafeRequest, PromiseLock};
 use super::job::Running;
 use super::leader_monitor::LeaderMonitor;
 use super::lifeline::Lifeline;
@@ -39,7 +39,7 @@ pub(super) enum AgentEvent {
     },
     PeersAt {
         id: u64,
-        whom: Vec<Asked>,
+        whom: Vec<PeerTarget>,
         took: u64,
     },
     Peers {
@@ -140,7 +140,7 @@ pub(super) struct Agent {
     pub(super) dynamic: Dynamic,
     /// The core's last decision about `synchronous_standby_names`.
     pub(super) names: Option<StandbyNames>,
-    pub(super) pledge: Pledge,
+    pub(super) promise_lock: PromiseLock,
     pub(super) agreement: Agreement,
     pub(super) peer_heartbeat: PeerHeartbeat,
     pub(super) leader_monitor: LeaderMonitor,
@@ -180,7 +180,7 @@ impl Agent {
             stopping: false,
             dynamic,
             names: None,
-            pledge: Pledge::default(),
+            promise_lock: PromiseLock::default(),
             agreement: Agreement::default(),
             peer_heartbeat: PeerHeartbeat::default(),
             leader_monitor: LeaderMonitor::default(),
@@ -378,8 +378,8 @@ impl World {
             .last
             .as_ref()
             .is_some_and(|cluster| !cluster.is_unlocked());
-        let knows_of_death = agent.lifeline.death.is_some();
-        let alarmed = cut || agent.leader_monitor.silence().is_some() || knows_of_death;
+        let has_leader_container_ended = agent.lifeline.death.is_some();
+        let alarmed = cut || agent.leader_monitor.silence().is_some() || has_leader_container_ended;
         let latest = (agent.held.is_none() && !led) || agent.peer_heartbeat.silent || alarmed;
         self.send(node, Op::Load { latest });
     }
@@ -422,7 +422,7 @@ impl World {
         }
         let memory = self.nodes[node].agent.as_ref().map(|agent| &agent.memory);
         let member = Box::new(Member {
-            tie: memory.map(Memory::published_tie).unwrap_or_default(),
+            wal_link: memory.map(Memory::published_wal_link).unwrap_or_default(),
             cannot_serve: memory.and_then(Memory::cannot_serve),
             ..member
         });

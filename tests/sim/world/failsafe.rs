@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use howdah::ha::decision::Asked;
+use howdah::ha::decision::PeerTarget;
 use howdah::ha::observation::{FailsafeView, Outcome, Promise, StoreView};
 use howdah::ha::{ATTEMPTS, Recipient, objection};
 use howdah::types::{MemberName, Moment, Role};
@@ -17,14 +17,14 @@ const STORE_AGAIN: u64 = 200;
 
 /// This agent's failsafe promise, and its own attempts to get the leader key. The two exclude each other.
 #[derive(Debug, Default)]
-pub(super) struct Pledge {
+pub(super) struct PromiseLock {
     word: Option<Promise>,
     /// The term of leadership for which the promise was made.
     leadership: u64,
     races: bool,
 }
 
-impl Pledge {
+impl PromiseLock {
     /// Whether this agent may try to get the key now. If so, it makes no promise until `lost` is called.
     pub(super) fn may_try(&mut self, now: Moment) -> bool {
         let bound = self.word(now).is_some();
@@ -83,7 +83,7 @@ impl World {
             return FailsafeView::default();
         };
         FailsafeView {
-            promise: agent.pledge.word(now),
+            promise: agent.promise_lock.word(now),
             agreed_until: agent.agreement.until,
             bound_until: agent.agreement.bound_until.filter(|until| *until > now),
         }
@@ -101,7 +101,7 @@ impl World {
         })
     }
 
-    pub(super) fn ask_failsafe(&mut self, node: usize, whom: &[Asked]) {
+    pub(super) fn ask_failsafe(&mut self, node: usize, whom: &[PeerTarget]) {
         self.order += 1;
         let id = self.order;
         let time_limit = whom.iter().map(|asked| asked.time_limit).max();
@@ -243,13 +243,13 @@ impl World {
             };
             objection(&asks, &listener).is_some()
         });
-        if !agent.dynamic.failsafe || primary || objects || agent.pledge.races {
+        if !agent.dynamic.failsafe || primary || objects || agent.promise_lock.races {
             return false;
         }
-        let before = agent.pledge.word(now);
+        let before = agent.promise_lock.word(now);
         let first = before.is_none_or(|word| word.leader != promise.leader);
-        agent.pledge.word = Some(promise);
-        agent.pledge.leadership = request.leadership;
+        agent.promise_lock.word = Some(promise);
+        agent.promise_lock.leadership = request.leadership;
         if first {
             self.wake(node);
         }
@@ -263,7 +263,7 @@ impl World {
             return;
         };
         agent.held = None;
-        agent.pledge.lost();
+        agent.promise_lock.lost();
         let agreement = std::mem::take(&mut agent.agreement);
         let Some(leadership) = agreement.leadership else {
             return;
@@ -284,10 +284,10 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
-        let pledge = &mut agent.pledge;
-        let word = pledge
+        let promise_lock = &mut agent.promise_lock;
+        let word = promise_lock
             .word
-            .take_if(|word| word.leader == *by && pledge.leadership == leadership);
+            .take_if(|word| word.leader == *by && promise_lock.leadership == leadership);
         if word.is_some() {
             self.say(|| format!("n{node}: is released from its word by {by}"));
             self.wake(node);

@@ -405,7 +405,7 @@ impl World {
                 node,
                 Divergence::RewindFailed {
                     from,
-                    for_good: false,
+                    is_permanent: false,
                 },
             );
             self.finish(node, JobEnd::Failed("pg_rewind failed".to_owned()));

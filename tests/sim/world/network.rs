@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use howdah::cluster::{Cluster, Member};
-use howdah::ha::decision::Asked;
+use howdah::ha::decision::PeerTarget;
 use howdah::ha::observation::{Outcome, Peer};
 use howdah::types::Moment;
 
 use super::agent::{AgentEvent, Phase};
-use super::peer_heartbeat::WHEN_ALONE;
+use super::peer_heartbeat::ISOLATED_CALL_TIMEOUT;
 use super::{Event, RETRY, TTL, World};
 use crate::store::{Dynamic, Op, Reply};
 
@@ -170,7 +170,7 @@ impl World {
         agent.sent = (now, local);
         agent.recent = op == (Op::Load { latest: false });
         let timeout = if agent.peer_heartbeat.silent {
-            timeout.min(WHEN_ALONE)
+            timeout.min(ISOLATED_CALL_TIMEOUT)
         } else {
             timeout
         };
@@ -242,7 +242,7 @@ impl World {
             .map_or(0, |agent| agent.session);
         let name = self.nodes[node].name.clone();
         // Changes of position and lease renewals do not trigger the watches.
-        let told = |m: &Member| (m.state, m.role, m.timeline, m.tags.clone(), m.tie);
+        let told = |m: &Member| (m.state, m.role, m.timeline, m.tags.clone(), m.wal_link);
         let watched = match &op {
             Op::Load { .. } | Op::Renew { .. } => false,
             Op::PutMember { member, .. } => {
@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    pub(super) fn ask(&mut self, node: usize, whom: Vec<Asked>) {
+    pub(super) fn ask(&mut self, node: usize, whom: Vec<PeerTarget>) {
         self.order += 1;
         let id = self.order;
         if let Some(agent) = self.nodes[node].agent.as_mut() {
@@ -305,7 +305,7 @@ impl World {
     }
 
     /// Collects the peers' answers at the moment the requests reach them.
-    pub(super) fn poll(&mut self, node: usize, id: u64, whom: &[Asked], took: u64) {
+    pub(super) fn poll(&mut self, node: usize, id: u64, whom: &[PeerTarget], took: u64) {
         let mut peers = Vec::new();
         let mut wait = took;
         for asked in whom {

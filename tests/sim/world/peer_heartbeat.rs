@@ -14,7 +14,7 @@ const BEAT: u64 = 1024;
 /// The members count as silent if none answers within this many milliseconds.
 const ANSWER: u64 = 800;
 /// The timeout for requests to the store and to members while the members are silent, in milliseconds.
-pub(super) const WHEN_ALONE: u64 = 500;
+pub(super) const ISOLATED_CALL_TIMEOUT: u64 = 500;
 
 /// When an agent last heard from the store, the members and its standbys, by its own clock.
 #[derive(Debug, Default)]
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// Handles an unanswered heartbeat. When the silence begins, a request in flight gets only `WHEN_ALONE` more milliseconds.
+    /// Handles an unanswered heartbeat. When the silence begins, a request in flight gets only `ISOLATED_CALL_TIMEOUT` more milliseconds.
     pub(super) fn silence(&mut self, node: usize, round: u64) {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
@@ -109,7 +109,7 @@ impl World {
         };
         self.agent_at(node, BEAT - ANSWER, AgentEvent::Listen { round });
         if let (true, Some(end)) = (first, calls) {
-            self.agent_at(node, WHEN_ALONE, end);
+            self.agent_at(node, ISOLATED_CALL_TIMEOUT, end);
         }
         if first {
             self.wake(node);
@@ -121,7 +121,7 @@ impl World {
         let agent = self.nodes[node].agent.as_ref();
         if let Some(agent) = agent.filter(|agent| agent.peer_heartbeat.silent) {
             let id = agent.waiting;
-            self.agent_at(node, WHEN_ALONE, AgentEvent::Alone { id });
+            self.agent_at(node, ISOLATED_CALL_TIMEOUT, AgentEvent::Alone { id });
         }
     }
 

@@ -29,7 +29,7 @@ fn brief(step: &Step) -> String {
         Step::AskPeers { whom } => format!("AskPeers {}", whom.len()),
         Step::Rest
         | Step::AskFailsafe { .. }
-        | Step::FreeMembers
+        | Step::ReleasePromises
         | Step::Reload
         | Step::Renew
         | Step::Acquire
@@ -179,20 +179,20 @@ impl World {
                         self.nodes[node].leads_until = Some(sent + relied_on);
                         self.nodes[node].pg.never_led = false;
                     } else if agent.held.is_none() {
-                        agent.pledge.lost();
+                        agent.promise_lock.lost();
                     }
                 }
                 Step::Release { .. } => {
                     obs.tried.release = Some(outcome);
                     agent.held = None;
                     agent.agreement.until = None;
-                    agent.pledge.lost();
+                    agent.promise_lock.lost();
                 }
                 Step::HandOver { to, .. } => {
                     obs.tried.hand_over = Some(outcome);
                     if outcome != Outcome::Refused {
                         agent.held = None;
-                        agent.pledge.lost();
+                        agent.promise_lock.lost();
                     }
                     if outcome == Outcome::Done {
                         planned = Some(to.clone());
@@ -218,7 +218,7 @@ impl World {
                 Step::Rest
                 | Step::AskPeers { .. }
                 | Step::AskFailsafe { .. }
-                | Step::FreeMembers
+                | Step::ReleasePromises
                 | Step::CutOff { .. }
                 | Step::EndCut
                 | Step::ForgetLease
@@ -377,7 +377,7 @@ impl World {
                 self.ask_failsafe(node, whom);
                 return false;
             }
-            Step::FreeMembers => {
+            Step::ReleasePromises => {
                 self.free_members(node);
                 return true;
             }
@@ -429,7 +429,7 @@ impl World {
                 if let Some(agent) = self.nodes[node].agent.as_mut() {
                     agent.held = None;
                     agent.agreement.until = None;
-                    agent.pledge.lost();
+                    agent.promise_lock.lost();
                 }
                 return true;
             }
@@ -531,7 +531,7 @@ impl World {
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return false;
         };
-        let may = agent.pledge.may_try(now) || alone;
+        let may = agent.promise_lock.may_try(now) || alone;
         if let (false, Some(obs)) = (may, agent.obs.as_mut()) {
             obs.tried.acquire = Some(Outcome::Refused);
         }

@@ -68,7 +68,7 @@ impl Delegate {
         for replica in self.replicas() {
             let name = &replica.name;
             tracing::info!("backups: {name} is to make it");
-            match self.have_made(&replica, spec, &tls_identity).await {
+            match self.request_backup(&replica, spec, &tls_identity).await {
                 Ok(()) => return true,
                 Err(reason) => tracing::warn!("backups: {name} cannot make it: {reason}"),
             }
@@ -95,7 +95,7 @@ impl Delegate {
         replicas.collect()
     }
 
-    async fn have_made(
+    async fn request_backup(
         &self,
         replica: &Replica,
         spec: BackupSpec<'_>,

@@ -33,7 +33,7 @@ use crate::{causes, clock};
 use super::BackupWorker;
 use super::program::{self, ProgramError};
 use super::reached;
-use super::scratch::{self, Scratch};
+use super::scratch::{self, ScratchServer};
 use super::source::{self, SourceError};
 
 /// How long the latest WAL may take to reach the archive before the archive counts as behind.
@@ -162,7 +162,7 @@ impl BackupWorker {
     }
 
     /// Has the loop stop the server, exchange the files and start it again.
-    pub(super) async fn put_in_place(
+    pub(super) async fn swap_in_restored_files(
         &mut self,
         backup: &Backup,
         settings: &Settings,
@@ -381,7 +381,7 @@ async fn prepare(
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let home = place(&settings.data_dir);
     let address = Address::of(backup, &settings.data_dir);
-    let scratch = Scratch::prepare(&home, &dir, settings)?;
+    let scratch = ScratchServer::prepare(&home, &dir, settings)?;
     let spaces = home.join("tablespaces");
     program::restore_beside(&address, &task.found.backup, &dir, &spaces).await?;
     Replacement::Restore.check_inside(&dir)?;
@@ -457,7 +457,7 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
 ///
 /// Also disables the subscriptions and returns their names. Publishers do not resend what the cluster had already received, and they must keep new
 /// changes in case the restore is undone.
-async fn finish(scratch: &Scratch) -> Result<Vec<String>, RestoreError> {
+async fn finish(scratch: &ScratchServer) -> Result<Vec<String>, RestoreError> {
     let settings = &scratch.settings;
     scratch
         .recovered()

@@ -41,12 +41,12 @@ pub(super) async fn watch(
         let seen = reports.borrow_and_update().clone();
         let backup = backup_config.borrow().clone();
         let doubts = match backup {
-            Some(backup) => doubts(&backup, &view, &seen, &client).await,
+            Some(backup) => directory_problems(&backup, &view, &seen, &client).await,
             None => Vec::new(),
         };
         match doubts.join("; ") {
             text if text.is_empty() => said.forget(),
-            text if said.is_news(&text) => tracing::warn!("backups: {text}"),
+            text if said.is_new_line(&text) => tracing::warn!("backups: {text}"),
             _ => {}
         }
         report.send_if_modified(|report| {
@@ -65,7 +65,7 @@ pub(super) async fn watch(
 }
 
 /// The problems with the backup directory, as messages for users.
-async fn doubts(
+async fn directory_problems(
     backup: &Backup,
     view: &ViewReceiver,
     report: &Report,
@@ -84,7 +84,7 @@ async fn doubts(
         )];
     }
     let view = view.borrow().clone();
-    let others = who_sees_others(&view, report, client).await;
+    let others = members_with_other_repository(&view, report, client).await;
     let others = others.into_iter().map(|name| {
         format!(
             "{name} sees another directory at {shown} than this member, so that neither can restore what the other has backed up: mount one there \
@@ -95,7 +95,11 @@ async fn doubts(
 }
 
 /// The members that see none of this member's backups. The leader asks all other members, and the others ask the leader.
-async fn who_sees_others(view: &NodeView, report: &Report, client: &Client) -> Vec<String> {
+async fn members_with_other_repository(
+    view: &NodeView,
+    report: &Report,
+    client: &Client,
+) -> Vec<String> {
     let (Some(cluster), Some(inventory)) = (view.current_cluster(clock::now()), &report.inventory)
     else {
         return Vec::new();
@@ -109,7 +113,7 @@ async fn who_sees_others(view: &NodeView, report: &Report, client: &Client) -> V
             continue;
         };
         if let Some(told) = ask(&members.member(&member.name), api_url).await
-            && are_strangers(inventory, &told)
+            && lists_none_of_ours(inventory, &told)
         {
             others.push(member.name.to_string());
         }
@@ -123,7 +127,7 @@ async fn ask(client: &Client, api_url: &str) -> Option<Value> {
 }
 
 /// Whether the other member's answer `told` lists none of our backups, although at least one had ended before that member read its repository.
-fn are_strangers(ours: &Inventory, told: &Value) -> bool {
+fn lists_none_of_ours(ours: &Inventory, told: &Value) -> bool {
     let (ours, Some(theirs)) = (ours.backups(), told["backups"].as_array()) else {
         return false;
     };
@@ -175,19 +179,25 @@ mod tests {
             json!({"backups": backups, "read_at": read_at})
         };
         let later = "1970-01-01T01:00:00+00:00";
-        assert!(are_strangers(&ours, &told(&[], later)));
-        assert!(are_strangers(&ours, &told(&["20261222-030559F"], later)));
-        assert!(!are_strangers(&ours, &told(&["20261222-030558F"], later)));
+        assert!(lists_none_of_ours(&ours, &told(&[], later)));
+        assert!(lists_none_of_ours(
+            &ours,
+            &told(&["20261222-030559F"], later)
+        ));
+        assert!(!lists_none_of_ours(
+            &ours,
+            &told(&["20261222-030558F"], later)
+        ));
         // The other member read its repository before there was a backup.
-        assert!(!are_strangers(
+        assert!(!lists_none_of_ours(
             &ours,
             &told(&[], "1970-01-01T00:00:30+00:00")
         ));
-        assert!(!are_strangers(
+        assert!(!lists_none_of_ours(
             &ours,
             &json!({"backups": null, "read_at": later})
         ));
-        assert!(!are_strangers(
+        assert!(!lists_none_of_ours(
             &Inventory::default(),
             &told(&["20261222-030559F"], later)
         ));

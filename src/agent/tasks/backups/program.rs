@@ -125,7 +125,7 @@ fn remove(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if pgBackRest fails or times out, or its output is unusable.
 pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, ProgramError> {
-    let mut command = question(address);
+    let mut command = info_command(address);
     command.arg("info");
     Ok(inventory::read(
         &run(command, Some(READ_COMMAND_TIMEOUT)).await?,
@@ -248,7 +248,7 @@ pub(in crate::agent) async fn newest(
 }
 
 async fn list(address: &Address, repository: u32, folder: &str) -> Result<String, ProgramError> {
-    let mut command = question(address);
+    let mut command = info_command(address);
     command.arg(format!("--repo={repository}")).arg("repo-ls");
     command.arg(format!("archive/{}/{folder}", address.stanza()));
     run(command, Some(READ_COMMAND_TIMEOUT)).await
@@ -483,7 +483,7 @@ pub(in crate::agent) async fn has_tablespaces(
     address: &Address,
     made: &BackupInfo,
 ) -> Result<bool, ProgramError> {
-    let mut command = question(address);
+    let mut command = info_command(address);
     choose(&mut command, made);
     command.arg("info");
     Ok(inventory::has_tablespaces(
@@ -508,7 +508,7 @@ fn is_given(option: &str) -> bool {
 
 /// Builds a command that should answer quickly, in JSON. Its I/O timeout is short because pgBackRest keeps retrying a server that refuses, and only
 /// then reports the refusal.
-fn question(address: &Address) -> Command {
+fn info_command(address: &Address) -> Command {
     let mut command = command(address);
     if !is_given("io-timeout") {
         command.arg("--io-timeout=15");
@@ -614,7 +614,7 @@ async fn run(command: Command, limit: Option<Duration>) -> Result<String, Progra
         }
         // `nice` exits with 127 if the program does not exist.
         Some(127) => Err(ProgramError::Missing),
-        Some(_) => Err(ProgramError::Failed(match complaint(&output.stderr) {
+        Some(_) => Err(ProgramError::Failed(match error_summary(&output.stderr) {
             reason if reason.is_empty() => format!("{PROGRAM} ended with {}", output.status),
             reason => reason,
         })),
@@ -626,7 +626,7 @@ async fn run(command: Command, limit: Option<Duration>) -> Result<String, Progra
 }
 
 /// Extracts the error and its hints from pgBackRest's output, as one line.
-fn complaint(said: &str) -> String {
+fn error_summary(said: &str) -> String {
     // The reason why pgBackRest found no server is in a warning that precedes the error.
     let at = said.find("unable to check pg").unwrap_or_else(|| {
         let error = said.find("ERROR: ");
@@ -698,10 +698,10 @@ mod tests {
     fn a_failure_is_one_line() {
         let said = "2026-12-22 03:05:58.361 P00   WARN: slow\n2026-12-22 03:05:58.361 P00  ERROR: [056]: unable to find primary cluster - cannot proceed\n                    HINT: are all available clusters in recovery?\n";
         assert_eq!(
-            complaint(said),
+            error_summary(said),
             "[056]: unable to find primary cluster - cannot proceed; HINT: are all available clusters in recovery?"
         );
-        let old = complaint("ERROR: [032]: 'sftp' is not allowed for 'repo1-type' option\n");
+        let old = error_summary("ERROR: [032]: 'sftp' is not allowed for 'repo1-type' option\n");
         assert!(old.contains("option: that takes pgBackRest 2.46"), "{old}");
     }
 }

@@ -50,23 +50,27 @@ const SETTING_OVERRIDES: [(u32, &str); 15] = [
 
 /// A scratch server, which may or may not be running.
 #[derive(Debug)]
-pub(super) struct Scratch {
+pub(super) struct ScratchServer {
     /// The settings for connecting to the scratch server.
     pub(super) settings: Settings,
     /// The directory of the server's socket and configuration.
     dir: PathBuf,
 }
 
-impl Scratch {
+impl ScratchServer {
     /// Writes the configuration for a server on the restored files in `data_dir`. Creates `dir` if it is missing.
     ///
     /// # Errors
     /// Fails if `dir` or a file in it cannot be written.
-    pub(super) fn prepare(dir: &Path, data_dir: &Path, settings: &Settings) -> io::Result<Scratch> {
+    pub(super) fn prepare(
+        dir: &Path,
+        data_dir: &Path,
+        settings: &Settings,
+    ) -> io::Result<ScratchServer> {
         (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
         fs::write(access(dir), "local all all trust\n")?;
         fs::write(dir.join(CONFIG_FILE), "")?;
-        Ok(Scratch {
+        Ok(ScratchServer {
             settings: Settings {
                 data_dir: data_dir.to_owned(),
                 config_dir: data_dir.to_owned(),

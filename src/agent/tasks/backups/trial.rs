@@ -15,7 +15,7 @@ use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::{Settings, directory};
 
 use super::program::{self, ProgramError};
-use super::scratch::{self, Scratch};
+use super::scratch::{self, ScratchServer};
 
 const DATABASES_QUERY: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn";
 const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evtenabled = 'D'";
@@ -112,7 +112,7 @@ async fn restore_and_read(
     let data_dir = dir.join("data");
     let prepared = (fs::DirBuilder::new().recursive(true).mode(0o700))
         .create(&data_dir)
-        .and_then(|()| Scratch::prepare(dir, &data_dir, settings));
+        .and_then(|()| ScratchServer::prepare(dir, &data_dir, settings));
     let scratch = prepared.map_err(|source| TrialError::File {
         path: dir.to_owned(),
         source,

@@ -52,7 +52,7 @@ impl UpgradeWorker {
     /// Runs all checks and returns their findings. If none blocks the upgrade, the new data directory is prepared.
     pub(super) async fn examine(&self, settings: &Settings, to: PgVersion) -> Vec<Finding> {
         let view = self.in_order().await;
-        let mut findings = of_cluster(&view);
+        let mut findings = check_cluster(&view);
         if findings.iter().any(|finding| finding.blocks) {
             return findings;
         }
@@ -66,12 +66,12 @@ impl UpgradeWorker {
             for member in cluster.members.values().filter(|it| it.name != view.name) {
                 findings.extend(match trouble(member, cluster, limit) {
                     Some(text) => Some(blocks(text)),
-                    None => of_programs(&members, member, to).await,
+                    None => check_binaries(&members, member, to).await,
                 });
             }
         }
-        findings.extend(of_backups(&view));
-        match of_server(settings, to, findings.iter().any(|it| it.blocks)).await {
+        findings.extend(check_backups(&view));
+        match check_server(settings, to, findings.iter().any(|it| it.blocks)).await {
             Ok(more) => findings.extend(more),
             Err(error) => findings.push(blocks(causes::line(&error))),
         }
@@ -87,7 +87,7 @@ impl UpgradeWorker {
                 it.name == view.name || cluster.is_some_and(|all| trouble(it, all, limit).is_none())
             };
             let mut members = cluster.iter().flat_map(|cluster| cluster.members.values());
-            of_cluster(view).is_empty() && members.all(follows)
+            check_cluster(view).is_empty() && members.all(follows)
         };
         let mut view = self.context.view.clone();
         let settled = view.wait_for(|view| is_in_order(view));
@@ -99,7 +99,7 @@ impl UpgradeWorker {
 }
 
 /// Checks that another member has the new version's binaries, which it needs to follow the upgrade.
-async fn of_programs(members: &Members, member: &Member, to: PgVersion) -> Option<Finding> {
+async fn check_binaries(members: &Members, member: &Member, to: PgVersion) -> Option<Finding> {
     let name = &member.name;
     let api_url = member.api_url.as_deref()?;
     let client = members.member(name);
@@ -138,7 +138,7 @@ fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
 }
 
 /// Checks that this member's role and the cluster's state allow an upgrade.
-fn of_cluster(view: &NodeView) -> Vec<Finding> {
+fn check_cluster(view: &NodeView) -> Vec<Finding> {
     let reason = if !view.takes_writes(clock::now()) {
         "only the leader can upgrade, and only while its PostgreSQL takes writes"
     } else if view.settings.pause {
@@ -154,7 +154,7 @@ fn of_cluster(view: &NodeView) -> Vec<Finding> {
 }
 
 /// Warns if there is no backup to fall back on.
-fn of_backups(view: &NodeView) -> Option<Finding> {
+fn check_backups(view: &NodeView) -> Option<Finding> {
     let backups = view.backups.as_ref()?.report.borrow().clone();
     let has_one = (backups.inventory.as_ref()).is_some_and(|it| !it.backups().is_empty());
     (!has_one).then(|| {
@@ -163,7 +163,7 @@ fn of_backups(view: &NodeView) -> Option<Finding> {
 }
 
 /// Runs the checks on the local server, and those of `pg_upgrade`. With `only_ask`, nothing is prepared, because the upgrade is already blocked.
-async fn of_server(
+async fn check_server(
     settings: &Settings,
     to: PgVersion,
     only_ask: bool,

@@ -37,7 +37,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
                 address: node.addr.clone(),
                 node: Arc::clone(&self.0),
             },
-            shipment: None,
+            in_flight: None,
         }
     }
 }
@@ -47,7 +47,7 @@ type Rpc<T, E = RaftError<NodeId>> = Result<T, RPCError<NodeId, BasicNode, E>>;
 /// Carries Raft's requests to one node.
 pub(super) struct Link {
     way: PeerRoute,
-    shipment: Option<InFlightAppend>,
+    in_flight: Option<InFlightAppend>,
 }
 
 /// Entries that were sent and have no answer yet.
@@ -141,9 +141,9 @@ impl RaftNetwork<TypeConfig> for Link {
         };
         let (vote, after) = (rpc.vote, rpc.prev_log_id);
         let on_its_way =
-            |shipment: &InFlightAppend| shipment.vote == vote && shipment.after == after;
-        let answer = match &mut self.shipment {
-            Some(shipment) if on_its_way(shipment) => {
+            |in_flight: &InFlightAppend| in_flight.vote == vote && in_flight.after == after;
+        let answer = match &mut self.in_flight {
+            Some(in_flight) if on_its_way(in_flight) => {
                 // The other node must keep receiving heartbeats while the entries are in flight.
                 let heartbeat = AppendEntriesRequest {
                     entries: Vec::new(),
@@ -154,22 +154,22 @@ impl RaftNetwork<TypeConfig> for Link {
                     std::future::pending().await
                 };
                 tokio::select! {
-                    answer = &mut shipment.answer => answer,
+                    answer = &mut in_flight.answer => answer,
                     never = alive => never,
                 }
             }
             other => {
                 let way = self.way.clone();
-                let shipment = other.insert(InFlightAppend {
+                let in_flight = other.insert(InFlightAppend {
                     vote,
                     after,
                     last,
                     answer: Box::pin(async move { way.append(rpc).await }),
                 });
-                (&mut shipment.answer).await
+                (&mut in_flight.answer).await
             }
         };
-        let arrived = self.shipment.take().map(|shipment| shipment.last);
+        let arrived = self.in_flight.take().map(|in_flight| in_flight.last);
         match answer? {
             AppendEntriesResponse::Success if arrived < Some(last) => {
                 Ok(AppendEntriesResponse::PartialSuccess(arrived))

@@ -31,7 +31,7 @@ const MAX_ELECTION_ATTEMPTS: u32 = 6;
 
 /// Returns the factor for this node's delay between attempts. Nodes stand again one after the other, because a new candidate aborts an election in
 /// progress. The higher id wins between two first attempts, so it goes first.
-fn turn_of(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
+fn backoff_factor(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
     let membership = metrics.membership_config.membership();
     let before = membership
         .voter_ids()
@@ -43,7 +43,7 @@ fn turn_of(me: Option<NodeId>, led: Option<NodeId>, metrics: &Metrics) -> u32 {
 ///
 /// The kernel closes a dying process's sockets one by one, so its listener can accept a connection after its other connections have ended. That
 /// connection is reset a moment later, and a second one is refused.
-async fn keeps_listening(host: &str, port: u16) -> bool {
+async fn has_live_listener(host: &str, port: u16) -> bool {
     let Ok(probe) = dial::dial(host, port, PROBE_TIMEOUT).await else {
         return false;
     };
@@ -67,7 +67,7 @@ impl Node {
             return;
         }
         tracing::info!("raft: {}, which led the store, is gone", ended.address);
-        let turn = turn_of(self.id(), led, &metrics.borrow());
+        let turn = backoff_factor(self.id(), led, &metrics.borrow());
         for _ in 0..MAX_ELECTION_ATTEMPTS {
             // Raft answers the state query after the election request, so this node's vote is on disk by then.
             let stands = raft.trigger().elect().await.is_ok();
@@ -96,7 +96,7 @@ impl Node {
             None => node.address.clone(),
         };
         match dial::parts(&address) {
-            Ok((host, port)) => keeps_listening(host, port).await,
+            Ok((host, port)) => has_live_listener(host, port).await,
             Err(_) => true,
         }
     }
@@ -121,7 +121,7 @@ mod tests {
             rustix::net::shutdown(&listener, rustix::net::Shutdown::Read).unwrap();
             drop(connection);
         };
-        let ((), listens) = tokio::join!(dying, keeps_listening(HOST, port));
+        let ((), listens) = tokio::join!(dying, has_live_listener(HOST, port));
         assert!(!listens);
     }
 
@@ -130,7 +130,7 @@ mod tests {
         let listener = TcpListener::bind((HOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let closing = async { drop(listener.accept().await.unwrap()) };
-        assert!(tokio::join!(closing, keeps_listening(HOST, port)).1);
-        assert!(keeps_listening(HOST, port).await);
+        assert!(tokio::join!(closing, has_live_listener(HOST, port)).1);
+        assert!(has_live_listener(HOST, port).await);
     }
 }

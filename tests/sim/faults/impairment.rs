@@ -8,7 +8,7 @@ use crate::world::TTL;
 
 impl Plan {
     /// In some runs, makes one or more members unable to serve. Some of these faults last beyond the end of the run.
-    pub(crate) fn ailing(&mut self, rng: &mut Rng, nodes: usize) {
+    pub(crate) fn impairment(&mut self, rng: &mut Rng, nodes: usize) {
         if !rng.per_mille(150) {
             return;
         }

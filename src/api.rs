@@ -275,7 +275,7 @@ pub async fn bind(
     let current = settings.borrow().clone();
     let listener = Listener::open(&current)?;
     let client = peers::Client::new(&current.client).context(LOAD_CLIENT_CERTIFICATES)?;
-    let room = ConnectionLimits::of(&current).speaking;
+    let room = ConnectionLimits::of(&current).active;
     let api = Arc::new(Api {
         view,
         departures: heartbeat::DisconnectNotifier::new(&commands),

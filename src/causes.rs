@@ -24,8 +24,8 @@ mod tests {
     #[test]
     fn each_cause_is_said_once() {
         let absent = || std::io::Error::from(std::io::ErrorKind::NotFound);
-        let told = anyhow::Error::from(absent()).context(format!("cannot run x: {}", absent()));
-        assert_eq!(line(&told), "cannot run x: entity not found");
+        let wrapped = anyhow::Error::from(absent()).context(format!("cannot run x: {}", absent()));
+        assert_eq!(line(&wrapped), "cannot run x: entity not found");
         let silent = Err::<(), _>(absent()).context("open y").unwrap_err();
         assert_eq!(line(&silent), "open y: entity not found");
     }

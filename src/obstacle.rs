@@ -22,15 +22,15 @@ pub async fn retry_while_transient<T, F>(mut attempt: impl FnMut() -> F) -> anyh
 where
     F: Future<Output = anyhow::Result<T>>,
 {
-    let mut said = None;
+    let mut last_logged = None;
     loop {
         let error = match attempt().await {
             Err(error) if is_transient(&error) => causes::line(&error),
             outcome => return outcome,
         };
-        if said.as_ref() != Some(&error) {
+        if last_logged.as_ref() != Some(&error) {
             tracing::error!("cannot start yet, trying again each second: {error}");
-            said = Some(error);
+            last_logged = Some(error);
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -129,7 +129,10 @@ impl Pooler {
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let process = pid.map(Process::open).transpose()?.flatten();
         let process = process.context("the pooler ended at once")?;
-        let mut said = child.stderr.take().map(|said| BufReader::new(said).lines());
+        let mut log_lines = child
+            .stderr
+            .take()
+            .map(|log_lines| BufReader::new(log_lines).lines());
         let mut pause = Pause::default();
         let mut is_ready = false;
         let mut presence = std::pin::pin!(show_presence(settings.own_session(&home.0)));
@@ -155,18 +158,18 @@ impl Pooler {
                 false => READY_POLL_INTERVAL,
             };
             let line = async {
-                match &mut said {
-                    Some(said) => said.next_line().await,
+                match &mut log_lines {
+                    Some(log_lines) => log_lines.next_line().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 line = line => match line {
                     Ok(Some(line)) => program::forward_log_line(&line),
-                    Ok(None) | Err(_) => said = None,
+                    Ok(None) | Err(_) => log_lines = None,
                 },
                 ended = child.wait() => {
-                    while let Some(lines) = &mut said
+                    while let Some(lines) = &mut log_lines
                         && let Ok(Ok(Some(line))) = tokio::time::timeout(LOG_DRAIN_TIMEOUT, lines.next_line()).await
                     {
                         program::forward_log_line(&line);

@@ -224,9 +224,13 @@ impl Instance {
         if self.has_leftovers {
             let settings = self.plan.effective.settings.clone();
             let runtime = Handle::current();
-            let burying =
+            let killing_leftovers =
                 move || runtime.block_on(crate::postgres::stop::kill_leftovers(&settings));
-            self.has_leftovers = self.blocking_worker.run(limit, burying).await.is_err();
+            self.has_leftovers = self
+                .blocking_worker
+                .run(limit, killing_leftovers)
+                .await
+                .is_err();
         }
         !self.has_leftovers
     }
@@ -922,7 +926,7 @@ pub(super) async fn setting_rows(
 
 /// Waits until the data directory is accessible. An operator can correct the volume's owner and permissions meanwhile.
 async fn await_access(data_dir: &Path) {
-    let mut said = None;
+    let mut last_logged = None;
     loop {
         if let Err(error) = directory::restrict_permissions(data_dir) {
             // Most likely another user owns the directory, which the check below reports more clearly.
@@ -933,9 +937,9 @@ async fn await_access(data_dir: &Path) {
             return;
         };
         let line = error.to_string();
-        if said.as_ref() != Some(&line) {
+        if last_logged.as_ref() != Some(&line) {
             tracing::error!("PostgreSQL cannot use its data directory: {line}");
-            said = Some(line);
+            last_logged = Some(line);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

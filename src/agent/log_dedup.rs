@@ -80,15 +80,18 @@ mod tests {
 
     #[test]
     fn a_line_is_not_repeated_because_of_the_time_in_it() {
-        let mut said = LogDedup::default();
-        assert!(said.is_new_line("etcd3: no answer within 998 ms"));
-        assert!(!said.is_new_line("etcd3: no answer within 1002 ms"));
-        assert!(said.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 855.4ms"));
-        assert!(!said.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 1.2s"));
-        assert!(said.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
-        assert!(!said.is_new_line("etcd3: no answer within 3 ms"), "in turn");
-        said.forget();
-        assert!(said.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
+        let mut dedup = LogDedup::default();
+        assert!(dedup.is_new_line("etcd3: no answer within 998 ms"));
+        assert!(!dedup.is_new_line("etcd3: no answer within 1002 ms"));
+        assert!(dedup.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 855.4ms"));
+        assert!(!dedup.is_new_line("etcd3 http://127.0.0.1:2379: no answer within 1.2s"));
+        assert!(dedup.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
+        assert!(
+            !dedup.is_new_line("etcd3: no answer within 3 ms"),
+            "in turn"
+        );
+        dedup.forget();
+        assert!(dedup.is_new_line("etcd3 http://127.0.0.2:2379: no answer within 1.2s"));
     }
 
     #[test]

@@ -187,13 +187,13 @@ impl Agent {
         let (Some(before), Some(now)) = (before, &self.instance.sample) else {
             return;
         };
-        let spoke = now.walsenders.iter().any(|sender| {
+        let has_replied = now.walsenders.iter().any(|sender| {
             before
                 .walsenders
                 .iter()
                 .any(|old| old.pid == sender.pid && old.has_replied_since(sender))
         });
-        if spoke {
+        if has_replied {
             self.replication.standbys_heard = self.replication.standbys_heard.max(Some(before.at));
         }
     }

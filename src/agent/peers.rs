@@ -78,10 +78,10 @@ impl Peers {
         for (name, api_url) in whom {
             let (client, body) = (members.member(&name), body.to_owned());
             calls.spawn(async move {
-                let told = client
+                let response = client
                     .call(Method::DELETE, &api_url, "failsafe", Some(&body), limit)
                     .await;
-                if let Err(error) = told {
+                if let Err(error) = response {
                     tracing::debug!("{name} is not released from its word: {error}");
                 }
             });

@@ -587,13 +587,13 @@ tags:
     fn a_reason_is_logged_when_it_changes_or_as_a_heartbeat() {
         let at = |seconds| Moment(Duration::from_secs(seconds));
         let last = ("leading".to_owned(), at(100));
-        let said = |line, now, every| should_log(line, Some(&last), at(now), every);
+        let is_logged = |line, now, every| should_log(line, Some(&last), at(now), every);
         assert!(should_log("leading", None, at(100), None));
-        assert!(said("following", 101, None));
-        assert!(!said("leading", 100_000, None));
+        assert!(is_logged("following", 101, None));
+        assert!(!is_logged("leading", 100_000, None));
         let every = Some(Duration::from_secs(10));
-        assert!(!said("leading", 103, every));
-        assert!(said("leading", 110, every));
+        assert!(!is_logged("leading", 103, every));
+        assert!(is_logged("leading", 110, every));
         let last = ("the lease ends in 900 ms".to_owned(), at(100));
         assert!(!should_log(
             "the lease ends in 850 ms",

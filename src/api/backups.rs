@@ -40,8 +40,8 @@ pub(super) fn document(report: &Report) -> Value {
     });
     let repositories = report.inventory.as_ref().map(|inventory| {
         let repositories = inventory.repositories.iter();
-        let told = repositories.map(|it| json!({"number": it.number, "trouble": it.trouble}));
-        told.collect::<Vec<Value>>()
+        let listed = repositories.map(|it| json!({"number": it.number, "trouble": it.trouble}));
+        listed.collect::<Vec<Value>>()
     });
     json!({
         "repository": report.repository,

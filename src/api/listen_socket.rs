@@ -20,7 +20,7 @@ pub(super) struct ListenSocket {
     listener: Option<AsyncFd<TcpListener>>,
     address: watch::Sender<SocketAddr>,
     /// The last error from moving the socket, kept so that it is logged only once.
-    complaint: Option<String>,
+    last_problem: Option<String>,
 }
 
 impl ListenSocket {
@@ -46,7 +46,7 @@ impl ListenSocket {
             listen,
             address: watch::Sender::new(listener.get_ref().local_addr()?),
             listener: Some(listener),
-            complaint: None,
+            last_problem: None,
         })
     }
 
@@ -76,16 +76,16 @@ impl ListenSocket {
             Ok(()) => {
                 tracing::info!("REST API listens on {}", settings.listen);
                 self.listen.clone_from(&settings.listen);
-                self.complaint = None;
+                self.last_problem = None;
             }
             Err(error) => {
-                let complaint = format!(
+                let last_problem = format!(
                     "REST API can not listen on {}: {error:#}; still on {}",
                     settings.listen, self.listen
                 );
-                if self.complaint.as_ref() != Some(&complaint) {
-                    tracing::error!("{complaint}");
-                    self.complaint = Some(complaint);
+                if self.last_problem.as_ref() != Some(&last_problem) {
+                    tracing::error!("{last_problem}");
+                    self.last_problem = Some(last_problem);
                 }
             }
         }

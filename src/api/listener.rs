@@ -81,9 +81,9 @@ impl Listener {
                     }
                     self.pending.admit(stream, peer.ip())
                 }),
-                speaking = self.pending.speaking() => speaking.map(|speaking| {
-                    for (stream, peer) in speaking {
-                        self.receive(&api, stream, peer, room.speaking);
+                active = self.pending.next_readable() => active.map(|active| {
+                    for (stream, peer) in active {
+                        self.receive(&api, stream, peer, room.active);
                     }
                 }),
                 gone = self.hangups.next() => gone.map(|gone| {
@@ -161,16 +161,16 @@ fn into_async_stream(stream: std::net::TcpStream) -> io::Result<TcpStream> {
 /// The limits on connections that have and have not sent data.
 pub(super) struct ConnectionLimits {
     silent: usize,
-    pub(super) speaking: usize,
+    pub(super) active: usize,
 }
 
 impl ConnectionLimits {
     /// Computes the limits. A quarter of the process's file descriptors is reserved for PostgreSQL, the store and files.
     pub(super) fn of(settings: &Settings) -> ConnectionLimits {
         let share = usize::try_from(descriptors() / 4 * 3).unwrap_or(usize::MAX);
-        let speaking = settings.max_connections.min(share / 2).max(1);
-        let silent = MAX_PENDING_CONNECTIONS.min(share - speaking).max(1);
-        ConnectionLimits { silent, speaking }
+        let active = settings.max_connections.min(share / 2).max(1);
+        let silent = MAX_PENDING_CONNECTIONS.min(share - active).max(1);
+        ConnectionLimits { silent, active }
     }
 }
 

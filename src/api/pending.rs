@@ -48,9 +48,10 @@ impl PendingConnections {
 
     pub(super) fn admit(&mut self, stream: TcpStream, peer: IpAddr) -> io::Result<()> {
         self.came += 1;
-        let speaks = epoll::EventFlags::IN | epoll::EventFlags::RDHUP | epoll::EventFlags::ONESHOT;
+        let readable =
+            epoll::EventFlags::IN | epoll::EventFlags::RDHUP | epoll::EventFlags::ONESHOT;
         let number = epoll::EventData::new_u64(self.came);
-        epoll::add(self.poll.get_ref(), &stream, number, speaks)?;
+        epoll::add(self.poll.get_ref(), &stream, number, readable)?;
         let since = clock::now();
         let silent = PendingConnection {
             stream,
@@ -62,7 +63,7 @@ impl PendingConnections {
     }
 
     /// Waits for data on pending connections and returns those that have some. It is cancel safe.
-    pub(super) async fn speaking(&mut self) -> io::Result<Vec<(TcpStream, IpAddr)>> {
+    pub(super) async fn next_readable(&mut self) -> io::Result<Vec<(TcpStream, IpAddr)>> {
         loop {
             let mut ready = self.poll.readable().await?;
             match call(self.poll.get_ref(), &mut self.waiting)? {
@@ -99,14 +100,14 @@ fn call(
         spare_capacity(&mut events),
         Some(&Timespec::default()),
     )?;
-    let speaks = |event: &epoll::Event| {
+    let readable = |event: &epoll::Event| {
         let silent = waiting.remove(&event.data.u64())?;
         let flags = event.flags;
         let has_left = flags.contains(epoll::EventFlags::RDHUP)
             && !matches!(silent.stream.peek(&mut [0]), Ok(1));
         (!has_left).then_some((silent.stream, silent.peer))
     };
-    Ok((!events.is_empty()).then(|| events.iter().filter_map(speaks).collect()))
+    Ok((!events.is_empty()).then(|| events.iter().filter_map(readable).collect()))
 }
 
 /// Lets the runtime wait for a descriptor that becomes readable.
@@ -143,19 +144,19 @@ mod tests {
         let mut pending = PendingConnections::open().unwrap();
         let _silent = guest(&mut pending);
         drop(guest(&mut pending));
-        let mut speaks = guest(&mut pending);
-        speaks.write_all(b"x").unwrap();
+        let mut sender = guest(&mut pending);
+        sender.write_all(b"x").unwrap();
         // A client may close its sending side right after the request.
         let mut says_all = guest(&mut pending);
         says_all.write_all(b"y").unwrap();
         says_all.shutdown(std::net::Shutdown::Write).unwrap();
         let mut heard = Vec::new();
         while heard.len() < 2 || pending.len() > 1 {
-            let out = tokio::time::timeout(Duration::from_secs(10), pending.speaking());
+            let out = tokio::time::timeout(Duration::from_secs(10), pending.next_readable());
             for (mut stream, _) in out.await.expect("somebody speaks").unwrap() {
-                let mut said = [0];
-                stream.read_exact(&mut said).unwrap();
-                heard.push(said[0]);
+                let mut received = [0];
+                stream.read_exact(&mut received).unwrap();
+                heard.push(received[0]);
             }
         }
         heard.sort_unstable();

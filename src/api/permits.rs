@@ -77,8 +77,8 @@ impl Permits {
     /// Takes a permit whose eviction can be awaited with [`Waiting::lost`].
     pub(super) fn wait(&self, is_known: bool) -> Option<Waiting> {
         let lost = Arc::new(Semaphore::new(0));
-        let told = lost.clone();
-        let permit = self.take(is_known, move || told.close())?;
+        let notified = lost.clone();
+        let permit = self.take(is_known, move || notified.close())?;
         Some(Waiting {
             lost,
             _permit: permit,

@@ -50,8 +50,8 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     let router_counters = serde_json::from_value(Value::Object(body));
     let router_counters = router_counters
         .map_err(|error| api.text(400, &format!("These are no figures: {error}")))?;
-    let mut told = lock(&api.router_counters);
-    *told = Some((clock::now(), router_counters));
+    let mut reported = lock(&api.router_counters);
+    *reported = Some((clock::now(), router_counters));
     Ok(api.text(200, "OK"))
 }
 

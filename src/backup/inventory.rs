@@ -465,28 +465,28 @@ mod tests {
     #[test]
     fn another_passphrase_is_told_without_what_it_makes_of_the_files() {
         let file = "/backups/backup/demo/backup.info";
-        for said in [
+        for printed in [
             "[CryptoError] unable to load info file 'FILE' or 'FILE.copy':\nCryptoError: unable to flush",
             "[FormatError] unable to load info file 'FILE' or 'FILE.copy':\nFormatError: key/value found outside of section at line 1: \u{1}\u{fffd}",
         ] {
-            let said = said.replace("FILE", file);
+            let printed = printed.replace("FILE", file);
             let answer = format!(
-                r#"[{{"archive":[],"backup":[],"db":[],"name":"demo","repo":[{{"key":1,"status":{{"code":99,"message":"{said}"}}}}]}}]"#
+                r#"[{{"archive":[],"backup":[],"db":[],"name":"demo","repo":[{{"key":1,"status":{{"code":99,"message":"{printed}"}}}}]}}]"#
             );
-            let told = read(&answer).unwrap_err().to_string();
+            let error_text = read(&answer).unwrap_err().to_string();
             let begin = format!("{file} cannot be decrypted: the passphrase is missing");
             assert!(
-                told.starts_with(&begin) && !told.contains('\u{fffd}'),
-                "{told}"
+                error_text.starts_with(&begin) && !error_text.contains('\u{fffd}'),
+                "{error_text}"
             );
         }
     }
 
     #[test]
     fn an_expired_certificate_has_nothing_to_do_with_the_passphrase() {
-        let said = "[CryptoError] unable to load info file '/pg/backup/demo/backup.info' or '/pg/backup/demo/backup.info.copy': CryptoError: \
+        let printed = "[CryptoError] unable to load info file '/pg/backup/demo/backup.info' or '/pg/backup/demo/backup.info.copy': CryptoError: \
             unable to verify certificate presented by 'nas:443': [10] certificate has expired";
-        assert_eq!(trouble(said), said);
+        assert_eq!(trouble(printed), printed);
     }
 
     #[test]

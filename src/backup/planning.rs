@@ -102,9 +102,9 @@ pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u
     let since = now.0 - Duration::days(i64::from(backup.keep_days)).num_milliseconds();
     // pgBackRest counts the backups of all major versions.
     let all = there.parts.iter().flat_map(|part| &part.backups);
-    let young = all.filter(|made| made.kind == Kind::Full && made.ended.0 > since);
-    let young = young.count() + usize::from(kind == Kind::Full && backup.keep_days > 0);
-    u32::try_from(young + 1)
+    let recent = all.filter(|made| made.kind == Kind::Full && made.ended.0 > since);
+    let recent = recent.count() + usize::from(kind == Kind::Full && backup.keep_days > 0);
+    u32::try_from(recent + 1)
         .unwrap_or(u32::MAX)
         .max(backup.keep)
 }

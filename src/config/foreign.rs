@@ -28,16 +28,17 @@ const FOREIGN_VARIABLES: [(&str, &str, &str); 15] = [
 /// Finds the variables of other images that are set while Howdah's equivalent is not.
 pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
     let is_set = |name: &str| variables.get(name).is_some_and(|text| !text.is_empty());
-    let told = FOREIGN_VARIABLES.iter().filter(|(theirs, _, ours)| {
+    let hints = FOREIGN_VARIABLES.iter().filter(|(theirs, _, ours)| {
         is_set(theirs) && !is_set(ours) && !is_set(&format!("{ours}_FILE"))
     });
-    told.map(|(theirs, whose, ours)| {
-        Fault::new(
-            theirs,
-            format!("is a variable of {whose} and has no effect; here it is {ours}"),
-        )
-    })
-    .collect()
+    hints
+        .map(|(theirs, whose, ours)| {
+            Fault::new(
+                theirs,
+                format!("is a variable of {whose} and has no effect; here it is {ours}"),
+            )
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -60,12 +61,12 @@ mod tests {
             ("PGUSER_STANDBY", ""),
         ];
         let variables = variables.map(|(name, text)| (name.to_owned(), text.to_owned()));
-        let told: Vec<String> = find(&variables.into())
+        let hints: Vec<String> = find(&variables.into())
             .iter()
             .map(ToString::to_string)
             .collect();
         assert_eq!(
-            told,
+            hints,
             [
                 "PGPASSWORD_STANDBY: is a variable of Spilo and has no effect; here it is PATRONI_REPLICATION_PASSWORD"
             ]

@@ -73,10 +73,10 @@ impl Session<'_> {
 
     async fn list_backups(&mut self, arguments: List) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let told = ask(&target).await?;
+        let reported = ask(&target).await?;
         match arguments.format {
-            Format::Json => return self.screen.exact_line(&json_text::render(&told)),
-            Format::Yaml => return self.screen.exact_line(&yaml::document(&told)),
+            Format::Json => return self.screen.exact_line(&json_text::render(&reported)),
+            Format::Yaml => return self.screen.exact_line(&yaml::document(&reported)),
             Format::Pretty | Format::Tsv | Format::Topology => {}
         }
         let columns = [
@@ -87,10 +87,10 @@ impl Session<'_> {
             numbers("Stored"),
             column("Notes"),
         ];
-        let made = told["backups"].as_array().into_iter().flatten();
+        let made = reported["backups"].as_array().into_iter().flatten();
         let mut rows: Vec<Vec<Value>> = made.clone().map(row).collect();
         let mut columns = columns.to_vec();
-        if told["repositories"]
+        if reported["repositories"]
             .as_array()
             .is_some_and(|it| it.len() > 1)
         {
@@ -104,7 +104,7 @@ impl Session<'_> {
         if arguments.format == Format::Tsv {
             return Ok(());
         }
-        for line in remarks(&told) {
+        for line in remarks(&reported) {
             self.screen.line(&line)?;
         }
         Ok(())
@@ -142,12 +142,12 @@ impl Session<'_> {
             return error(answer.body);
         }
         self.screen.line(&answer.body)?;
-        let made = follow(&client, api_url, "backups", |told| {
-            if told["running"].is_object() {
+        let made = follow(&client, api_url, "backups", |reported| {
+            if reported["running"].is_object() {
                 return None;
             }
-            let made = newest(told).filter(|made| Some(made) != before.as_ref());
-            let trouble = told["trouble"].as_str().map(str::to_owned);
+            let made = newest(reported).filter(|made| Some(made) != before.as_ref());
+            let trouble = reported["trouble"].as_str().map(str::to_owned);
             Some(made.ok_or_else(|| {
                 trouble.unwrap_or_else(|| {
                     format!("{name} has given the backup up: it does not lead any more")
@@ -170,9 +170,9 @@ pub(super) async fn follow<T>(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         match get_json(client, api_url, endpoint).await {
-            Ok(told) => {
+            Ok(reported) => {
                 silences = 0;
-                if let Some(end) = end(&told) {
+                if let Some(end) = end(&reported) {
                     return Ok(end);
                 }
             }
@@ -182,8 +182,8 @@ pub(super) async fn follow<T>(
     }
 }
 
-fn newest(told: &Value) -> Option<String> {
-    let label = &told["backups"].as_array()?.last()?["label"];
+fn newest(reported: &Value) -> Option<String> {
+    let label = &reported["backups"].as_array()?.last()?["label"];
     Some(label.as_str()?.to_owned())
 }
 
@@ -195,7 +195,7 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     let mut failure = Failure::Error("the cluster has no members that could be asked".to_owned());
     for (name, api_url) in leader_first(&cluster) {
         match get_json(&peers.member(name), api_url, "backups").await {
-            Ok(told) => return Ok(told),
+            Ok(reported) => return Ok(reported),
             Err(error) => failure = error,
         }
     }
@@ -263,9 +263,9 @@ fn size(bytes: &Value) -> String {
 }
 
 /// Describes the periods in which every point in time can be restored. A member of an older release reports only the earliest and latest time.
-fn ranges(told: &Value) -> String {
-    let whole = json!({"from": told["earliest"], "to": told["latest"]});
-    let ranges = told["ranges"]
+fn ranges(reported: &Value) -> String {
+    let whole = json!({"from": reported["earliest"], "to": reported["latest"]});
+    let ranges = reported["ranges"]
         .as_array()
         .filter(|ranges| !ranges.is_empty());
     let ranges = ranges.map_or(std::slice::from_ref(&whole), |ranges| &ranges[..]);
@@ -275,38 +275,41 @@ fn ranges(told: &Value) -> String {
 }
 
 /// Returns the lines that are printed below the table.
-fn remarks(told: &Value) -> Vec<String> {
+fn remarks(reported: &Value) -> Vec<String> {
     let mut lines = Vec::new();
-    match &told["earliest"] {
-        Value::String(_) => lines.push(format!("Can be restored: every moment {}", ranges(told))),
+    match &reported["earliest"] {
+        Value::String(_) => lines.push(format!(
+            "Can be restored: every moment {}",
+            ranges(reported)
+        )),
         _ => lines.push("Nothing can be restored yet".to_owned()),
     }
-    if let Value::Object(running) = &told["running"] {
+    if let Value::Object(running) = &reported["running"] {
         let kind = running["type"].as_str().unwrap_or_default();
         let since = time(&running["since"]);
         lines.push(format!("Being made since {since}: {kind}"));
     }
-    if let Value::String(_) = &told["next"] {
-        lines.push(format!("Next backup: {}", time(&told["next"])));
+    if let Value::String(_) = &reported["next"] {
+        lines.push(format!("Next backup: {}", time(&reported["next"])));
     }
-    let waiting = told["archive"]["waiting"].as_u64().unwrap_or_default();
+    let waiting = reported["archive"]["waiting"].as_u64().unwrap_or_default();
     if waiting > 0 {
-        let since = time(&told["archive"]["since"]);
+        let since = time(&reported["archive"]["since"]);
         lines.push(format!(
             "WAL segments that wait for the archive: {waiting}, since {since}"
         ));
     }
-    if let Value::Object(trial) = &told["trial"] {
+    if let Value::Object(trial) = &reported["trial"] {
         let at = time(&trial["at"]);
         lines.push(match trial["failed"].as_str() {
             None => format!("Last verified restore: {at}"),
             Some(reason) => format!("A restore was tried in vain on {at}: {reason}"),
         });
     }
-    let warnings = told["warnings"].as_array().into_iter().flatten();
+    let warnings = reported["warnings"].as_array().into_iter().flatten();
     let warnings = warnings.filter_map(Value::as_str);
     lines.extend(warnings.map(|warning| format!("Warning: {warning}")));
-    if let Some(trouble) = told["trouble"].as_str() {
+    if let Some(trouble) = reported["trouble"].as_str() {
         lines.push(format!("Trouble: {trouble}"));
     }
     lines

@@ -56,16 +56,16 @@ impl Session<'_> {
         self.screen.text(&text)?;
         if arguments.format == Format::Pretty {
             let leader = cluster.leader.as_ref().map(|leader| leader.name.as_str());
-            let told = (reports.iter()).find(|report| Some(report.by.as_str()) == leader);
-            for line in told.into_iter().flat_map(|report| &report.backups) {
+            let reported = (reports.iter()).find(|report| Some(report.by.as_str()) == leader);
+            for line in reported.into_iter().flat_map(|report| &report.backups) {
                 self.screen.line(&format!("Backups: {line}"))?;
             }
             for member in cluster.members.keys() {
-                let told = (reports.iter()).find(|report| report.by == member.as_str());
-                for line in told.into_iter().flat_map(|report| &report.collations) {
+                let reported = (reports.iter()).find(|report| report.by == member.as_str());
+                for line in reported.into_iter().flat_map(|report| &report.collations) {
                     self.screen.line(&format!("Collations: {member}: {line}"))?;
                 }
-                if let Some(line) = told.and_then(|report| report.failover.as_ref()) {
+                if let Some(line) = reported.and_then(|report| report.failover.as_ref()) {
                     self.screen.line(&format!("Failover: {member}: {line}"))?;
                 }
             }
@@ -97,11 +97,11 @@ async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
     let early = timeout(ASK_OTHERS_DELAY, &mut asking).await.ok();
     let mut witnesses: Vec<&Member> = members().collect();
     if let Some(reports) = &early {
-        let told = |member: &Member| {
+        let reported = |member: &Member| {
             let rows = reports.iter().flatten().flat_map(|report| &report.members);
             is_among(rows, member.name.as_str())
         };
-        if members().all(told) {
+        if members().all(reported) {
             return early.into_iter().flatten().flatten().collect();
         }
         let answers = |member: &&Member| {
@@ -112,12 +112,12 @@ async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
     }
     witnesses.sort_by_key(|member| !cluster.is_led_by(&member.name));
     let witnesses = witnesses.into_iter().take(MAX_MEMBERS_ASKED);
-    let telling = join_all(witnesses.map(|member| ask(peers, member, "explain")));
-    let (own, told) = match early {
-        Some(own) => (own, telling.await),
-        None => tokio::join!(asking, telling),
+    let requests = join_all(witnesses.map(|member| ask(peers, member, "explain")));
+    let (own, reported) = match early {
+        Some(own) => (own, requests.await),
+        None => tokio::join!(asking, requests),
     };
-    own.into_iter().chain(told).flatten().collect()
+    own.into_iter().chain(reported).flatten().collect()
 }
 
 fn is_among<'a>(rows: impl IntoIterator<Item = &'a Map<String, Value>>, name: &str) -> bool {
@@ -152,7 +152,7 @@ async fn ask(peers: &Members, member: &Member, what: &str) -> Option<Report> {
 fn row(cluster: &Cluster, member: &Member, reports: &[Report]) -> Vec<Value> {
     let name = member.name.as_str();
     let leader = cluster.leader.as_ref().map(|leader| leader.name.as_str());
-    let told = (reports.iter())
+    let reported = (reports.iter())
         .filter(|report| report.by == name)
         .chain((reports.iter()).filter(|report| Some(report.by.as_str()) == leader))
         .chain(reports)
@@ -165,10 +165,10 @@ fn row(cluster: &Cluster, member: &Member, reports: &[Report]) -> Vec<Value> {
         None | Some(Value::Null) => Value::from(""),
         Some(value) => value.clone(),
     };
-    match told {
-        Some(told) => ["member", "role", "sentence", "waits_for", "told_by"]
+    match reported {
+        Some(reported) => ["member", "role", "sentence", "waits_for", "told_by"]
             .iter()
-            .map(|key| cell(told, key))
+            .map(|key| cell(reported, key))
             .collect(),
         None => {
             let explanation = of_other(cluster, member, Some(None));

@@ -33,13 +33,13 @@ impl Session<'_> {
         for line in answer.body.lines() {
             self.screen.line(line)?;
         }
-        let end = follow(&client, api_url, "upgrade", |told| {
-            let told = &told["reindex"];
-            if told["done"] == true {
+        let end = follow(&client, api_url, "upgrade", |reported| {
+            let reported = &reported["reindex"];
+            if reported["done"] == true {
                 return Some(Ok(()));
             }
-            let failed = told["failed"].as_str().map(str::to_owned);
-            let forgotten = told
+            let failed = reported["failed"].as_str().map(str::to_owned);
+            let forgotten = reported
                 .is_null()
                 .then(|| format!("{name} has been restarted, and has given it up: begin again"));
             failed.or(forgotten).map(Err)

@@ -103,10 +103,10 @@ impl Session<'_> {
         let client = peers.member(name);
         let (request_body, shown) = arguments.request_body();
         if !arguments.force {
-            let told = ask(&target).await?;
+            let reported = ask(&target).await?;
             // No upper limit is shown, because the leader first archives any WAL that is not archived yet.
-            if told["earliest"].is_string() {
-                let earliest = time(&told["earliest"]);
+            if reported["earliest"].is_string() {
+                let earliest = time(&reported["earliest"]);
                 self.screen
                     .line(&format!("Can be restored: every moment since {earliest}"))?;
             }
@@ -135,8 +135,8 @@ impl Session<'_> {
         self.screen.line(&format!(
             "{name} restores beside its data; clients go on until that is done"
         ))?;
-        let kept = follow(&client, api_url, "backups", |told| {
-            let end = &told["restore"];
+        let kept = follow(&client, api_url, "backups", |reported| {
+            let end = &reported["restore"];
             if let Some(kept) = end["kept"].as_str() {
                 let disabled = end["disabled_subscriptions"].as_array();
                 let disabled = disabled.into_iter().flatten().filter_map(Value::as_str);

@@ -77,8 +77,8 @@ impl Session<'_> {
             return error(format!("{} stays as it is", target.name));
         }
         self.screen.line(&format!("{name} upgrades its data"))?;
-        let without = follow(&client, api_url, "upgrade", |told| {
-            let upgrade = &told["upgrade"];
+        let without = follow(&client, api_url, "upgrade", |reported| {
+            let upgrade = &reported["upgrade"];
             if let Some(seconds) = upgrade["seconds_without_writes"].as_f64() {
                 return Some(Ok(seconds));
             }

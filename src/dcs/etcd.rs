@@ -180,7 +180,7 @@ async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u
         )
         .await?;
     let mut contents = Contents::new();
-    match known.told {
+    match known.reply {
         Reply::Yes(document) => collect(keys, &document["node"], &mut contents),
         Reply::Absent => {}
         Reply::Conflict | Reply::Cleared => {
@@ -309,7 +309,7 @@ impl Etcd {
             .pool
             .call(deadline, kind, Method::PUT, &path, Some(&body));
         let known = written.await?;
-        if let Reply::Yes(document) = &known.told
+        if let Reply::Yes(document) = &known.reply
             && let Some((_, index)) = node(document)
         {
             // A majority has committed this write, so a copy that has reached its index also has every earlier change.
@@ -343,7 +343,7 @@ impl Etcd {
                 None,
             )
             .await?;
-        Ok(match known.told {
+        Ok(match known.reply {
             Reply::Yes(document) => node(&document),
             Reply::Absent | Reply::Conflict | Reply::Cleared => None,
         })
@@ -385,7 +385,7 @@ impl Etcd {
         let mut fields = vec![("value", name.to_string()), ("ttl", self.ttl())];
         fields.extend(condition);
         match self.write(deadline, RequestKind::Once, &key, &fields).await {
-            Ok(known) => match known.told {
+            Ok(known) => match known.reply {
                 Reply::Yes(document) => {
                     let index = node(&document).map_or(known.index, |(_, index)| index);
                     self.note(keys::LEADER, name.as_str(), index);
@@ -419,7 +419,7 @@ impl Etcd {
             .pool
             .wait(clock::now() + MIN_STEP_TIMEOUT, &target)
             .await?;
-        Ok(match next.map(|known| known.told) {
+        Ok(match next.map(|known| known.reply) {
             Some(Reply::Yes(event)) => match (event["action"].as_str(), node(&event)) {
                 (Some("expire"), _) => LeaderKeyEvent::Expired,
                 (Some("delete" | "compareAndDelete"), _) => LeaderKeyEvent::Deleted,
@@ -584,7 +584,7 @@ impl Dcs for Etcd {
             .await
         {
             Ok(IndexedReply {
-                told: Reply::Yes(document),
+                reply: Reply::Yes(document),
                 ..
             }) => {
                 if let Some((_, index)) = node(&document) {
@@ -594,7 +594,7 @@ impl Dcs for Etcd {
                 Write::Done(())
             }
             Ok(IndexedReply {
-                told: Reply::Absent,
+                reply: Reply::Absent,
                 index,
             }) => self.recreate_expired_key(&me, index).await,
             Ok(_) => Write::Refused(Refusal::Precondition),
@@ -612,7 +612,7 @@ impl Dcs for Etcd {
         let condition = format!("?prevValue={}", percent::path_encoded(me));
         match self.remove(deadline, &key, &condition).await {
             Ok(IndexedReply {
-                told: Reply::Yes(document),
+                reply: Reply::Yes(document),
                 ..
             }) => {
                 self.forget(keys::LEADER, &document);
@@ -676,7 +676,7 @@ impl Dcs for Etcd {
             .await
         {
             Ok(IndexedReply {
-                told: Reply::Yes(document),
+                reply: Reply::Yes(document),
                 ..
             }) => {
                 if let Some((_, index)) = node(&document) {
@@ -699,7 +699,7 @@ impl Dcs for Etcd {
             .await
         {
             Ok(IndexedReply {
-                told: Reply::Yes(document),
+                reply: Reply::Yes(document),
                 ..
             }) => {
                 self.forget(&format!("{}{me}", keys::MEMBERS), &document);
@@ -721,7 +721,7 @@ impl Dcs for Etcd {
         }
         match self.write(deadline, RequestKind::Once, &key, &fields).await {
             Ok(IndexedReply {
-                told: Reply::Yes(answer),
+                reply: Reply::Yes(answer),
                 index,
             }) => {
                 let index = node(&answer).map_or(index, |(_, index)| index);
@@ -749,14 +749,14 @@ impl Dcs for Etcd {
         };
         match self.remove(deadline, &key, &condition).await {
             Ok(IndexedReply {
-                told: Reply::Yes(answer),
+                reply: Reply::Yes(answer),
                 ..
             }) => {
                 self.forget(document.key(), &answer);
                 Write::Done(())
             }
             Ok(IndexedReply {
-                told: Reply::Absent,
+                reply: Reply::Absent,
                 ..
             }) if !matches!(expect, Expect::At(_)) => Write::Done(()),
             Ok(_) => Write::Refused(Refusal::Precondition),

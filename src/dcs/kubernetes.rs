@@ -553,8 +553,8 @@ impl Dcs for Kubernetes {
             let labelled = labels
                 .iter()
                 .all(|(name, value)| pod.labels.get(name) == value.as_ref());
-            let said = pod.annotation("status");
-            labelled && said.is_some_and(|said| wire::same_text(said, value))
+            let published = pod.annotation("status");
+            labelled && published.is_some_and(|published| wire::same_text(published, value))
         });
         if same {
             return Write::Done(());

@@ -61,7 +61,7 @@ mod tests {
                 refuses: false,
             })
         };
-        let said = |written| match written {
+        let refusal_text = |written| match written {
             Write::Refused(Refusal::Rejected(text)) => text,
             Write::Unknown(error) => error.detail,
             other => format!("{other:?}"),
@@ -69,13 +69,16 @@ mod tests {
         let (long, short) = ("x".repeat(3000), "x".repeat(1000));
         for (written, detail) in [(rejected(), "413"), (lost(), "closed")] {
             assert_eq!(
-                said(limit.explain("config", &long, written)),
+                refusal_text(limit.explain("config", &long, written)),
                 format!("config has 3000 bytes; etcd takes up to 3000 (--max): {detail}")
             );
         }
-        assert_eq!(said(limit.explain("config", &short, rejected())), "413");
         assert_eq!(
-            said(limit.explain("config", &long, Write::Done(()))),
+            refusal_text(limit.explain("config", &short, rejected())),
+            "413"
+        );
+        assert_eq!(
+            refusal_text(limit.explain("config", &long, Write::Done(()))),
             "Done(())"
         );
     }

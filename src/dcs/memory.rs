@@ -359,13 +359,13 @@ impl MemoryState {
     pub fn delete_cluster(&mut self, now: Moment, node: &MemoryNode) -> Write {
         self.expire(now);
         let prefix = node.keys.prefix();
-        let doomed: Vec<String> = self
+        let to_delete: Vec<String> = self
             .keys
             .range(prefix.to_owned()..)
             .map(|(key, _)| key.clone())
             .take_while(|key| key.starts_with(prefix))
             .collect();
-        for key in doomed {
+        for key in to_delete {
             self.remove(&key);
         }
         Write::Done(())

@@ -86,8 +86,8 @@ mod tests {
     fn a_proxy_is_named_by_its_url() {
         let proxy = Proxy::of("http://me:p%40ss@[fd00::1]:3128").unwrap();
         assert_eq!((proxy.host.as_str(), proxy.port), ("fd00::1", 3128));
-        let told = proxy.authorization.unwrap();
-        assert_eq!(told.expose(), "Basic bWU6cEBzcw==");
+        let credentials = proxy.authorization.unwrap();
+        assert_eq!(credentials.expose(), "Basic bWU6cEBzcw==");
         assert_eq!(Proxy::of("http://proxy").unwrap().port, 80);
         for other in ["socks5://proxy:1080", "https://proxy", "proxy:3128"] {
             assert!(Proxy::of(other).is_err(), "{other}");

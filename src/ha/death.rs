@@ -114,9 +114,9 @@ pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, W
 /// Whether a standby has yet to notice that its connection has ended. It may still receive WAL, and would then have more than it reported.
 fn is_arriving(turn: &Turn<'_>, leader: &MemberName) -> bool {
     let noticed = turn.obs.death.as_ref().map(|death| death.at);
-    let lately = noticed.is_some_and(|at| turn.obs.now.since(at) < WAL_ARRIVAL_TIMEOUT);
+    let is_recent = noticed.is_some_and(|at| turn.obs.now.since(at) < WAL_ARRIVAL_TIMEOUT);
     let peers = turn.obs.peers.iter().flatten();
     let mut others = peers.filter(|peer| peer.name != *leader);
     let streams = others.any(|peer| peer.answer.as_ref().is_some_and(|it| it.streaming));
-    lately && (streams || upstream::is_streaming(turn))
+    is_recent && (streams || upstream::is_streaming(turn))
 }

@@ -173,12 +173,12 @@ fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
         .collect();
     whom.extend(topology.clone());
     whom.remove(&obs.me);
-    let hurry = if turn.memory.failsafe.uses_full_timeout && isolation::hears_a_member(turn) {
+    let isolated_in = if turn.memory.failsafe.uses_full_timeout && isolation::hears_a_member(turn) {
         None
     } else {
         isolation::time_until_isolated(turn)
     };
-    let time_limit = hurry.map_or(MEMBER_TIMEOUT, |left| {
+    let time_limit = isolated_in.map_or(MEMBER_TIMEOUT, |left| {
         (left / ATTEMPTS).clamp(ISOLATED_TIMEOUT, MEMBER_TIMEOUT)
     });
     let asked = |(name, api_url)| PeerTarget {

@@ -273,8 +273,8 @@ impl Memory {
     /// Whether it depends on the checkpointer if commits wait for standbys yet. The agent must then query what the checkpointer is doing.
     #[must_use]
     pub fn waits_for_checkpointer(&self) -> bool {
-        let unheeded = |it: &InForce| it.reference.is_none() && !it.names.is_empty();
-        !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(unheeded)
+        let is_unapplied = |it: &InForce| it.reference.is_none() && !it.names.is_empty();
+        !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(is_unapplied)
     }
 
     /// Whether the first synchronous standbys of this new primary are about to be named. A checkpoint at full speed would keep commits from waiting

@@ -461,8 +461,8 @@ fn manual(
     let able = |answer: &PeerAnswer| answer.in_recovery && limitation(answer).is_none();
     // An operator who names a member in a failover is assumed to know about its problem.
     let accepted = |answer: &PeerAnswer| {
-        let ails = limitation(answer) == Some(Limitation::CannotServe);
-        able(answer) || (answer.in_recovery && ails && request.leader.is_none())
+        let is_impaired = limitation(answer) == Some(Limitation::CannotServe);
+        able(answer) || (answer.in_recovery && is_impaired && request.leader.is_none())
     };
     if let Some(candidate) = &request.candidate {
         let healthy = answers

@@ -249,8 +249,8 @@ fn observe_names(turn: &mut Turn<'_>, replication: &Replication, lsn: Lsn) -> In
         });
     // A commit first checks whether any standby must be waited for, and only the checkpointer sets that flag. It does so when it loads the first
     // value after an empty one, which it may put off until its checkpoint is done.
-    let heeded = turn.memory.sync.commits_wait || !replication.checkpointing;
-    if in_force.reference.is_none() && at.since(in_force.since) >= RELOAD_DELAY && heeded {
+    let is_applied = turn.memory.sync.commits_wait || !replication.checkpointing;
+    if in_force.reference.is_none() && at.since(in_force.since) >= RELOAD_DELAY && is_applied {
         in_force.reference = Some(lsn);
         turn.memory.sync.commits_wait = !in_force.names.is_empty();
     }

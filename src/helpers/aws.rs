@@ -583,10 +583,10 @@ mod tests {
         ];
         let all = all.iter().chain(more);
         let variables = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let mut said = String::new();
-        let mut say = |line: &str| said.push_str(&format!("{line}\n"));
+        let mut logged = String::new();
+        let mut say = |line: &str| logged.push_str(&format!("{line}\n"));
         let code = run(&words(line), &variables.collect(), &mut say, time_limit).await;
-        (code, said)
+        (code, logged)
     }
 
     #[tokio::test]
@@ -600,27 +600,27 @@ mod tests {
             ("AWS_ROLE_ARN", "arn:aws:iam::1:role/db"),
         ];
         let line = "on_start replica c";
-        let (code, said) = ran_with(&identity, line, &url, RETRY_TIMEOUT).await;
-        assert!(code == 0 && said.contains("tagged i-1"), "{said}");
+        let (code, logged) = ran_with(&identity, line, &url, RETRY_TIMEOUT).await;
+        assert!(code == 0 && logged.contains("tagged i-1"), "{logged}");
         let first = asked.lock().unwrap()[0].clone();
         assert!(
             first.starts_with("Action=AssumeRoleWithWebIdentity&Version=2011-06-15"),
             "{first}"
         );
         std::fs::remove_file(&file).unwrap();
-        let (_, said) = ran_with(&identity, line, &url, Duration::ZERO).await;
-        assert!(said.contains("AWS_WEB_IDENTITY_TOKEN_FILE"), "{said}");
+        let (_, logged) = ran_with(&identity, line, &url, Duration::ZERO).await;
+        assert!(logged.contains("AWS_WEB_IDENTITY_TOKEN_FILE"), "{logged}");
     }
 
     #[tokio::test]
     async fn the_instance_and_its_volumes_are_tagged_though_the_api_fails_at_first() {
         let (url, asked) = stand_in(1).await;
-        let (code, said) = ran("on_role_change primary my/cluster", &url, RETRY_TIMEOUT).await;
-        assert_eq!(code, 0, "{said}");
+        let (code, logged) = ran("on_role_change primary my/cluster", &url, RETRY_TIMEOUT).await;
+        assert_eq!(code, 0, "{logged}");
         assert!(
-            said.contains("CreateTags: /: status 503")
-                && said.ends_with("tagged i-1 and 2 volumes with the role primary\n"),
-            "{said}"
+            logged.contains("CreateTags: /: status 503")
+                && logged.ends_with("tagged i-1 and 2 volumes with the role primary\n"),
+            "{logged}"
         );
         let version = "Version=2016-11-15";
         assert_eq!(
@@ -643,22 +643,25 @@ mod tests {
     #[tokio::test]
     async fn a_tag_that_can_not_be_set_is_no_failure_and_wrong_arguments_are() {
         let (url, asked) = stand_in(1000).await;
-        let (code, said) = ran("on_start replica c", &url, Duration::from_millis(10)).await;
+        let (code, logged) = ran("on_start replica c", &url, Duration::from_millis(10)).await;
         assert!(
-            code == 0 && said.contains("nothing more is tagged"),
-            "{said}"
+            code == 0 && logged.contains("nothing more is tagged"),
+            "{logged}"
         );
         assert!(asked.lock().unwrap().is_empty());
-        let (code, said) = ran("on_start replica c", "http://127.0.0.1:1", RETRY_TIMEOUT).await;
-        assert!(code == 0 && said.contains("no EC2 instance"), "{said}");
+        let (code, logged) = ran("on_start replica c", "http://127.0.0.1:1", RETRY_TIMEOUT).await;
+        assert!(code == 0 && logged.contains("no EC2 instance"), "{logged}");
         for line in [
             "",
             "on_start replica",
             "on_reload replica c",
             "on_start a b c",
         ] {
-            let (code, said) = ran(line, "http://127.0.0.1:1", RETRY_TIMEOUT).await;
-            assert!(code == 1 && said.starts_with("Usage: "), "{line}: {said}");
+            let (code, logged) = ran(line, "http://127.0.0.1:1", RETRY_TIMEOUT).await;
+            assert!(
+                code == 1 && logged.starts_with("Usage: "),
+                "{line}: {logged}"
+            );
         }
     }
 }

@@ -391,9 +391,9 @@ mod tests {
     }
 
     async fn ran(line: &str) -> (u8, String) {
-        let mut said = String::new();
-        let mut say = |line: &str| said.push_str(&format!("{line}\n"));
-        (run(&words(line), &mut say).await, said)
+        let mut logged = String::new();
+        let mut say = |line: &str| logged.push_str(&format!("{line}\n"));
+        (run(&words(line), &mut say).await, logged)
     }
 
     const RECOVER: &str = "recover --barman-server main --ssh-command ssh --datadir=/data --loop-wait 0 --scope=x --role=replica --connstring=y";
@@ -402,8 +402,8 @@ mod tests {
     async fn a_recovery_is_asked_for_and_waited_for() {
         for (last, code) in [("DONE", 0), ("FAILED", 1)] {
             let (url, asked) = stand_in("\"OK\"", last).await;
-            let (got, said) = ran(&format!("--api-url {url} {RECOVER} --backup-id b7")).await;
-            assert_eq!(got, code, "{said}");
+            let (got, logged) = ran(&format!("--api-url {url} {RECOVER} --backup-id b7")).await;
+            assert_eq!(got, code, "{logged}");
             let sent: Value = serde_json::from_str(&asked.lock().unwrap()[0]).unwrap();
             assert_eq!(
                 sent,
@@ -411,12 +411,12 @@ mod tests {
             );
         }
         let (url, _) = stand_in("\"OK\"", "LOST").await;
-        let (code, said) = ran(&format!("--api-url {url} {RECOVER}")).await;
-        assert!(code == 2 && said.contains("no status"), "{said}");
+        let (code, logged) = ran(&format!("--api-url {url} {RECOVER}")).await;
+        assert!(code == 2 && logged.contains("no status"), "{logged}");
         let (url, _) = stand_in("\"OK\"", "DONE").await;
         let elsewhere = RECOVER.replace("main", "other");
-        let (code, said) = ran(&format!("--api-url {url} {elsewhere}")).await;
-        assert!(code == 2 && said.contains("status 404"), "{said}");
+        let (code, logged) = ran(&format!("--api-url {url} {elsewhere}")).await;
+        assert!(code == 2 && logged.contains("status 404"), "{logged}");
     }
 
     #[tokio::test]
@@ -462,8 +462,8 @@ mod tests {
             (format!("{model} always"), 4, Value::Null),
         ] {
             let (url, asked) = stand_in("\"OK\"", "DONE").await;
-            let (got, said) = ran(&format!("--api-url {url} --loop-wait 0 {line}")).await;
-            assert_eq!(got, code, "{line}: {said}");
+            let (got, logged) = ran(&format!("--api-url {url} --loop-wait 0 {line}")).await;
+            assert_eq!(got, code, "{line}: {logged}");
             let asked = asked.lock().unwrap().first().cloned();
             let asked = asked.map_or(Value::Null, |text| serde_json::from_str(&text).unwrap());
             assert_eq!(asked, sent, "{line}");

@@ -385,10 +385,10 @@ mod tests {
                 ("UNWANTED", "x".to_owned()),
             ];
             let variables = variables.map(|(name, value)| (name.to_owned(), value));
-            let mut said = String::new();
-            let mut say = |line: &str| said.push_str(&format!("{line}\n"));
+            let mut logged = String::new();
+            let mut say = |line: &str| logged.push_str(&format!("{line}\n"));
             let words = super::super::tests::words(&line);
-            (run(&words, &variables.into(), &mut say), said)
+            (run(&words, &variables.into(), &mut say), logged)
         }
     }
 
@@ -410,8 +410,8 @@ mod tests {
     fn a_near_backup_is_restored_and_its_dangling_link_mended() {
         let stage = Stage::new(&format!("echo {}", (1_u64 << 32) + 0x80 * WAL_SEGMENT_SIZE));
         wal_e(&stage, 0);
-        let (status, said) = stage.run("");
-        assert_eq!(status, EXIT_RESTORED, "{said}");
+        let (status, logged) = stage.run("");
+        assert_eq!(status, EXIT_RESTORED, "{logged}");
         let wal = fs::symlink_metadata(stage.path("data/pg_wal")).unwrap();
         assert!(wal.is_dir(), "{wal:?}");
     }
@@ -423,24 +423,24 @@ mod tests {
             (1_u64 << 32) + 0x7F * WAL_SEGMENT_SIZE + (400 << 20)
         ));
         wal_e(&stage, 0);
-        let (status, said) = stage.run("");
-        assert_eq!(status, EXIT_DO_NOT_RETRY, "{said}");
+        let (status, logged) = stage.run("");
+        assert_eq!(status, EXIT_DO_NOT_RETRY, "{logged}");
         assert!(!Path::new(&stage.path("data")).exists());
-        let (status, said) =
+        let (status, logged) =
             stage.run("--threshold_backup_size_percentage=50 --threshold-megabytes=100");
-        assert_eq!(status, EXIT_DO_NOT_RETRY, "both limits hold: {said}");
-        let (status, said) = stage.run("--threshold_backup_size_percentage=50");
-        assert_eq!(status, EXIT_RESTORED, "{said}");
+        assert_eq!(status, EXIT_DO_NOT_RETRY, "both limits hold: {logged}");
+        let (status, logged) = stage.run("--threshold_backup_size_percentage=50");
+        assert_eq!(status, EXIT_RESTORED, "{logged}");
     }
 
     #[test]
     fn without_the_leader_it_waits_unless_it_is_told_not_to() {
         let stage = Stage::new("exit 2");
         wal_e(&stage, 0);
-        let (status, said) = stage.run("");
-        assert_eq!(status, EXIT_RETRY_LATER, "{said}");
-        let (status, said) = stage.run("--no_leader=1");
-        assert_eq!(status, EXIT_RESTORED, "{said}");
+        let (status, logged) = stage.run("");
+        assert_eq!(status, EXIT_RETRY_LATER, "{logged}");
+        let (status, logged) = stage.run("--no_leader=1");
+        assert_eq!(status, EXIT_RESTORED, "{logged}");
     }
 
     #[test]
@@ -455,8 +455,8 @@ mod tests {
                     "case $1 in backup-list) cat {list} ;; *) mkdir {data}; echo {version} >{data}/PG_VERSION ;; esac"
                 ),
             );
-            let (status, said) = stage.run("--connstring=");
-            assert_eq!(status, EXIT_RESTORED, "{said}");
+            let (status, logged) = stage.run("--connstring=");
+            assert_eq!(status, EXIT_RESTORED, "{logged}");
             assert!(Path::new(&data).join(wal).is_dir(), "{wal}");
         }
     }
@@ -467,10 +467,10 @@ mod tests {
         wal_e(&stage, 7);
         assert_eq!(stage.run("").0, 7);
         fs::remove_file(stage.path("wal-e")).unwrap();
-        let (status, said) = stage.run("");
+        let (status, logged) = stage.run("");
         assert!(
-            status == EXIT_DO_NOT_RETRY && said.contains("neither wal-e nor wal-g"),
-            "{said}"
+            status == EXIT_DO_NOT_RETRY && logged.contains("neither wal-e nor wal-g"),
+            "{logged}"
         );
         let json = r#"[{"time": "x", "start_lsn": 0, "uncompressed_size": 1000}]"#;
         stage.program(

@@ -12,8 +12,9 @@ use crate::types::Moment;
 pub(super) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finds the running postmaster: the one that the agent announced, or else the one in the lock file if it runs in the data directory.
-pub(super) fn find(told: Option<ProcessId>, data_dir: Option<&Path>) -> Option<ProcessId> {
-    told.filter(|process| process.is_alive())
+pub(super) fn find(reported: Option<ProcessId>, data_dir: Option<&Path>) -> Option<ProcessId> {
+    reported
+        .filter(|process| process.is_alive())
         .or_else(|| postmaster_of(data_dir?))
 }
 

@@ -133,16 +133,16 @@ impl MonitoredPeer {
     pub(crate) async fn beats(&mut self) -> bool {
         match std::mem::take(&mut self.line) {
             ConnectionState::Beating(mut stream) => {
-                let mut said = Vec::with_capacity(64);
-                let _ = stream.read_buf(&mut said).await;
-                if said.ends_with(RESPONSE_TERMINATOR) {
+                let mut received = Vec::with_capacity(64);
+                let _ = stream.read_buf(&mut received).await;
+                if received.ends_with(RESPONSE_TERMINATOR) {
                     self.line = ConnectionState::Free(stream);
-                } else if !said.is_empty() {
+                } else if !received.is_empty() {
                     self.line = ConnectionState::Beating(stream);
                 } else {
                     self.met = None;
                 }
-                !said.is_empty()
+                !received.is_empty()
             }
             ConnectionState::Free(mut stream) if !self.must_be_asked => {
                 let question = self.question("GET", "Accept: text/event-stream\r\n");

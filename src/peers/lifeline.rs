@@ -81,11 +81,14 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     request: &str,
 ) -> Result<(), String> {
-    let said = |error: std::io::Error| error.to_string();
-    stream.write_all(request.as_bytes()).await.map_err(said)?;
+    let to_text = |error: std::io::Error| error.to_string();
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .map_err(to_text)?;
     let mut answer = Vec::new();
     while !answer.ends_with(HELD_MESSAGE) {
-        let arrived = stream.read_buf(&mut answer).await.map_err(said)?;
+        let arrived = stream.read_buf(&mut answer).await.map_err(to_text)?;
         let text = String::from_utf8_lossy(&answer);
         let is_over = arrived == 0 || answer.len() > MAX_RESPONSE_BYTES;
         if is_over && text.starts_with("HTTP/1.1 101") {

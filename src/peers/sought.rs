@@ -51,23 +51,30 @@ impl ExpectedIdentity {
     #[must_use]
     pub fn stranger(&self, status: &str) -> Option<String> {
         match ReportedIdentity::read(status) {
-            Some(said) => self.other(&said),
+            Some(reported) => self.other(&reported),
             None => Some("what answers there is no member of a cluster".to_owned()),
         }
     }
 
-    /// Describes the server that reported `said` if it is not this member. Returns `None` if nothing contradicts this identity.
-    pub(crate) fn other(&self, said: &ReportedIdentity) -> Option<String> {
-        if let Some(scope) = said.scope.as_ref().filter(|said| **said != self.scope) {
+    /// Describes the server that reported `reported` if it is not this member. Returns `None` if nothing contradicts this identity.
+    pub(crate) fn other(&self, reported: &ReportedIdentity) -> Option<String> {
+        if let Some(scope) = reported
+            .scope
+            .as_ref()
+            .filter(|reported| **reported != self.scope)
+        {
             return Some(format!("a member of cluster {scope:?} has this address"));
         }
-        if let Some(name) = (said.name.as_ref()).filter(|said| **said != self.name.as_str()) {
+        if let Some(name) =
+            (reported.name.as_ref()).filter(|reported| **reported != self.name.as_str())
+        {
             return Some(format!("member {name:?} has this address"));
         }
-        let is_foreign = |said: &&String| {
-            !self.system_ids.is_empty() && self.system_ids.iter().all(|it| it.as_str() != **said)
+        let is_foreign = |reported: &&String| {
+            !self.system_ids.is_empty()
+                && self.system_ids.iter().all(|it| it.as_str() != **reported)
         };
-        let foreign = said.system_id.as_ref().filter(is_foreign)?;
+        let foreign = reported.system_id.as_ref().filter(is_foreign)?;
         Some(format!(
             "a member of another cluster of this name has this address: its system identifier is {foreign}"
         ))

@@ -71,8 +71,8 @@ mod tests {
     fn check(story: &[(u64, Primary, Option<AdminCommand>)]) {
         let mut pause = Pause::default();
         for (second, primary, order) in story {
-            let told = pause.next(*primary, Moment(Duration::from_secs(*second)));
-            assert_eq!(told, *order, "at {second} s of {story:?}");
+            let next_command = pause.next(*primary, Moment(Duration::from_secs(*second)));
+            assert_eq!(next_command, *order, "at {second} s of {story:?}");
         }
     }
 

@@ -31,8 +31,8 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
     };
     let mut asking = binaries::command(&program, ChildKind::Tool);
     asking.arg("--version");
-    let said = binaries::run_checked(asking).await?;
-    let title = said.lines().next().unwrap_or_default().trim().to_owned();
+    let printed = binaries::run_checked(asking).await?;
+    let title = printed.lines().next().unwrap_or_default().trim().to_owned();
     match version(&title) {
         Some(version) if version >= MIN_VERSION => Ok((program, title)),
         _ => {
@@ -92,15 +92,15 @@ pub(super) fn accepts_commands(pid: i32) -> bool {
 /// Copies a line of PgBouncer's log to the router's log.
 pub(super) fn forward_log_line(line: &str) {
     // 2026-01-31 12:00:00.000 UTC [77] WARNING text
-    let said = line.split_once("] ").map_or(line, |(_, said)| said);
-    let (level, text) = said.split_once(' ').unwrap_or_default();
+    let printed = line.split_once("] ").map_or(line, |(_, printed)| printed);
+    let (level, text) = printed.split_once(' ').unwrap_or_default();
     let text = text.trim_start();
     match level {
         "FATAL" | "ERROR" => tracing::error!("PgBouncer: {text}"),
         "WARNING" => tracing::warn!("PgBouncer: {text}"),
         "LOG" => tracing::info!("PgBouncer: {text}"),
         "DEBUG" | "NOISE" => tracing::debug!("PgBouncer: {text}"),
-        _ => tracing::info!("PgBouncer: {said}"),
+        _ => tracing::info!("PgBouncer: {printed}"),
     }
 }
 

@@ -36,8 +36,8 @@ const POOLER_GRACE: Duration = Duration::from_millis(500);
 pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlError> {
     let draining = async {
         let session = Target::local(settings).named("Patroni").connect().await?;
-        let told = clock::now();
-        while pooler::is_connected(&session).await? && clock::now().since(told) < limit {
+        let announced_at = clock::now();
+        while pooler::is_connected(&session).await? && clock::now().since(announced_at) < limit {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let (rest, considerate) = match pooler::has_role(&session).await? {

@@ -104,7 +104,7 @@ impl Sender {
     /// Whether `later`, a later row of the same WAL sender, shows that the standby has sent a message in between.
     #[must_use]
     pub fn has_replied_since(&self, later: &Sender) -> bool {
-        let said = |sender: &Sender| {
+        let replied_at = |sender: &Sender| {
             (
                 sender.written,
                 sender.flushed,
@@ -112,7 +112,7 @@ impl Sender {
                 sender.replied.clone(),
             )
         };
-        said(self) != said(later)
+        replied_at(self) != replied_at(later)
     }
 }
 

@@ -70,15 +70,15 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
         promotion::write(&settings.data_dir)?;
     }
     let trigger = settings.data_dir.join(PROMOTE_SIGNAL_FILE);
-    let told = fs::write(&trigger, "").and_then(|()| postmaster.signal(Signal::USR1));
-    if !matches!(told, Ok(true)) {
+    let triggered = fs::write(&trigger, "").and_then(|()| postmaster.signal(Signal::USR1));
+    if !matches!(triggered, Ok(true)) {
         // If the trigger file stayed, it would promote the standby at its next start.
         let _ = fs::remove_file(&trigger);
         if !before {
             promotion::remove(&settings.data_dir);
         }
     }
-    match told? {
+    match triggered? {
         true => Ok(()),
         false => Err(PromoteError::NotRunning),
     }
@@ -89,7 +89,7 @@ pub async fn promote(settings: &Settings, postmaster: &Postmaster) -> Result<(),
 pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted {
     let mut watch = control::watch(settings);
     let mut pause = FIRST_WAKEUP_DELAY;
-    let mut nudge = std::pin::pin!(tokio::time::sleep(pause));
+    let mut wakeup = std::pin::pin!(tokio::time::sleep(pause));
     loop {
         let alive = postmaster.is_alive();
         if control::read(settings)
@@ -105,10 +105,10 @@ pub async fn finished(settings: &Settings, postmaster: &Postmaster) -> Promoted 
         tokio::select! {
             () = watch.changed() => {}
             () = postmaster.exited() => {}
-            () = &mut nudge => {
+            () = &mut wakeup => {
                 wake_startup(postmaster);
                 pause = (pause * 2).min(Duration::from_secs(1));
-                nudge.set(tokio::time::sleep(pause));
+                wakeup.set(tokio::time::sleep(pause));
             }
         }
     }

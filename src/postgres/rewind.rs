@@ -236,7 +236,7 @@ async fn rewind(
 /// Whether pg_rewind may have changed files before it failed. It first prints the checkpoint from which it rewinds, then reads the local WAL from
 /// there, and only then writes.
 fn may_have_written(output: &ToolOutput) -> bool {
-    let said = |text: &str| output.stderr.contains(text) || output.stdout.contains(text);
+    let printed = |text: &str| output.stderr.contains(text) || output.stdout.contains(text);
     let reading = [
         "could not read WAL record",
         "could not find previous WAL record",
@@ -244,7 +244,7 @@ fn may_have_written(output: &ToolOutput) -> bool {
     ];
     // If pg_rewind was killed, its last output may be lost.
     output.status.code().is_none()
-        || (said("rewinding from last common checkpoint") && !reading.into_iter().any(said))
+        || (printed("rewinding from last common checkpoint") && !reading.into_iter().any(printed))
 }
 
 fn command(request: &RewindRequest<'_>) -> Command {
@@ -302,17 +302,17 @@ pub async fn space_needed(
     let output = binaries::run_until(command, cancelled).await?;
     let growth = [output.stderr, output.stdout]
         .iter()
-        .find_map(|said| growth(said, &request.settings.data_dir));
+        .find_map(|printed| growth(printed, &request.settings.data_dir));
     Ok(growth.map(|bytes| bytes.div_ceil(1024 * 1024) + FREE_SPACE_MARGIN_MB))
 }
 
 /// The growth of the directory in bytes, from the output of a dry run. It is the amount in
 /// `pg_rewind: need to copy 52 MB (total source directory size is 70 MB)`, less the listed WAL segments that already exist here with the same size
 /// (`pg_rewind: pg_wal/000000010000000000000003 (COPY)`). pg_rewind truncates each of those just before it fetches it.
-fn growth(said: &str, data_dir: &Path) -> Option<u64> {
-    let (_, after) = said.split_once("need to copy ")?;
+fn growth(printed: &str, data_dir: &Path) -> Option<u64> {
+    let (_, after) = printed.split_once("need to copy ")?;
     let megabytes: u64 = after.split_once(" MB")?.0.trim().parse().ok()?;
-    let overwritten: u64 = said
+    let overwritten: u64 = printed
         .lines()
         .filter_map(|line| {
             let path = line.strip_suffix(" (COPY)")?.rsplit(": ").next()?;
@@ -386,13 +386,13 @@ mod tests {
         let segment = dir.path().join("pg_wal/000000010000000000000003");
         std::fs::write(segment, vec![0; 3 << 20]).unwrap();
         std::fs::write(dir.path().join("pg_wal/00000002.history"), "1").unwrap();
-        let said = "pg_rewind: reading source file list\n\
+        let printed = "pg_rewind: reading source file list\n\
              pg_rewind: pg_wal/000000010000000000000003 (COPY)\n\
              pg_rewind: pg_wal/000000010000000000000004 (COPY)\n\
              pg_rewind: pg_wal/00000002.history (COPY)\n\
              pg_rewind: base/5/1259 (NONE)\n\
              pg_rewind: need to copy 52 MB (total source directory size is 70 MB)\n";
-        assert_eq!(growth(said, dir.path()), Some(49 << 20));
+        assert_eq!(growth(printed, dir.path()), Some(49 << 20));
         assert_eq!(growth("pg_rewind: no rewind required", dir.path()), None);
     }
 

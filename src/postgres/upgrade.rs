@@ -490,16 +490,16 @@ impl Prepared {
 
 /// The reason why `pg_upgrade` failed, taken from its output and from the report files that it names.
 fn complaint(output: &ToolOutput, work: &Path) -> String {
-    let said = format!("{}\n{}", output.stdout, output.stderr);
-    let lines: Vec<&str> = said.lines().map(str::trim).collect();
+    let printed = format!("{}\n{}", output.stdout, output.stderr);
+    let lines: Vec<&str> = printed.lines().map(str::trim).collect();
     // The output before the failure only lists the checks that passed.
     let failed = |line: &&str| line.ends_with("fatal") || line.contains("*failure*");
     let from = lines.iter().rposition(failed).unwrap_or_default();
-    let told = lines.iter().skip(from).filter(|line| {
+    let relevant = lines.iter().skip(from).filter(|line| {
         !line.is_empty() && !failed(line) && !line.starts_with("Failure") && !line.ends_with(" ok")
     });
     let mut parts: Vec<String> = Vec::new();
-    for line in told {
+    for line in relevant {
         let named = line.split('"').find(|word| word.ends_with(".log"));
         let file = match line.ends_with(".txt") {
             true => Some(*line),

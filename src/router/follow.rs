@@ -68,14 +68,14 @@ pub(super) struct Follower {
 impl Follower {
     /// Follows the members for ever, and serves the requests of the forwarding thread.
     pub(super) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<ForwarderRequest>) {
-        let (sender, mut news) = mpsc::unbounded_channel();
-        let judge =
+        let (sender, mut updates) = mpsc::unbounded_channel();
+        let authority =
             (self.store.is_some().then(|| STORE_KEY.to_owned())).or_else(|| self.agent.clone());
-        let mut routing = RoutingState::new(&self.scope, judge, &self.seeds);
-        let mut strangers = BTreeMap::new();
+        let mut routing = RoutingState::new(&self.scope, authority, &self.seeds);
+        let mut misdirected = BTreeMap::new();
         let mut listeners: BTreeMap<String, AbortHandle> = BTreeMap::new();
         let mut names = DnsCache::new(sender.clone());
-        let mut told = Routes::default();
+        let mut last_sent = Routes::default();
         if let Some(store) = self.store.take() {
             tokio::spawn(watch(store, sender.clone()));
         }
@@ -114,28 +114,31 @@ impl Follower {
             });
             let primary = routing.primary(&routes);
             (self.primary).send_if_modified(|before| std::mem::replace(before, primary) != primary);
-            if routes != told {
-                log_change(&told, &routes);
+            if routes != last_sent {
+                log_change(&last_sent, &routes);
                 self.route_sender.send(routes.clone());
-                told = routes;
+                last_sent = routes;
             }
             let found = routing.misdirected_members();
-            for (member, who) in found.iter().filter(|it| strangers.get(it.0) != Some(it.1)) {
+            for (member, who) in found
+                .iter()
+                .filter(|it| misdirected.get(it.0) != Some(it.1))
+            {
                 tracing::warn!("no connections go to {member}: {who}");
             }
-            strangers = found;
+            misdirected = found;
             tokio::select! {
-                heard = news.recv() => {
+                heard = updates.recv() => {
                     let Some(heard) = heard else { return };
                     take(heard, &mut routing, &mut names);
-                    while let Ok(heard) = news.try_recv() {
+                    while let Ok(heard) = updates.try_recv() {
                         take(heard, &mut routing, &mut names);
                     }
                 }
                 request = requests.recv() => match request {
                     None => return,
                     Some(ForwarderRequest::Find(member)) => {
-                        let backend = told.backends_mut().find(|backend| backend.name == member);
+                        let backend = last_sent.backends_mut().find(|backend| backend.name == member);
                         if let Some(backend) = backend {
                             names.look_up(&backend.host, backend.port);
                         }
@@ -151,8 +154,8 @@ impl Follower {
     }
 }
 
-fn take(news: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
-    match news {
+fn take(updates: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
+    match updates {
         FollowerEvent::Report(url, report) => routing.hear(&url, report),
         FollowerEvent::Connected => names.look_up_all(),
         FollowerEvent::Store(seen) => routing.record_store_snapshot(seen),
@@ -204,28 +207,28 @@ fn log_change(before: &Routes, after: &Routes) {
 }
 
 /// Reads the store whenever it reports a change.
-async fn watch(store: Store, news: mpsc::UnboundedSender<FollowerEvent>) {
+async fn watch(store: Store, updates: mpsc::UnboundedSender<FollowerEvent>) {
     let mut changes = store.changes();
-    let mut complaint = None;
+    let mut last_problem = None;
     let mut freshness = Freshness::Latest;
     loop {
         changes.mark_unchanged();
         let seen = match store.load(freshness).await {
             Ok(cluster) => {
-                complaint = None;
+                last_problem = None;
                 Some(ClusterSnapshot::of(&cluster))
             }
             Err(error) => {
                 let error = error.to_string();
-                if complaint.as_ref() != Some(&error) {
+                if last_problem.as_ref() != Some(&error) {
                     tracing::warn!("the store does not answer: {error}");
-                    complaint = Some(error);
+                    last_problem = Some(error);
                 }
                 None
             }
         };
         let answers = seen.is_some();
-        if news.send(FollowerEvent::Store(seen)).is_err() {
+        if updates.send(FollowerEvent::Store(seen)).is_err() {
             return;
         }
         if !answers {
@@ -241,35 +244,37 @@ async fn watch(store: Store, news: mpsc::UnboundedSender<FollowerEvent>) {
 }
 
 /// Receives one member's reports for ever. If the member streams none, as with Patroni, asks it for its identity now and then.
-async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<FollowerEvent>) {
-    let (mut complaint, mut asked) = (None, None);
+async fn listen(client: Client, url: String, updates: mpsc::UnboundedSender<FollowerEvent>) {
+    let (mut last_problem, mut asked) = (None, None);
     loop {
         match client.events(&url, "router").await {
             Ok(mut events) => {
-                complaint = None;
-                let _ = news.send(FollowerEvent::Connected);
+                last_problem = None;
+                let _ = updates.send(FollowerEvent::Connected);
                 while let Some(event) = events.next().await {
                     if let Some(report) = Report::parse(&event)
-                        && news
+                        && updates
                             .send(FollowerEvent::Report(url.clone(), report))
                             .is_err()
                     {
                         return;
                     }
                 }
-                let _ = news.send(FollowerEvent::Silence(url.clone()));
+                let _ = updates.send(FollowerEvent::Silence(url.clone()));
             }
             Err(error) => {
-                if complaint.as_ref() != Some(&error) {
+                if last_problem.as_ref() != Some(&error) {
                     tracing::debug!("{error}");
-                    complaint = Some(error);
-                    let _ = news.send(FollowerEvent::Silence(url.clone()));
+                    last_problem = Some(error);
+                    let _ = updates.send(FollowerEvent::Silence(url.clone()));
                 }
                 let now = clock::now();
                 if asked.is_none_or(|at| now.since(at) >= IDENTITY_CHECK_INTERVAL) {
                     asked = Some(now);
                     if let Some(owner) = client.introduction(&url, LOOKUP_TIMEOUT).await
-                        && news.send(FollowerEvent::Owner(url.clone(), owner)).is_err()
+                        && updates
+                            .send(FollowerEvent::Owner(url.clone(), owner))
+                            .is_err()
                     {
                         return;
                     }
@@ -284,15 +289,15 @@ async fn listen(client: Client, url: String, news: mpsc::UnboundedSender<Followe
 struct DnsCache {
     known: BTreeMap<(String, u16), Vec<SocketAddr>>,
     asked: BTreeSet<(String, u16)>,
-    news: mpsc::UnboundedSender<FollowerEvent>,
+    updates: mpsc::UnboundedSender<FollowerEvent>,
 }
 
 impl DnsCache {
-    fn new(news: mpsc::UnboundedSender<FollowerEvent>) -> DnsCache {
+    fn new(updates: mpsc::UnboundedSender<FollowerEvent>) -> DnsCache {
         DnsCache {
             known: BTreeMap::new(),
             asked: BTreeSet::new(),
-            news,
+            updates,
         }
     }
 
@@ -312,7 +317,7 @@ impl DnsCache {
         if host.parse::<IpAddr>().is_ok() || !self.asked.insert(name.clone()) {
             return;
         }
-        let news = self.news.clone();
+        let updates = self.updates.clone();
         tokio::spawn(async move {
             let looking = tokio::net::lookup_host((name.0.as_str(), name.1));
             let found = match tokio::time::timeout(LOOKUP_TIMEOUT, looking).await {
@@ -327,7 +332,7 @@ impl DnsCache {
                 // Delay the empty result, because the name is looked up again as soon as it arrives.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let _ = news.send(FollowerEvent::Address(name, found));
+            let _ = updates.send(FollowerEvent::Address(name, found));
         });
     }
 

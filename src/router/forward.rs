@@ -55,14 +55,14 @@ pub(super) struct Limits {
 /// Sends new routes to the forwarding thread and wakes it.
 #[derive(Debug, Clone)]
 pub(super) struct RouteSender {
-    news: mpsc::Sender<Routes>,
+    updates: mpsc::Sender<Routes>,
     waker: Arc<OwnedFd>,
 }
 
 impl RouteSender {
     pub(super) fn send(&self, routes: Routes) {
         // The forwarding thread ends only with the process, so errors can be ignored.
-        let _ = self.news.send(routes);
+        let _ = self.updates.send(routes);
         let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
     }
 }
@@ -129,7 +129,7 @@ pub(super) struct Forwarder {
     poll: OwnedFd,
     listeners: Vec<(Port, TcpListener)>,
     waker: Arc<OwnedFd>,
-    news: mpsc::Receiver<Routes>,
+    updates: mpsc::Receiver<Routes>,
     requests: tokio::sync::mpsc::UnboundedSender<ForwarderRequest>,
     routes: Routes,
     limits: Limits,
@@ -175,16 +175,16 @@ impl Forwarder {
             let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
             epoll::add(&poll, listener, source, flags)?;
         }
-        let (sender, news) = mpsc::channel();
+        let (sender, updates) = mpsc::channel();
         let route_sender = RouteSender {
-            news: sender,
+            updates: sender,
             waker: waker.clone(),
         };
         let forwarder = Forwarder {
             poll,
             listeners,
             waker,
-            news,
+            updates,
             requests,
             routes: Routes::default(),
             limits,
@@ -248,7 +248,7 @@ impl Forwarder {
     /// Applies the latest routes. Waiting sessions look for a server, and sessions on a server that is no longer allowed are moved or ended.
     fn hear(&mut self) {
         let _ = rustix::io::read(&self.waker, &mut [0; 8]);
-        let Some(routes) = self.news.try_iter().last() else {
+        let Some(routes) = self.updates.try_iter().last() else {
             return;
         };
         self.routes = routes;

@@ -127,11 +127,11 @@ pub(super) struct RoutingState {
     /// The cluster's name. If it is empty, it is taken from the members' reports.
     scope: String,
     /// The source that decides which cluster to follow: the store, or the agent beside this router. With `None`, the majority decides.
-    judge: Option<String>,
+    authority: Option<String>,
     /// The seed URLs that have neither reported nor failed yet.
-    unheard: BTreeSet<String>,
+    pending_seeds: BTreeSet<String>,
     ours: ClusterIdentity,
-    told: BTreeMap<String, ReceivedReport>,
+    reports: BTreeMap<String, ReceivedReport>,
     /// The identity of the member at each URL that streams no reports.
     owners: BTreeMap<String, ReportedIdentity>,
     count: u64,
@@ -141,7 +141,7 @@ pub(super) struct RoutingState {
 struct ReceivedReport {
     /// The reporting member and its own availability, or `None` for the store.
     itself: Option<(MemberName, Availability)>,
-    whose: ClusterIdentity,
+    cluster_id: ClusterIdentity,
     /// The source's last snapshot of the store.
     seen: Option<ClusterSnapshot>,
     /// How recent `seen` is: the leader key's revision, and whether the key was seen to vanish after it.
@@ -157,13 +157,13 @@ impl RoutingState {
     /// Creates the state for the cluster `scope`. If `scope` is empty, the members at the `seeds` determine the cluster.
     pub(super) fn new(
         scope: &str,
-        judge: Option<String>,
+        authority: Option<String>,
         seeds: &BTreeSet<String>,
     ) -> RoutingState {
         RoutingState {
             scope: scope.to_owned(),
-            judge,
-            unheard: seeds.clone(),
+            authority,
+            pending_seeds: seeds.clone(),
             ..RoutingState::default()
         }
     }
@@ -172,7 +172,7 @@ impl RoutingState {
     pub(super) fn hear(&mut self, url: &str, report: Report) {
         self.owners.remove(url);
         let its_own = report.system_id.map(|id| vec![id]);
-        let whose = ClusterIdentity {
+        let cluster_id = ClusterIdentity {
             scope: report.scope,
             system_ids: match &report.cluster {
                 Some(seen) => seen.system_ids.clone(),
@@ -180,31 +180,32 @@ impl RoutingState {
             },
         };
         let itself = Some((report.member, report.itself));
-        self.take(url, itself, whose, report.cluster);
+        self.take(url, itself, cluster_id, report.cluster);
     }
 
     /// Records a snapshot that the router has read from the store itself.
     pub(super) fn record_store_snapshot(&mut self, seen: Option<ClusterSnapshot>) {
-        let whose = ClusterIdentity {
+        let cluster_id = ClusterIdentity {
             scope: self.scope.clone(),
             system_ids: match &seen {
                 Some(seen) => seen.system_ids.clone(),
                 None => self.ours.system_ids.clone(),
             },
         };
-        self.take(STORE_KEY, None, whose, seen);
+        self.take(STORE_KEY, None, cluster_id, seen);
     }
 
     fn take(
         &mut self,
         url: &str,
         itself: Option<(MemberName, Availability)>,
-        whose: ClusterIdentity,
+        cluster_id: ClusterIdentity,
         cluster: Option<ClusterSnapshot>,
     ) {
         self.count += 1;
         // Revisions of different clusters cannot be compared.
-        let before = (self.told.remove(url)).filter(|before| before.whose.agrees(&whose));
+        let before =
+            (self.reports.remove(url)).filter(|before| before.cluster_id.agrees(&cluster_id));
         let rank = before.as_ref().map_or((Revision(0), true), |it| it.rank);
         let rank = match &cluster {
             None => rank,
@@ -214,38 +215,46 @@ impl RoutingState {
             }) => (*revision, false),
             Some(ClusterSnapshot { leader: None, .. }) => (rank.0, true),
         };
-        let told = ReceivedReport {
+        let received = ReceivedReport {
             itself,
-            whose,
+            cluster_id,
             is_current: cluster.is_some(),
             seen: cluster.or(before.and_then(|before| before.seen)),
             rank,
             is_connected: true,
             at: self.count,
         };
-        self.told.insert(url.to_owned(), told);
-        self.unheard.remove(url);
+        self.reports.insert(url.to_owned(), received);
+        self.pending_seeds.remove(url);
         self.choose_cluster();
     }
 
-    /// Decides which cluster to follow: the judge's, or else the one that most members report. A tie keeps the current choice.
+    /// Decides which cluster to follow: that of `authority`, or else the one that most members report. A tie keeps the current choice.
     fn choose_cluster(&mut self) {
-        let judge = self.judge.as_ref().and_then(|judge| self.told.get(judge));
-        let judge = judge.map(|told| &told.whose);
-        let is_named =
-            |told: &&ReceivedReport| self.scope.is_empty() || told.whose.scope == self.scope;
-        let all = || self.told.values().filter(is_named);
+        let authority = self
+            .authority
+            .as_ref()
+            .and_then(|authority| self.reports.get(authority));
+        let authority = authority.map(|received| &received.cluster_id);
+        let is_named = |received: &&ReceivedReport| {
+            self.scope.is_empty() || received.cluster_id.scope == self.scope
+        };
+        let all = || self.reports.values().filter(is_named);
         // Count names, because a member may report at two URLs: a seed and its own.
-        let votes = |whose: &ClusterIdentity| {
-            let agree = all().filter(|told| told.whose.agrees(whose));
-            let names = agree.filter_map(|told| Some(&told.itself.as_ref()?.0));
+        let votes = |cluster_id: &ClusterIdentity| {
+            let agree = all().filter(|received| received.cluster_id.agrees(cluster_id));
+            let names = agree.filter_map(|received| Some(&received.itself.as_ref()?.0));
             names.collect::<BTreeSet<_>>().len()
         };
-        let chosen = judge.or_else(|| {
-            let all = all().map(|told| &told.whose);
-            all.max_by_key(|whose| {
-                let is_before = whose.agrees(&self.ours);
-                (whose.system_ids.is_some(), votes(whose), is_before)
+        let chosen = authority.or_else(|| {
+            let all = all().map(|received| &received.cluster_id);
+            all.max_by_key(|cluster_id| {
+                let is_before = cluster_id.agrees(&self.ours);
+                (
+                    cluster_id.system_ids.is_some(),
+                    votes(cluster_id),
+                    is_before,
+                )
             })
         });
         // A report without system identifiers does not erase the known ones.
@@ -257,22 +266,22 @@ impl RoutingState {
 
     /// The reports that describe the followed cluster.
     fn ours(&self) -> impl Iterator<Item = &ReceivedReport> {
-        let told = self.told.values();
-        told.filter(|told| told.whose.agrees(&self.ours))
+        let received = self.reports.values();
+        received.filter(|received| received.cluster_id.agrees(&self.ours))
     }
 
     /// Records that the stream from this URL is disconnected. Its last report is kept.
     pub(super) fn lose(&mut self, url: &str) {
-        self.unheard.remove(url);
-        if let Some(told) = self.told.get_mut(url) {
-            told.is_connected = false;
-            told.is_current = false;
+        self.pending_seeds.remove(url);
+        if let Some(received) = self.reports.get_mut(url) {
+            received.is_connected = false;
+            received.is_current = false;
         }
     }
 
     /// Drops everything about a URL that is no longer followed.
     pub(super) fn forget(&mut self, url: &str) {
-        self.told.remove(url);
+        self.reports.remove(url);
         self.owners.remove(url);
     }
 
@@ -304,22 +313,26 @@ impl RoutingState {
             return None;
         }
         let sought = self.sought(&member.name);
-        let told = self.told.get(url).filter(|told| told.is_connected);
-        match told.and_then(|told| Some((&told.whose, told.itself.as_ref()?))) {
-            Some((whose, (name, _))) => {
-                let said = ReportedIdentity {
-                    scope: Some(whose.scope.clone()),
+        let received = self
+            .reports
+            .get(url)
+            .filter(|received| received.is_connected);
+        match received.and_then(|received| Some((&received.cluster_id, received.itself.as_ref()?)))
+        {
+            Some((cluster_id, (name, _))) => {
+                let reported = ReportedIdentity {
+                    scope: Some(cluster_id.scope.clone()),
                     name: Some(name.to_string()),
-                    system_id: whose
+                    system_id: cluster_id
                         .system_ids
                         .iter()
                         .flatten()
                         .next_back()
                         .map(|id| id.to_string()),
                 };
-                let is_foreign = !whose.agrees(&self.ours);
+                let is_foreign = !cluster_id.agrees(&self.ours);
                 let unnamed = || "a member of another cluster has this address".to_owned();
-                sought.other(&said).or_else(|| is_foreign.then(unnamed))
+                sought.other(&reported).or_else(|| is_foreign.then(unnamed))
             }
             None => sought.other(self.owners.get(url)?),
         }
@@ -330,12 +343,15 @@ impl RoutingState {
         let members = self.latest().map_or(&[][..], |seen| &seen.members);
         // The members of a new cluster learn its system identifier one after the other. That does not make them members of another cluster.
         let is_being_created = |member: &&ListedMember| {
-            let told = member.api_url.as_ref().and_then(|url| self.told.get(url));
-            told.is_some_and(|told| {
-                let mut ids = [&told.whose.system_ids, &self.ours.system_ids]
+            let received = member
+                .api_url
+                .as_ref()
+                .and_then(|url| self.reports.get(url));
+            received.is_some_and(|received| {
+                let mut ids = [&received.cluster_id.system_ids, &self.ours.system_ids]
                     .into_iter()
                     .flatten();
-                told.whose.scope == self.ours.scope && ids.any(Vec::is_empty)
+                received.cluster_id.scope == self.ours.scope && ids.any(Vec::is_empty)
             })
         };
         let found = members
@@ -357,20 +373,23 @@ impl RoutingState {
 
     /// The URLs at which members of this cluster currently stream reports.
     pub(super) fn reporting_urls(&self) -> Vec<String> {
-        let heard = self.told.iter().filter(|(_, told)| told.is_connected);
-        let members = heard.filter(|(_, told)| told.itself.is_some());
-        let ours = members.filter(|(_, told)| told.whose.agrees(&self.ours));
+        let heard = self
+            .reports
+            .iter()
+            .filter(|(_, received)| received.is_connected);
+        let members = heard.filter(|(_, received)| received.itself.is_some());
+        let ours = members.filter(|(_, received)| received.cluster_id.agrees(&self.ours));
         ours.map(|(url, _)| url.clone()).collect()
     }
 
     /// The most recent snapshot of the store. Sources that can currently read the store take precedence, because a new store restarts revisions.
     fn latest(&self) -> Option<&ClusterSnapshot> {
         // Configured members that have not reported yet could say that this is another cluster.
-        if self.judge.is_none() && self.ours().count() <= self.unheard.len() {
+        if self.authority.is_none() && self.ours().count() <= self.pending_seeds.len() {
             return None;
         }
-        let known = self.ours().filter(|told| told.seen.is_some());
-        let latest = known.max_by_key(|told| (told.is_current, told.rank, told.at));
+        let known = self.ours().filter(|received| received.seen.is_some());
+        let latest = known.max_by_key(|received| (received.is_current, received.rank, received.at));
         latest?.seen.as_ref()
     }
 
@@ -382,10 +401,10 @@ impl RoutingState {
 
     /// The connected members, each with the sequence number and the availability of its last report.
     fn heard(&self) -> impl Iterator<Item = (u64, &MemberName, Availability)> {
-        let heard = self.ours().filter(|told| told.is_connected);
-        heard.filter_map(|told| {
-            let (name, itself) = told.itself.as_ref()?;
-            Some((told.at, name, *itself))
+        let heard = self.ours().filter(|received| received.is_connected);
+        heard.filter_map(|received| {
+            let (name, itself) = received.itself.as_ref()?;
+            Some((received.at, name, *itself))
         })
     }
 

@@ -128,12 +128,12 @@ impl Status {
 
     /// Streams the page's contents until the reader disconnects.
     fn events(self: Arc<Self>) -> Response<Body> {
-        let (page_sender, told) = mpsc::channel(1);
+        let (page_sender, updates) = mpsc::channel(1);
         tokio::spawn(listen(self.client.clone(), self.known.clone(), page_sender));
         let feed = Feed {
             contents: nothing(&self.scope),
             status: self,
-            told,
+            updates,
             shown: String::new(),
         };
         let events = stream::unfold(feed, |mut feed| async move {
@@ -180,7 +180,7 @@ async fn exchange(status: Arc<Status>, stream: TcpStream) {
 struct Feed {
     status: Arc<Status>,
     /// The page's contents from a member, or `None` while no member answers.
-    told: mpsc::Receiver<Option<Map<String, Value>>>,
+    updates: mpsc::Receiver<Option<Map<String, Value>>>,
     /// The latest contents.
     contents: Map<String, Value>,
     shown: String,
@@ -189,7 +189,7 @@ struct Feed {
 impl Feed {
     /// Returns the next event, or a keepalive comment if nothing has changed.
     async fn next(&mut self) -> Option<String> {
-        match tokio::time::timeout(REFRESH_INTERVAL, self.told.recv()).await {
+        match tokio::time::timeout(REFRESH_INTERVAL, self.updates.recv()).await {
             Ok(Some(Some(contents))) => self.contents = contents,
             Ok(Some(None)) => {
                 self.contents.insert("cluster".to_owned(), Value::Null);

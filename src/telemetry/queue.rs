@@ -52,7 +52,7 @@ pub(super) struct Queue {
     queued: Arc<AtomicUsize>,
     limit: AtomicUsize,
     lost: AtomicU64,
-    told: AtomicU64,
+    reported_lost: AtomicU64,
 }
 
 impl Queue {
@@ -82,7 +82,7 @@ impl Queue {
             queued,
             limit: AtomicUsize::new(0),
             lost: AtomicU64::new(0),
-            told: AtomicU64::new(0),
+            reported_lost: AtomicU64::new(0),
         };
         queue.limit_to(limit);
         Ok(queue)
@@ -108,8 +108,8 @@ impl Queue {
         self.queued.fetch_add(1, Ordering::Relaxed);
         let _ = self.sender.send(Entry::Line(line));
         let lost = self.lost.load(Ordering::Relaxed);
-        let told = self.told.swap(lost, Ordering::Relaxed);
-        (lost > told).then_some(lost - told)
+        let reported_lost = self.reported_lost.swap(lost, Ordering::Relaxed);
+        (lost > reported_lost).then_some(lost - reported_lost)
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -82,7 +82,7 @@ struct CallSite {
     held: u64,
     since: Moment,
     text: String,
-    matters: BTreeMap<String, Topic>,
+    topics: BTreeMap<String, Topic>,
 }
 
 /// What to do with a message.
@@ -116,7 +116,7 @@ impl Repeats {
                 held: 0,
                 since: now,
                 text: String::new(),
-                matters: BTreeMap::new(),
+                topics: BTreeMap::new(),
             };
             self.0.insert(place.to_owned(), new);
         }
@@ -126,15 +126,15 @@ impl Repeats {
         let (shape, allowance) = (without_numbers(text), allowance(level));
         // The limit per place applies only from warnings up, because a program's output is logged line by line and is not a problem.
         let is_trouble = level >= LogLevel::Warning;
-        if let Some(matter) = place.matters.get_mut(&shape) {
-            matter.last = now;
-            text.clone_into(&mut matter.text);
-            if matter.left.take(allowance, now)
+        if let Some(topic) = place.topics.get_mut(&shape) {
+            topic.last = now;
+            text.clone_into(&mut topic.text);
+            if topic.left.take(allowance, now)
                 && (!is_trouble || place.left.take(CALL_SITE_LIMIT, now))
             {
-                return Verdict::Write(std::mem::take(&mut matter.held));
+                return Verdict::Write(std::mem::take(&mut topic.held));
             }
-            matter.held += 1;
+            topic.held += 1;
             return Verdict::Hold;
         }
         if is_trouble && !place.left.take(CALL_SITE_LIMIT, now) {
@@ -145,18 +145,18 @@ impl Repeats {
             text.clone_into(&mut place.text);
             return Verdict::Hold;
         }
-        if place.matters.len() >= MAX_TOPICS_PER_CALL_SITE {
-            place.matters.clear();
+        if place.topics.len() >= MAX_TOPICS_PER_CALL_SITE {
+            place.topics.clear();
         }
         let mut left = TokenBucket::of(allowance, now);
         left.take(allowance, now);
-        let matter = Topic {
+        let topic = Topic {
             left,
             held: 0,
             last: now,
             text: text.to_owned(),
         };
-        place.matters.insert(shape, matter);
+        place.topics.insert(shape, topic);
         Verdict::Write(0)
     }
 
@@ -164,10 +164,10 @@ impl Repeats {
     pub(super) fn settle(&mut self, now: Moment) -> Vec<(LogLevel, String)> {
         let mut lines = Vec::new();
         self.0.retain(|_, place| {
-            place.matters.retain(|_, matter| {
-                let goes_on = now.since(matter.last) < TOPIC_TTL;
-                if !goes_on && matter.held > 0 {
-                    let (text, held) = (&matter.text, matter.held);
+            place.topics.retain(|_, topic| {
+                let goes_on = now.since(topic.last) < TOPIC_TTL;
+                if !goes_on && topic.held > 0 {
+                    let (text, held) = (&topic.text, topic.held);
                     let line = format!(
                         "not repeated any more, after {held} times that were left out: {text}"
                     );
@@ -182,7 +182,7 @@ impl Repeats {
                 );
                 lines.push((LogLevel::Warning, line));
             }
-            place.held > 0 || !place.matters.is_empty()
+            place.held > 0 || !place.topics.is_empty()
         });
         lines
     }
@@ -292,24 +292,24 @@ mod tests {
     #[test]
     fn what_is_new_is_said_at_once_and_what_ends_too() {
         let mut repeats = Repeats::default();
-        let mut said = |text: &str, now: u64| {
+        let mut log = |text: &str, now: u64| {
             let verdict = repeats.decide("a", LogLevel::Error, text, at(now));
             (verdict, repeats.settle(at(now)))
         };
         for now in 0..5 {
-            assert_eq!(said("n1 refuses", now).0, Verdict::Write(0));
+            assert_eq!(log("n1 refuses", now).0, Verdict::Write(0));
         }
         for now in 5..100 {
-            assert_eq!(said("n1 refuses", now).0, Verdict::Hold);
+            assert_eq!(log("n1 refuses", now).0, Verdict::Hold);
         }
-        assert_eq!(said("n2 refuses", 100).0, Verdict::Write(0));
-        assert_eq!(said("10.0.0.2:5432 refuses", 101).0, Verdict::Write(0));
-        assert_eq!(said("10.0.0.3:5432 refuses", 102).0, Verdict::Write(0));
-        let (verdict, ended) = said("n2 refuses", 399);
+        assert_eq!(log("n2 refuses", 100).0, Verdict::Write(0));
+        assert_eq!(log("10.0.0.2:5432 refuses", 101).0, Verdict::Write(0));
+        assert_eq!(log("10.0.0.3:5432 refuses", 102).0, Verdict::Write(0));
+        let (verdict, ended) = log("n2 refuses", 399);
         assert_eq!(verdict, Verdict::Write(0));
         let end = "not repeated any more, after 95 times that were left out: n1 refuses";
         assert_eq!(ended, [(LogLevel::Info, end.to_owned())]);
-        assert_eq!(said("n1 refuses", 400), (Verdict::Write(0), vec![]));
+        assert_eq!(log("n1 refuses", 400), (Verdict::Write(0), vec![]));
     }
 
     #[test]

@@ -220,41 +220,41 @@ mod tests {
 
     /// A server found running in this role.
     fn attached(role: Role) -> CallbackState {
-        let mut told = CallbackState::new();
-        assert_eq!(told.runs_as(role, false), Some((Event::OnStart, role)));
-        told
+        let mut tracker = CallbackState::new();
+        assert_eq!(tracker.runs_as(role, false), Some((Event::OnStart, role)));
+        tracker
     }
 
     #[test]
     fn a_server_found_running_is_told_once() {
-        let mut told = attached(Role::Replica);
-        assert_eq!(told.runs_as(Role::Replica, false), None);
+        let mut tracker = attached(Role::Replica);
+        assert_eq!(tracker.runs_as(Role::Replica, false), None);
         // No callback for an outdated sample, or for a change of role that only a job can make.
-        let mut told = attached(Role::Primary);
-        assert_eq!(told.runs_as(Role::Replica, false), None);
+        let mut tracker = attached(Role::Primary);
+        assert_eq!(tracker.runs_as(Role::Replica, false), None);
     }
 
     #[test]
     fn a_new_cluster_is_told_once_this_node_leads_it() {
-        let mut told = CallbackState::new();
-        told.taken(Role::Uninitialized);
-        told.created();
-        assert_eq!(told.runs_as(Role::Primary, false), None);
+        let mut tracker = CallbackState::new();
+        tracker.taken(Role::Uninitialized);
+        tracker.created();
+        assert_eq!(tracker.runs_as(Role::Primary, false), None);
         assert_eq!(
-            told.runs_as(Role::Primary, true),
+            tracker.runs_as(Role::Primary, true),
             Some((Event::OnStart, Role::Primary))
         );
-        assert_eq!(told.runs_as(Role::Primary, true), None);
+        assert_eq!(tracker.runs_as(Role::Primary, true), None);
     }
 
     #[test]
     fn a_member_whose_bootstrap_failed_is_told_of_its_start_as_a_replica() {
-        let mut told = CallbackState::new();
-        told.created();
+        let mut tracker = CallbackState::new();
+        tracker.created();
         // Another member has created the cluster meanwhile; the start here is not awaited.
-        told.starting(Event::OnStart);
+        tracker.starting(Event::OnStart);
         assert_eq!(
-            told.runs_as(Role::Replica, false),
+            tracker.runs_as(Role::Replica, false),
             Some((Event::OnStart, Role::Replica))
         );
     }
@@ -281,87 +281,87 @@ mod tests {
 
     #[test]
     fn a_key_that_is_given_away_early_demotes_before_the_stop_is_over() {
-        let mut told = attached(Role::Primary);
-        told.released_leader_key();
-        assert_eq!(told.stopped(), Some((Event::OnStop, Role::Demoted)));
+        let mut tracker = attached(Role::Primary);
+        tracker.released_leader_key();
+        assert_eq!(tracker.stopped(), Some((Event::OnStop, Role::Demoted)));
         assert_eq!(
-            told.followed(Role::Replica, Event::OnStart, true),
+            tracker.followed(Role::Replica, Event::OnStart, true),
             Some((Event::OnRoleChange, Role::Replica))
         );
     }
 
     #[test]
     fn a_leader_that_failed_to_start_is_told_that_it_is_demoted_once() {
-        let mut told = attached(Role::Primary);
-        told.starting(Event::OnStart);
+        let mut tracker = attached(Role::Primary);
+        tracker.starting(Event::OnStart);
         assert_eq!(
-            told.failed_to_lead(),
+            tracker.failed_to_lead(),
             Some((Event::OnRoleChange, Role::Demoted))
         );
-        assert_eq!(told.failed_to_lead(), None);
+        assert_eq!(tracker.failed_to_lead(), None);
         // The start as a standby does not complete either. The change of role is still reported, once.
-        told.starting(Event::OnStart);
+        tracker.starting(Event::OnStart);
         assert_eq!(
-            told.followed(Role::Replica, Event::OnStart, false),
+            tracker.followed(Role::Replica, Event::OnStart, false),
             Some((Event::OnRoleChange, Role::Replica))
         );
-        told.starting(Event::OnStart);
+        tracker.starting(Event::OnStart);
         assert_eq!(
-            told.followed(Role::Replica, Event::OnStart, true),
+            tracker.followed(Role::Replica, Event::OnStart, true),
             Some((Event::OnStart, Role::Replica))
         );
     }
 
     #[test]
     fn a_standby_leader_comes_and_goes() {
-        let mut told = attached(Role::Replica);
+        let mut tracker = attached(Role::Replica);
         assert_eq!(
-            told.followed(Role::StandbyLeader, Event::OnReload, true),
+            tracker.followed(Role::StandbyLeader, Event::OnReload, true),
             Some((Event::OnRoleChange, Role::StandbyLeader))
         );
-        assert_eq!(told.runs_as(Role::StandbyLeader, true), None);
+        assert_eq!(tracker.runs_as(Role::StandbyLeader, true), None);
         // The upstream stays the same, and only the role changes.
         assert_eq!(
-            told.runs_as(Role::Replica, false),
+            tracker.runs_as(Role::Replica, false),
             Some((Event::OnRoleChange, Role::Replica))
         );
         assert_eq!(
-            told.followed(Role::Replica, Event::OnReload, true),
+            tracker.followed(Role::Replica, Event::OnReload, true),
             Some((Event::OnReload, Role::Replica))
         );
     }
 
     #[test]
     fn a_start_that_is_not_awaited_is_told_when_the_server_runs() {
-        let mut told = attached(Role::Replica);
-        assert_eq!(told.stopped(), Some((Event::OnStop, Role::Replica)));
-        told.starting(Event::OnStart);
-        assert_eq!(told.followed(Role::Replica, Event::OnStart, false), None);
+        let mut tracker = attached(Role::Replica);
+        assert_eq!(tracker.stopped(), Some((Event::OnStop, Role::Replica)));
+        tracker.starting(Event::OnStart);
+        assert_eq!(tracker.followed(Role::Replica, Event::OnStart, false), None);
         assert_eq!(
-            told.runs_as(Role::Replica, false),
+            tracker.runs_as(Role::Replica, false),
             Some((Event::OnStart, Role::Replica))
         );
-        told.starting(Event::OnRestart);
-        assert_eq!(told.restarted(), Some((Event::OnRestart, Role::Replica)));
+        tracker.starting(Event::OnRestart);
+        assert_eq!(tracker.restarted(), Some((Event::OnRestart, Role::Replica)));
     }
 
     #[test]
     fn a_copy_begins_without_a_role() {
-        let mut told = attached(Role::Primary);
-        assert_eq!(told.stopped(), Some((Event::OnStop, Role::Primary)));
-        told.replaced();
+        let mut tracker = attached(Role::Primary);
+        assert_eq!(tracker.stopped(), Some((Event::OnStop, Role::Primary)));
+        tracker.replaced();
         assert_eq!(
-            told.followed(Role::Replica, Event::OnStart, true),
+            tracker.followed(Role::Replica, Event::OnStart, true),
             Some((Event::OnStart, Role::Replica))
         );
     }
 
     #[test]
     fn before_the_first_call_nothing_has_changed() {
-        let mut told = CallbackState::new();
-        told.taken(Role::Demoted);
+        let mut tracker = CallbackState::new();
+        tracker.taken(Role::Demoted);
         assert_eq!(
-            told.followed(Role::Replica, Event::OnStart, true),
+            tracker.followed(Role::Replica, Event::OnStart, true),
             Some((Event::OnStart, Role::Replica))
         );
     }

@@ -19,12 +19,12 @@ impl Instance {
     /// Returns the standby's cut-off from its leader and whether it has taken effect, or `None` if there is none.
     pub(in crate::agent) fn cut(&self) -> Option<Cut> {
         let from = self.files.cut?;
-        let told = self.follows == Some(Upstream::Nobody);
+        let has_no_upstream = self.follows == Some(Upstream::Nobody);
         let standby = self
             .sample
             .as_ref()
             .is_some_and(|sample| sample.in_recovery);
-        let done = told && standby && self.receives_nothing();
+        let done = has_no_upstream && standby && self.receives_nothing();
         Some(Cut { from, done })
     }
 

@@ -130,7 +130,7 @@ async fn run_checks(
     let (mut own_api, blocking_worker) = (ApiHealth::default(), BlockingWorker::default());
     loop {
         let checks = wanted.borrow_and_update().clone();
-        let calm = checks.period;
+        let normal_period = checks.period;
         let serving_problem = if checks.on {
             let api = own_api.look(*api.borrow(), clock::now()).await;
             files(checks, &blocking_worker).await.or(api)
@@ -138,7 +138,7 @@ async fn run_checks(
             None
         };
         let period = if serving_problem.is_none() && own_api.misses == 0 {
-            calm
+            normal_period
         } else {
             MIN_CHECK_INTERVAL
         };
@@ -261,10 +261,10 @@ mod tests {
     async fn an_api_that_accepts_and_says_nothing_is_silent() {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         assert!(!answers(silent.local_addr().unwrap()).await);
-        let speaking = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = speaking.local_addr().unwrap();
+        let answering = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = answering.local_addr().unwrap();
         let serve = async {
-            let (mut stream, _) = speaking.accept().await.unwrap();
+            let (mut stream, _) = answering.accept().await.unwrap();
             stream.write_all(b"HTTP/1.0 503 no\r\n\r\n").await.unwrap();
         };
         assert!(tokio::join!(answers(address), serve).0);

@@ -247,14 +247,14 @@ fn answer(
         return (FailsafeOutcome::RunningAsLeader, false);
     }
     // A snapshot older than one `ttl` does not show who leads.
-    let told = heard.snapshot.as_ref();
-    let told = told.filter(|(_, read_at)| now.since(*read_at) < view.settings.ttl);
+    let recent = heard.snapshot.as_ref();
+    let recent = recent.filter(|(_, read_at)| now.since(*read_at) < view.settings.ttl);
     let request = FailsafeRequest {
         leader: &ping.name,
         api_url: &ping.api_url,
         refused: ping.refused,
     };
-    let objection = told.and_then(|(cluster, _)| {
+    let objection = recent.and_then(|(cluster, _)| {
         let listener = Recipient {
             me: &view.name,
             tags: &view.tags,
@@ -599,12 +599,12 @@ mod tests {
             lists_silent_members: false,
         };
         let promise_lock = PromiseLock::default();
-        let said =
+        let outcome_if =
             |answers| super::answer(refused(), &view(), &heard(answers), &promise_lock, at(100)).0;
-        assert_eq!(said(true), FailsafeOutcome::Refused);
+        assert_eq!(outcome_if(true), FailsafeOutcome::Refused);
         assert!(promise_lock.may_try(at(100)), "no promise was given");
         promise_lock.lost();
-        assert_eq!(said(false), FailsafeOutcome::Accepted(None));
+        assert_eq!(outcome_if(false), FailsafeOutcome::Accepted(None));
     }
 
     #[test]

@@ -277,12 +277,12 @@ mod tests {
 
     /// Waits until the monitor's report of the leader satisfies `wanted`.
     async fn says(leader_monitor: &mut LeaderMonitor, wanted: impl Fn(Option<&Silence>) -> bool) {
-        let told = leader_monitor
+        let notified = leader_monitor
             .silence
             .wait_for(|silence| wanted(silence.as_ref()));
-        let told = tokio::time::timeout(Duration::from_secs(10), told).await;
+        let notified = tokio::time::timeout(Duration::from_secs(10), notified).await;
         assert!(
-            told.is_ok_and(|told| told.is_ok()),
+            notified.is_ok_and(|notified| notified.is_ok()),
             "it says something else"
         );
     }

@@ -64,10 +64,10 @@ struct Shared {
     ledger: MembersLedger,
     guard: Guard,
     /// The limit that was last sent to init.
-    told: Mutex<Limit>,
+    sent_to_init: Mutex<Limit>,
     /// There is no init, or the last message to it could not be sent, so a freeze cannot be relied on.
     is_unguarded: AtomicBool,
-    news: Notify,
+    wakeup: Notify,
 }
 
 impl Shared {
@@ -75,9 +75,9 @@ impl Shared {
     fn update(&self, change: impl FnOnce(&mut Holder)) -> bool {
         let mut holder = self.ledger.holder();
         change(&mut holder);
-        let mut told = lock(&self.told);
+        let mut sent_to_init = lock(&self.sent_to_init);
         let at = match holder.limit() {
-            limit if limit == *told => return true,
+            limit if limit == *sent_to_init => return true,
             Limit::Inherited => return true,
             Limit::Unlimited => None,
             Limit::Until(at) => Some(at),
@@ -86,14 +86,14 @@ impl Shared {
         let is_unguarded = sent.is_err() || !self.guard.is_active();
         let was_unguarded = self.is_unguarded.swap(is_unguarded, Ordering::Relaxed);
         match sent {
-            Ok(()) => *told = holder.limit(),
+            Ok(()) => *sent_to_init = holder.limit(),
             Err(_) if was_unguarded => {}
             Err(error) => {
                 tracing::error!("{error}");
-                self.news.notify_one();
+                self.wakeup.notify_one();
             }
         }
-        *told == holder.limit()
+        *sent_to_init == holder.limit()
     }
 }
 
@@ -103,8 +103,8 @@ impl MembersLease {
             ledger,
             is_unguarded: AtomicBool::new(!guard.is_active()),
             guard,
-            told: Mutex::default(),
-            news: Notify::new(),
+            sent_to_init: Mutex::default(),
+            wakeup: Notify::new(),
         });
         let (requests, wanted) = watch::channel(None);
         tokio::spawn(run(client, wanted, Arc::clone(&shared)));
@@ -167,7 +167,7 @@ impl MembersLease {
 
     /// Resolves when members have begun or ceased to answer, or PostgreSQL was frozen or thawed.
     pub(in crate::agent) async fn changed(&self) {
-        self.shared.news.notified().await;
+        self.shared.wakeup.notified().await;
     }
 }
 
@@ -231,7 +231,7 @@ async fn renew_periodically(
         let view = Some(shared.ledger.holder().view(clock::now()));
         if view != last {
             last = view;
-            shared.news.notify_one();
+            shared.wakeup.notify_one();
         }
     }
 }

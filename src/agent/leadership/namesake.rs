@@ -45,7 +45,7 @@ pub(in crate::agent) async fn ensure_unique_name(
     promise_lock: &PromiseLock,
 ) -> anyhow::Result<Predecessor> {
     let mut changes = store.changes();
-    let mut said = None;
+    let mut last_logged = None;
     loop {
         match store.load(Freshness::Latest).await {
             Ok(mut cluster) => {
@@ -62,9 +62,9 @@ pub(in crate::agent) async fn ensure_unique_name(
             }
             Err(error) => {
                 let line = error.to_string();
-                if said.as_ref() != Some(&line) {
+                if last_logged.as_ref() != Some(&line) {
                     tracing::warn!("waiting for the store: {line}");
-                    said = Some(line);
+                    last_logged = Some(line);
                 }
                 if let Some(leftover) = &mut leftover
                     && (promise_lock.given(clock::now()).is_some() || leftover.settle().await)

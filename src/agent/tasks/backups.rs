@@ -155,7 +155,7 @@ pub(in crate::agent) fn start(
         tried: None,
         away: MissingRepositories::default(),
         histories: Histories::default(),
-        said: LogDedup::default(),
+        logged: LogDedup::default(),
         waits: LogDedup::default(),
     };
     tokio::task::spawn_local(worker.run());
@@ -181,7 +181,7 @@ struct BackupWorker {
     tried: Option<TrialResult>,
     away: MissingRepositories,
     histories: Histories,
-    said: LogDedup,
+    logged: LogDedup,
     /// Suppresses repeats of the log line about WAL that waits for the archive.
     waits: LogDedup,
 }
@@ -278,7 +278,7 @@ impl BackupWorker {
         update_report(&self.report, |report| report.trouble.clone_from(&trouble));
         let Some(trouble) = trouble else {
             self.failed = 0;
-            self.said.forget();
+            self.logged.forget();
             let next = self.report.borrow().next.filter(|_| on_duty);
             // A trial restore that was due but could not be run waits for the next round.
             let trial = self.next_trial(backup).filter(|at| *at > clock::wall());
@@ -289,7 +289,7 @@ impl BackupWorker {
                 REFRESH_INTERVAL.min(Duration::from_millis(left))
             });
         };
-        if self.said.is_new_line(&trouble) {
+        if self.logged.is_new_line(&trouble) {
             tracing::error!("backups: {trouble}");
         }
         self.failed = self.failed.saturating_add(1);

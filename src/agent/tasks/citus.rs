@@ -72,7 +72,7 @@ impl Citus {
                 context,
                 agenda: EventQueue::default(),
                 session: None,
-                complaint: None,
+                last_problem: None,
             };
             tokio::task::spawn_local(coordinator_task.run(events));
             sender
@@ -150,7 +150,7 @@ impl Agent {
     /// The notifier with which this job informs the coordinator, or `None` if the job has nothing to report.
     pub(in crate::agent) fn notifier_for(&self, job: &Job) -> Option<CoordinatorNotifier> {
         let primary = matches!(self.role, Role::Primary | Role::Promoted);
-        let tells = match job {
+        let notifies = match job {
             Job::Promote => true,
             Job::Restart { .. } => primary,
             Job::Stop { purpose, .. } => {
@@ -167,7 +167,7 @@ impl Agent {
             | Job::Rewind { .. }
             | Job::Replace { .. } => false,
         };
-        self.notifier().filter(|_| tells)
+        self.notifier().filter(|_| notifies)
     }
 
     /// Called after this node's state was written to the store. Sends `after_promote` to the coordinator when the node has become a running primary
@@ -206,11 +206,12 @@ impl CoordinatorNotifier {
             Phase::BeforeDemote => self.ttl.min(self.retry_timeout + REQUEST_TIMEOUT),
             Phase::BeforePromote | Phase::AfterPromote => REQUEST_TIMEOUT,
         };
-        let told = match tokio::time::timeout(time_limit, self.exchange(phase, time_limit)).await {
-            Ok(told) => told,
-            Err(_) => Err(format!("no answer within {} s", time_limit.as_secs())),
-        };
-        match told {
+        let notified =
+            match tokio::time::timeout(time_limit, self.exchange(phase, time_limit)).await {
+                Ok(notified) => notified,
+                Err(_) => Err(format!("no answer within {} s", time_limit.as_secs())),
+            };
+        match notified {
             Ok(()) => tracing::info!("citus: told the coordinator {}", phase.name()),
             Err(error) => {
                 tracing::warn!(
@@ -264,7 +265,7 @@ struct CoordinatorTask {
     /// The session in which any open transaction runs.
     session: Option<Session>,
     /// The last error that was logged, so that it is not repeated.
-    complaint: Option<String>,
+    last_problem: Option<String>,
 }
 
 impl CoordinatorTask {
@@ -333,14 +334,14 @@ impl CoordinatorTask {
     /// Logs an error unless it repeats the last one. After an error the session's state is unknown, so the session is dropped.
     fn complain(&mut self, done: Result<(), UpdateError>, doing: &str) {
         match done {
-            Ok(()) => self.complaint = None,
+            Ok(()) => self.last_problem = None,
             Err(trouble) => {
                 self.session = None;
                 self.agenda.closed();
-                let complaint = format!("citus: {doing}: {trouble}");
-                if self.complaint.as_ref() != Some(&complaint) {
-                    tracing::warn!("{complaint}");
-                    self.complaint = Some(complaint);
+                let last_problem = format!("citus: {doing}: {trouble}");
+                if self.last_problem.as_ref() != Some(&last_problem) {
+                    tracing::warn!("{last_problem}");
+                    self.last_problem = Some(last_problem);
                 }
             }
         }

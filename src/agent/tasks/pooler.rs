@@ -28,7 +28,7 @@ pub(in crate::agent) async fn provide(
     context: Context,
 ) {
     let mut view = context.view.clone();
-    let mut complaint = None;
+    let mut last_problem = None;
     loop {
         // The role is replicated with the data, so a new leader checks again and normally finds it.
         let leads = |view: &std::sync::Arc<crate::node::NodeView>| {
@@ -47,16 +47,16 @@ pub(in crate::agent) async fn provide(
                 Ok(false) => {}
                 Err(error) => {
                     let error = error.to_string();
-                    if complaint.as_ref() != Some(&error) {
+                    if last_problem.as_ref() != Some(&error) {
                         tracing::warn!("no pooler can look users up as {ROLE}: {error}");
                     }
-                    complaint = Some(error);
+                    last_problem = Some(error);
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
         }
-        complaint = None;
+        last_problem = None;
         tokio::select! {
             changed = passwords.changed() => if changed.is_err() { return },
             ended = view.wait_for(|view| !leads(view)) => if ended.is_err() { return },

@@ -34,7 +34,7 @@ pub(super) struct Registration {
     /// The service's settings, or `None` if no service is wanted.
     settings: Option<ServiceSettings>,
     /// The last accepted request, and when the service was last checked at the agent (`None` before the first check).
-    told: Option<(Request, Option<Moment>)>,
+    last_sent: Option<(Request, Option<Moment>)>,
 }
 
 impl Registration {
@@ -43,7 +43,7 @@ impl Registration {
             name: service_name(scope),
             id: format!("{scope}/{member}"),
             settings: None,
-            told: None,
+            last_sent: None,
         }
     }
 
@@ -54,10 +54,10 @@ impl Registration {
     /// Returns the request that is needed when the member publishes `document`, or `None` if there is nothing to send.
     pub(super) fn due(&self, document: &str, ttl: Duration) -> Option<Request> {
         let document: Value = serde_json::from_str(document).ok()?;
-        let told = self.told.as_ref().map(|(request, _)| request);
+        let last_sent = self.last_sent.as_ref().map(|(request, _)| request);
         let request = match (document["state"].as_str()?, &self.settings) {
             // Registration was switched off while this node was running.
-            (_, None) if matches!(told, Some(Request::Register(_))) => {
+            (_, None) if matches!(last_sent, Some(Request::Register(_))) => {
                 Request::Deregister(self.id.clone())
             }
             ("stopped", Some(_)) => Request::Deregister(self.id.clone()),
@@ -66,11 +66,11 @@ impl Registration {
             }
             _ => return None,
         };
-        (told != Some(&request)).then_some(request)
+        (last_sent != Some(&request)).then_some(request)
     }
 
     pub(super) fn done(&mut self, request: Request) {
-        self.told = Some((request, None));
+        self.last_sent = Some((request, None));
     }
 
     /// Returns the service's ID if it is time to check that the Consul agent still has it as registered. That is due in the turn after the
@@ -80,7 +80,7 @@ impl Registration {
     /// the registration restores their old tags (hashicorp/consul issue 13578). A new primary would then be tagged as a replica until its next
     /// change.
     pub(super) fn unseen(&self, now: Moment, ttl: Duration) -> Option<&str> {
-        match &self.told {
+        match &self.last_sent {
             Some((Request::Register(_), seen))
                 if seen.is_none_or(|seen| now.since(seen) >= ttl) =>
             {
@@ -93,7 +93,7 @@ impl Registration {
     /// Records the result of a check. The service must be registered again if it or one of its tags is missing. Tags that others have added are
     /// ignored.
     pub(super) fn found(&mut self, kept: &RegisteredService, now: Moment) {
-        let Some((Request::Register(told), seen)) = &mut self.told else {
+        let Some((Request::Register(last_sent), seen)) = &mut self.last_sent else {
             return;
         };
         *seen = Some(now);
@@ -101,12 +101,12 @@ impl Registration {
             RegisteredService::Unknown => true,
             RegisteredService::Nothing => false,
             RegisteredService::With(tags) => {
-                let mut ours = told["Tags"].as_array().into_iter().flatten();
+                let mut ours = last_sent["Tags"].as_array().into_iter().flatten();
                 ours.all(|tag| tags.iter().any(|kept| tag == kept.as_str()))
             }
         };
         if !as_told {
-            self.told = None;
+            self.last_sent = None;
         }
     }
 

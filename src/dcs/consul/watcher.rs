@@ -104,14 +104,14 @@ mod tests {
     }
 
     /// Answers the next request, and returns whether it asked for a consistent read.
-    async fn answer(listener: &TcpListener, told: impl Fn(bool) -> (&'static str, u64)) -> bool {
+    async fn answer(listener: &TcpListener, respond: impl Fn(bool) -> (&'static str, u64)) -> bool {
         let (mut wire, _) = listener.accept().await.unwrap();
         let mut asked = Vec::new();
         while !asked.ends_with(b"\r\n\r\n") {
             asked.push(wire.read_u8().await.unwrap());
         }
         let latest = String::from_utf8_lossy(&asked).contains("consistent");
-        let (name, index) = told(latest);
+        let (name, index) = respond(latest);
         let body = format!(
             r#"[{{"Key":"service/demo/leader","Value":"{}","ModifyIndex":{index}}}]"#,
             STANDARD.encode(name)

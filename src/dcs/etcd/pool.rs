@@ -70,7 +70,7 @@ pub(super) enum Reply {
 /// An answer, with the store's index at that time.
 #[derive(Debug)]
 pub(super) struct IndexedReply {
-    pub(super) told: Reply,
+    pub(super) reply: Reply,
     pub(super) index: u64,
 }
 
@@ -238,9 +238,9 @@ impl Pool {
             let attempt = clock::now() + share.max(MIN_ATTEMPT_TIMEOUT);
             let detail = match node.ask(attempt.min(deadline), &request).await {
                 Ok(answer) => match classify(&answer) {
-                    AttemptOutcome::Reply(told) => {
+                    AttemptOutcome::Reply(reply) => {
                         let index = answer.number("x-etcd-index").unwrap_or(0);
-                        return Ok(IndexedReply { told, index });
+                        return Ok(IndexedReply { reply, index });
                     }
                     AttemptOutcome::Rejected(detail) => {
                         return Err(Failure::Rejected(format!("{}: {detail}", node.url())));
@@ -296,8 +296,8 @@ impl Pool {
         let request = self.request(Method::GET, target, None);
         match node.ask(deadline, &request).await {
             Ok(answer) => match classify(&answer) {
-                AttemptOutcome::Reply(told) => Ok(Some(IndexedReply {
-                    told,
+                AttemptOutcome::Reply(reply) => Ok(Some(IndexedReply {
+                    reply,
                     index: answer.number("x-etcd-index").unwrap_or(0),
                 })),
                 AttemptOutcome::Rejected(detail)

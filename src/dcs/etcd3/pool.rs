@@ -464,12 +464,12 @@ impl Pool {
         loop {
             let answered = self.discover(self.deadline()).await;
             // Some releases (3.4.42, 3.5.28, 3.6.9) list their members only for root. Asking more often does not change that.
-            let told = matches!(answered, Ok(true) | Err(Failure::Forbidden(_)));
+            let has_answered = matches!(answered, Ok(true) | Err(Failure::Forbidden(_)));
             if let Err(failure) = answered {
                 let error = failure.into_error();
                 tracing::debug!(%error, "the nodes of the etcd cluster are not known");
             }
-            self.schedule.next(told, self.timings()).await;
+            self.schedule.next(has_answered, self.timings()).await;
         }
     }
 

@@ -173,13 +173,13 @@ async fn follow(
         copy.announce();
     }
     loop {
-        let Some(told) = message else {
+        let Some(response) = message else {
             return Ok("closed by the node");
         };
-        if told.canceled() || told.compact_revision() > 0 {
+        if response.canceled() || response.compact_revision() > 0 {
             return Ok("cancelled by the node");
         }
-        copy.apply_events(changes(keys, &told));
+        copy.apply_events(changes(keys, &response));
         message = tokio::select! {
             message = stream.message() => message.map_err(|e| failed(e.to_string()))?,
             _ = departure.changed() => return Ok("requests go to another node"),

@@ -428,14 +428,14 @@ impl Api {
         let mut forbidden = None;
         for path in API_SERVER_LIST_PATHS {
             let make = |api: &Self| api.request(Method::GET, path);
-            let told = match self.send_via_service(&make(self)).await {
+            let reported = match self.send_via_service(&make(self)).await {
                 Some(answer) => Ok(answer),
                 None => {
                     self.call(self.deadline(), RequestKind::Repeatable, make)
                         .await
                 }
             };
-            match told {
+            match reported {
                 Ok(answer) => {
                     self.use_servers(&addresses(&answer.json().unwrap_or_default()));
                     return true;
@@ -500,7 +500,7 @@ fn read_token(file: &Path) -> std::io::Result<String> {
 }
 
 /// The addresses of the port `https` in an EndpointSlice or an Endpoints object.
-fn addresses(told: &Value) -> Vec<(String, u16)> {
+fn addresses(reported: &Value) -> Vec<(String, u16)> {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let port = |of: &Value| {
         let ports = list(&of["ports"]).into_iter();
@@ -511,15 +511,15 @@ fn addresses(told: &Value) -> Vec<(String, u16)> {
     };
     let mut found = Vec::new();
     // An EndpointSlice has one list of ports and several addresses for each server; Endpoints have subsets.
-    for endpoint in list(&told["endpoints"]) {
+    for endpoint in list(&reported["endpoints"]) {
         if endpoint["conditions"]["ready"] == false {
             continue;
         }
         let ips = list(&endpoint["addresses"]).into_iter();
         let ips = ips.filter_map(|ip| ip.as_str().map(str::to_owned));
-        found.extend(ips.filter_map(|ip| Some((ip, port(told)?))));
+        found.extend(ips.filter_map(|ip| Some((ip, port(reported)?))));
     }
-    for subset in list(&told["subsets"]) {
+    for subset in list(&reported["subsets"]) {
         let ips = list(&subset["addresses"]).into_iter();
         let ips = ips.filter_map(|address| address["ip"].as_str().map(str::to_owned));
         found.extend(ips.filter_map(|ip| Some((ip, port(&subset)?))));

@@ -85,8 +85,8 @@ impl Cache {
     /// renewal of the leader's lease counts and comes from the store itself, so an idle cluster needs no reads.
     pub(super) fn is_alive(&self, settled: Duration) -> bool {
         let state = self.state();
-        let told = state.state.alive;
-        told.is_some_and(|at| clock::now().since(at) <= settled) && state.pods.alive.is_some()
+        let reported = state.state.alive;
+        reported.is_some_and(|at| clock::now().since(at) <= settled) && state.pods.alive.is_some()
     }
 
     pub(super) fn snapshot(&self) -> Cluster {
@@ -218,8 +218,8 @@ impl Cache {
         let (record, since) = state.seen.as_ref()?;
         record.leader.as_ref()?;
         // Any authorised client can write this annotation, so parse it as `u32` to rule out an overflow.
-        let told = record.ttl.as_deref().and_then(|text| text.parse().ok());
-        let ttl = told.map_or_else(
+        let reported = record.ttl.as_deref().and_then(|text| text.parse().ok());
+        let ttl = reported.map_or_else(
             || *lock(&self.ttl),
             |seconds: u32| Duration::from_secs(seconds.into()),
         );
@@ -328,8 +328,8 @@ mod tests {
     fn a_leader_is_one_from_when_its_record_was_seen_to_change() {
         let cache = cache();
         let leads = |ttl: &str, optime: &str, version| {
-            let said = json!({ "leader": "a", "ttl": ttl, "optime": optime });
-            cache.put(Kind::State, object("demo-leader", version, &said), true);
+            let document = json!({ "leader": "a", "ttl": ttl, "optime": optime });
+            cache.put(Kind::State, object("demo-leader", version, &document), true);
             cache.ends_at()
         };
         let first = leads("30", "1", 1);

@@ -501,7 +501,7 @@ pub(super) fn subsets(
 
 /// Compares two `subsets`. It ignores the pod's version in an address, which changes with each status report and has no effect.
 fn same_subsets(left: &Value, right: &Value) -> bool {
-    let essence = |subsets: &Value| -> Option<(Value, Value, Vec<Value>)> {
+    let comparable = |subsets: &Value| -> Option<(Value, Value, Vec<Value>)> {
         let [subset] = subsets.as_array()?.as_slice() else {
             return None;
         };
@@ -518,7 +518,7 @@ fn same_subsets(left: &Value, right: &Value) -> bool {
         let target = json!([address["targetRef"]["name"], address["targetRef"]["uid"]]);
         Some((address["ip"].clone(), target, ports.collect()))
     };
-    essence(left).is_some() && essence(left) == essence(right)
+    comparable(left).is_some() && comparable(left) == comparable(right)
 }
 
 /// Returns the empty `subsets` that make Services route nowhere, or `None` if they are already empty.

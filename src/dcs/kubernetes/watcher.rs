@@ -35,7 +35,7 @@ pub(super) struct Source {
 
 /// Runs for as long as the store's handle lives.
 pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
-    let (mut restarted, mut told) = (false, false);
+    let (mut restarted, mut announced) = (false, false);
     let mut soon = RETRY_DELAY;
     loop {
         let began = clock::now();
@@ -51,14 +51,14 @@ pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
             Ok(()) => RETRY_DELAY,
             // A denial or rejection does not go away quickly, and an operator has to fix it.
             Err(Failure::Forbidden(detail) | Failure::Rejected(detail)) => {
-                if !told {
+                if !announced {
                     tracing::warn!("the cluster's objects cannot be watched: {detail}");
                 }
-                told = true;
+                announced = true;
                 DENIED_RETRY_DELAY
             }
             Err(failure) => {
-                told = false;
+                announced = false;
                 let error = api.error(failure);
                 tracing::debug!(%error, path = source.path, "the watch cannot be kept up, starting it again");
                 soon
@@ -100,7 +100,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         if listed {
             cache.set_alive(source.kind, true);
         }
-        let mut told = false;
+        let mut announced = false;
         let ends = clock::now() + WATCH_TIMEOUT + WATCH_TIMEOUT_MARGIN;
         loop {
             let silent = match source.kind {
@@ -123,7 +123,7 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
             };
             let event = serde_json::from_slice(&line).unwrap_or(Value::Null);
             match apply(cache, source.kind, &event) {
-                Some(()) => told = true,
+                Some(()) => announced = true,
                 None if event["object"]["code"] == 410 => return Err(Failure::Gone),
                 None => {
                     let text = String::from_utf8_lossy(&line);
@@ -138,8 +138,8 @@ async fn follow(api: &Api, cache: &Cache, source: &Source, restarted: bool) -> R
         }
         // Before it ends, a watch reports its version, unless no object of its kind has changed anywhere. A silent watch may also be waiting for
         // versions that an etcd restored from a backup has not reached yet. A new list shows which is the case.
-        listed = !told;
-        if !told {
+        listed = !announced;
+        if !announced {
             refresh(api, cache, source, api.deadline()).await?;
         }
     }
@@ -167,13 +167,13 @@ pub(super) async fn refresh_servers(api: Arc<Api>) {
 /// Announces a change when the leader's lease ends, because the API servers know nothing of the lease. Runs as long as the store's handle lives.
 pub(super) async fn announce_lease_expiry(cache: Arc<Cache>) {
     let mut changes = cache.changes();
-    let mut told = None;
+    let mut announced = None;
     loop {
-        match cache.ends_at().filter(|at| told != Some(*at)) {
+        match cache.ends_at().filter(|at| announced != Some(*at)) {
             Some(at) => {
                 tokio::time::sleep(clock::now().until(at) + Duration::from_millis(1)).await;
                 if !cache.has_leader() {
-                    told = Some(at);
+                    announced = Some(at);
                     cache.announce();
                 }
             }

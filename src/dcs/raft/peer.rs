@@ -91,7 +91,7 @@ impl Peer {
 /// Remembers what was logged about each address, so that a problem is logged once and then repeated at most once a minute.
 #[derive(Default)]
 pub(crate) struct ProblemLog {
-    said: Mutex<HashMap<String, (String, Moment)>>,
+    logged: Mutex<HashMap<String, (String, Moment)>>,
     /// The peers that support only the first protocol.
     outdated: Mutex<HashSet<String>>,
 }
@@ -99,23 +99,23 @@ pub(crate) struct ProblemLog {
 impl ProblemLog {
     /// Logs `text` about `subject`, unless the same text was logged recently.
     pub(crate) fn say(&self, subject: &str, text: &str, now: Moment) {
-        let mut said = lock(&self.said);
-        let fresh = match said.get(subject) {
+        let mut logged = lock(&self.logged);
+        let fresh = match logged.get(subject) {
             Some((before, at)) => before != text || now.since(*at) >= LOG_REPEAT_INTERVAL,
             None => true,
         };
         if fresh {
-            if said.len() >= 256 {
-                said.clear();
+            if logged.len() >= 256 {
+                logged.clear();
             }
-            said.insert(subject.to_owned(), (text.to_owned(), now));
+            logged.insert(subject.to_owned(), (text.to_owned(), now));
             tracing::warn!("raft: {subject}: {text}");
         }
     }
 
     /// Clears the problem with `subject`, and logs that if there was one.
     pub(crate) fn over(&self, subject: &str) {
-        if lock(&self.said).remove(subject).is_some() {
+        if lock(&self.logged).remove(subject).is_some() {
             tracing::info!("raft: {subject}: connected");
         }
     }

@@ -187,12 +187,12 @@ impl Credentials {
         let mut session = None;
         if let Some(secret) = &self.secret {
             let (first, second) = (&first, &second);
-            let matter = ProofInput {
+            let proof_input = ProofInput {
                 secret,
                 first,
                 second,
             };
-            let (begun, proof) = matter.prove(agreement.zip(peer.agreement.as_deref()))?;
+            let (begun, proof) = proof_input.prove(agreement.zip(peer.agreement.as_deref()))?;
             writer.greet(&proof).await?;
             match reader.greeting::<Answer>().await?.0 {
                 Answer::Proof(proof) => begun.check("callee's proof", &proof)?,
@@ -239,17 +239,17 @@ impl Credentials {
         let mut session = None;
         if let Some(secret) = &self.secret {
             let (first, second) = (&first, &second);
-            let matter = ProofInput {
+            let proof_input = ProofInput {
                 secret,
                 first,
                 second,
             };
             let (proof, _) = reader.greeting::<String>().await?;
-            let begun = match matter.examine(agreement, &proof) {
+            let begun = match proof_input.examine(agreement, &proof) {
                 Ok(begun) => begun,
                 Err(error) => {
-                    let told = Answer::Refused(SECRET_MISMATCH.to_owned());
-                    writer.greet(&told).await?;
+                    let refusal = Answer::Refused(SECRET_MISMATCH.to_owned());
+                    writer.greet(&refusal).await?;
                     return Err(refused(format!("{:?}: {error}", printable(&peer.address))));
                 }
             };

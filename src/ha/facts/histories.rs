@@ -251,10 +251,10 @@ pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option
         return None;
     }
     let from = turn.memory.history.diverged.clone()?;
-    let bearable = election::electorate(turn, cluster).is_none()
+    let is_tolerable = election::electorate(turn, cluster).is_none()
         && left_at(turn, cluster).is_some()
         && lag(turn, cluster) <= turn.obs.settings.maximum_lag_on_failover;
-    (!bearable && !is_forced(turn, cluster)).then_some(Why::KnownDiverged { from })
+    (!is_tolerable && !is_forced(turn, cluster)).then_some(Why::KnownDiverged { from })
 }
 
 /// Whether an operator has asked for a failover (not a switchover) to this member.

@@ -268,13 +268,13 @@ fn is_mount_point(path: &Path) -> bool {
 
 /// Whether the kernel reports that `path` is a mount point, which it does from Linux 5.8 on.
 pub(super) fn is_known_mount_point(path: &Path) -> bool {
-    let told = statx(
+    let attributes = statx(
         CWD,
         path,
         AtFlags::SYMLINK_NOFOLLOW,
         StatxFlags::BASIC_STATS,
     );
-    told.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    attributes.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 fn above(path: &Path) -> &Path {

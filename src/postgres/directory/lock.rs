@@ -265,10 +265,10 @@ mod tests {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let name = format!("postgres::directory::lock::tests::{test}");
         let output = command.args([ALONE, &name]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
+        let printed = String::from_utf8_lossy(&output.stdout);
         assert!(
-            output.status.success() && said.contains("1 passed"),
-            "{said}"
+            output.status.success() && printed.contains("1 passed"),
+            "{printed}"
         );
         false
     }

@@ -32,8 +32,8 @@ pub fn write(data_dir: &Path) -> Result<(), FileError> {
 /// Whether the local postmaster was asked to leave recovery and has not done so yet.
 #[must_use]
 pub fn is_pending(data_dir: &Path) -> bool {
-    let told = fs::read_to_string(data_dir.join(MARKER_FILE)).ok();
-    told.is_some() && told == postmaster(data_dir) && is_standby(data_dir)
+    let marker = fs::read_to_string(data_dir.join(MARKER_FILE)).ok();
+    marker.is_some() && marker == postmaster(data_dir) && is_standby(data_dir)
 }
 
 /// Removes the marker once it is obsolete.

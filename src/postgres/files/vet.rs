@@ -27,18 +27,18 @@ pub async fn refused(
         if group.is_empty() {
             continue;
         }
-        let Some(said) = complaint(settings, &group).await? else {
+        let Some(printed) = rejection(settings, &group).await? else {
             continue;
         };
         if let [(name, _)] = group[..] {
-            refused.insert(name.to_owned(), reason(&said));
+            refused.insert(name.to_owned(), reason(&printed));
             continue;
         }
         // The program names most of the settings that it rejects, but not always all at once.
-        let said = said.to_ascii_lowercase();
+        let printed = printed.to_ascii_lowercase();
         let (mut suspects, mut others): (Vec<_>, Vec<_>) = group
             .into_iter()
-            .partition(|(name, _)| said.contains(&format!("\"{}\"", name.to_ascii_lowercase())));
+            .partition(|(name, _)| printed.contains(&format!("\"{}\"", name.to_ascii_lowercase())));
         if suspects.is_empty() {
             suspects = others.split_off(others.len() / 2);
             groups.push(suspects);
@@ -51,7 +51,7 @@ pub async fn refused(
 }
 
 /// The program's error output for a file with these settings, or `None` if it accepts them.
-async fn complaint(
+async fn rejection(
     settings: &Settings,
     group: &[(&str, &str)],
 ) -> Result<Option<String>, ToolError> {
@@ -91,8 +91,8 @@ fn in_memory(text: &str) -> io::Result<std::fs::File> {
 }
 
 /// Extracts the log line about the setting, without its prefix and the file name.
-fn reason(said: &str) -> String {
-    let mut messages = said
+fn reason(printed: &str) -> String {
+    let mut messages = printed
         .lines()
         .filter_map(|line| Some(line.split_once("LOG:  ")?.1));
     let message = messages
@@ -108,9 +108,12 @@ mod tests {
 
     #[test]
     fn the_reason_is_the_programs_without_our_file() {
-        let said = "2026-01-01 UTC [7] LOG:  skipping missing configuration file \"/postgresql.auto.conf\"\n\
+        let printed = "2026-01-01 UTC [7] LOG:  skipping missing configuration file \"/postgresql.auto.conf\"\n\
                     2026-01-01 UTC [7] LOG:  unrecognized configuration parameter \"x\" in file \"/proc/self/fd/0\" line 1\n\
                     2026-01-01 UTC [7] FATAL:  configuration file \"/proc/self/fd/0\" contains errors\n";
-        assert_eq!(reason(said), "unrecognized configuration parameter \"x\"");
+        assert_eq!(
+            reason(printed),
+            "unrecognized configuration parameter \"x\""
+        );
     }
 }

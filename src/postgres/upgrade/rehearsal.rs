@@ -78,9 +78,9 @@ pub(super) async fn rehearse(
     command.stdin(Stdio::null()).kill_on_drop(true);
     let mut server = std::pin::pin!(binaries::run(command));
     let rehearsing = async {
-        let said = write(&inside, &schema, version).await?;
+        let printed = write(&inside, &schema, version).await?;
         Ok::<_, UpgradeError>(Rehearsed {
-            refused: refusals(&said),
+            refused: refusals(&printed),
             sorting: sorting::predict(&inside, &rules).await?,
         })
     };
@@ -121,9 +121,9 @@ async fn write(
 }
 
 /// The errors in psql's output, except those about objects that already exist, as some do in every cluster.
-fn refusals(said: &str) -> Vec<String> {
+fn refusals(printed: &str) -> Vec<String> {
     let mut refusals: Vec<String> = Vec::new();
-    for line in said.lines() {
+    for line in printed.lines() {
         let Some((_, error)) = line.split_once("ERROR:") else {
             continue;
         };
@@ -141,13 +141,13 @@ mod tests {
 
     #[test]
     fn only_what_is_refused_is_told() {
-        let said = "psql:schema.sql:14: ERROR:  role \"postgres\" already exists\n\
+        let printed = "psql:schema.sql:14: ERROR:  role \"postgres\" already exists\n\
                     psql:schema.sql:40: ERROR:  column s.buffers_backend does not exist\n\
                     LINE 2:     SELECT s.buffers_backend\n\
                     psql:schema.sql:50: ERROR:  unrecognized parameter \"pg_attver\"\n\
                     psql:schema.sql:60: ERROR:  unrecognized parameter \"pg_attver\"\n";
         assert_eq!(
-            refusals(said),
+            refusals(printed),
             [
                 "column s.buffers_backend does not exist",
                 "unrecognized parameter \"pg_attver\""

@@ -99,11 +99,11 @@ impl Forwarder {
     /// every client has replied or still has time to.
     fn evict_stalled_client(&mut self) -> bool {
         let keys = self.sessions.keys().into_iter();
-        let hesitate = keys.filter_map(|key| {
+        let stalled = keys.filter_map(|key| {
             let session = (self.sessions.get(key)).filter(|session| session.is_client)?;
             Some((session.silent_since()?, key))
         });
-        let Some((since, longest)) = hesitate.min() else {
+        let Some((since, longest)) = stalled.min() else {
             return false;
         };
         let is_over = clock::now().since(since) >= self.limits.silence;

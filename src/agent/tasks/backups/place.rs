@@ -35,7 +35,7 @@ pub(super) async fn watch(
     client: Client,
 ) {
     let mut reports = report.subscribe();
-    let mut said = LogDedup::default();
+    let mut logged = LogDedup::default();
     let count = |report: &Report| report.inventory.as_ref().map(|it| it.backups().len());
     loop {
         let seen = reports.borrow_and_update().clone();
@@ -45,8 +45,8 @@ pub(super) async fn watch(
             None => Vec::new(),
         };
         match doubts.join("; ") {
-            text if text.is_empty() => said.forget(),
-            text if said.is_new_line(&text) => tracing::warn!("backups: {text}"),
+            text if text.is_empty() => logged.forget(),
+            text if logged.is_new_line(&text) => tracing::warn!("backups: {text}"),
             _ => {}
         }
         report.send_if_modified(|report| {
@@ -112,8 +112,8 @@ async fn members_with_other_repository(
         let Some(api_url) = member.api_url.as_deref().filter(|_| is_asked) else {
             continue;
         };
-        if let Some(told) = ask(&members.member(&member.name), api_url).await
-            && lists_none_of_ours(inventory, &told)
+        if let Some(reported) = ask(&members.member(&member.name), api_url).await
+            && lists_none_of_ours(inventory, &reported)
         {
             others.push(member.name.to_string());
         }
@@ -126,12 +126,12 @@ async fn ask(client: &Client, api_url: &str) -> Option<Value> {
     serde_json::from_str(&asking.await.ok()?.body).ok()
 }
 
-/// Whether the other member's answer `told` lists none of our backups, although at least one had ended before that member read its repository.
-fn lists_none_of_ours(ours: &Inventory, told: &Value) -> bool {
-    let (ours, Some(theirs)) = (ours.backups(), told["backups"].as_array()) else {
+/// Whether the other member's answer `reported` lists none of our backups, although at least one had ended before that member read its repository.
+fn lists_none_of_ours(ours: &Inventory, reported: &Value) -> bool {
+    let (ours, Some(theirs)) = (ours.backups(), reported["backups"].as_array()) else {
         return false;
     };
-    let read_at = told["read_at"].as_str().and_then(timestamps::parse);
+    let read_at = reported["read_at"].as_str().and_then(timestamps::parse);
     let Some(Parsed::Zoned(read_at)) = read_at else {
         return false;
     };
@@ -174,24 +174,24 @@ mod tests {
                 ..Repository::default()
             }],
         };
-        let told = |labels: &[&str], read_at: &str| {
+        let reported = |labels: &[&str], read_at: &str| {
             let backups: Vec<Value> = labels.iter().map(|label| json!({"label": label})).collect();
             json!({"backups": backups, "read_at": read_at})
         };
         let later = "1970-01-01T01:00:00+00:00";
-        assert!(lists_none_of_ours(&ours, &told(&[], later)));
+        assert!(lists_none_of_ours(&ours, &reported(&[], later)));
         assert!(lists_none_of_ours(
             &ours,
-            &told(&["20261222-030559F"], later)
+            &reported(&["20261222-030559F"], later)
         ));
         assert!(!lists_none_of_ours(
             &ours,
-            &told(&["20261222-030558F"], later)
+            &reported(&["20261222-030558F"], later)
         ));
         // The other member read its repository before there was a backup.
         assert!(!lists_none_of_ours(
             &ours,
-            &told(&[], "1970-01-01T00:00:30+00:00")
+            &reported(&[], "1970-01-01T00:00:30+00:00")
         ));
         assert!(!lists_none_of_ours(
             &ours,
@@ -199,7 +199,7 @@ mod tests {
         ));
         assert!(!lists_none_of_ours(
             &Inventory::default(),
-            &told(&["20261222-030559F"], later)
+            &reported(&["20261222-030559F"], later)
         ));
     }
 

@@ -146,8 +146,8 @@ pub(super) fn exit_reason(output: &ToolOutput) -> String {
     let last = last.map(|line| line.split_once("FATAL:").map_or(line, |(_, reason)| reason));
     let last = last.unwrap_or("it ended by itself").trim();
     // PostgreSQL does not report why the archive failed to supply a file, so add pgBackRest's error.
-    let said = output.stderr.rsplit_once("ERROR: [");
-    match said.and_then(|(_, reason)| reason.lines().next()) {
+    let printed = output.stderr.rsplit_once("ERROR: [");
+    match printed.and_then(|(_, reason)| reason.lines().next()) {
         Some(reason) => format!("{last}; {PROGRAM}: [{reason}"),
         None => last.to_owned(),
     }

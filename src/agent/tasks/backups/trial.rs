@@ -181,8 +181,8 @@ async fn read(settings: &Settings) -> Result<(), TrialError> {
     if output.status.success() {
         return Ok(());
     }
-    let said = format!("{}\n{}", output.stdout.trim(), output.stderr.trim());
-    let first: Vec<&str> = said
+    let printed = format!("{}\n{}", output.stdout.trim(), output.stderr.trim());
+    let first: Vec<&str> = printed
         .lines()
         .map(str::trim)
         .filter(|it| !it.is_empty())

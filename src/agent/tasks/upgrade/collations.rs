@@ -58,19 +58,19 @@ pub(super) async fn watch(
         if takes_writes && let Err(error) = collations::refresh_unused(&present, &found).await {
             tracing::warn!("the version of how text is sorted stays the old one: {error}");
         }
-        let told: Vec<String> = found.iter().map(sentence).collect();
-        for line in told.iter().filter(|line| !known.contains(line)) {
+        let sentences: Vec<String> = found.iter().map(sentence).collect();
+        for line in sentences.iter().filter(|line| !known.contains(line)) {
             tracing::warn!("{line}");
         }
         report.send_modify(|report| {
-            if report.collations != told {
-                Arc::make_mut(report).collations.clone_from(&told);
+            if report.collations != sentences {
+                Arc::make_mut(report).collations.clone_from(&sentences);
             }
         });
-        if told.is_empty() {
+        if sentences.is_empty() {
             pause = CHECK_INTERVAL;
         }
-        known = told;
+        known = sentences;
     }
 }
 

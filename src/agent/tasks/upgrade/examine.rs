@@ -108,8 +108,8 @@ async fn check_binaries(members: &Members, member: &Member, to: PgVersion) -> Op
         Ok(answer) => answer,
         Err(error) => return Some(blocks(format!("{name} does not answer: {error}"))),
     };
-    let told: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-    let Some(majors) = told["majors"].as_array() else {
+    let reported: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+    let Some(majors) = reported["majors"].as_array() else {
         return Some(blocks(format!(
             "{name} runs another program, which could not follow: give it the same one as this member"
         )));

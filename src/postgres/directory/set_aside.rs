@@ -1,0 +1,452 @@
+//! Keeps a failed or diverged data directory under another name, together with its WAL directory and tablespaces (spec/postgres-management.md §14).
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::{Removal, exchange, free_space, outside, remove, size, with_suffix};
+use crate::postgres::files::write::FileError;
+
+/// Moves a failed data directory to `<data_dir>.failed`, along with its external WAL directory and tablespaces. The server must be stopped. An older
+/// `.failed` is removed first.
+///
+/// # Errors
+/// Returns the error of the first step that failed. A mount point cannot be moved (resource busy).
+pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
+    rename_with_links(data_dir, ".failed")
+}
+
+/// The suffix of a diverged data directory that the settings allow to be deleted. It is kept until the next one replaces it or its space is needed.
+const DIVERGED_SUFFIX: &str = ".diverged";
+
+/// The suffix of a data directory that cannot be rewound and that no setting allows to be deleted. Only an operator removes it (S4).
+const UNREWINDABLE_SUFFIX: &str = ".unrewindable";
+
+/// What became of a diverged directory that is about to be replaced.
+#[derive(Debug)]
+pub enum SetAside {
+    /// The directory was renamed to this path.
+    Kept(PathBuf),
+    /// The directory was not set aside and is unchanged.
+    NotKept {
+        /// The explanation that is logged.
+        reason: String,
+    },
+}
+
+/// Renames a diverged data directory before a clone replaces it, so that commits which only this node had can still be looked up. It does so only if
+/// the clone will fit next to it and the directory has at most `limit` bytes.
+///
+/// `may_delete` means that the directory may be deleted. It then becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
+/// `<data_dir>.unrewindable`, unless that exists already.
+#[must_use]
+pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetAside {
+    let suffix = if may_delete {
+        DIVERGED_SUFFIX
+    } else {
+        UNREWINDABLE_SUFFIX
+    };
+    let done = check_can_keep(data_dir, limit, may_delete)
+        .and_then(|()| rename_with_links(data_dir, suffix).map_err(|error| error.to_string()));
+    match done {
+        Ok(path) => SetAside::Kept(path),
+        Err(reason) => SetAside::NotKept { reason },
+    }
+}
+
+/// Checks, without changing anything, that a directory which must not be deleted can be set aside. The server may be running.
+///
+/// # Errors
+/// The reason why it cannot be set aside.
+pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
+    check_can_keep(data_dir, limit, false)?;
+    let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
+    match first_mount_point(data_dir, &parts) {
+        Some(place) => Err(format!("{} is a mount point", place.display())),
+        None => Ok(()),
+    }
+}
+
+/// The first mount point among the data directory and the targets of its links. A mount point cannot be renamed.
+fn first_mount_point<'a>(data_dir: &'a Path, parts: &'a [outside::Part]) -> Option<&'a Path> {
+    let outside = parts.iter().map(|part| part.place.as_path());
+    let mut places = outside.chain([data_dir]);
+    places.find(|place| exchange::is_known_mount_point(place.components().as_path()))
+}
+
+/// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
+fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), String> {
+    if !may_delete {
+        if data_dir.is_symlink() {
+            return Err("it is a link, and the new copy would land outside its volume".to_owned());
+        }
+        let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
+        let places = parts.into_iter().map(|part| part.place);
+        let mut names = places
+            .chain([data_dir.to_owned()])
+            .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
+        if let Some(kept) = names.find(|name| name.exists()) {
+            return Err(format!("{} is kept already", kept.display()));
+        }
+    }
+    match space_shortage(data_dir, limit, may_delete) {
+        Ok(None) => Ok(()),
+        Ok(Some(reason)) => Err(reason),
+        Err(error) => Err(format!("the free space is unknown: {error}")),
+    }
+}
+
+/// The reason why this directory is too large to keep next to a new copy, if it is. WAL and tablespaces are counted on their own file systems.
+/// The space of an older `.diverged` copy counts as free only if this directory is `may_delete`, because only then does it replace that copy.
+fn space_shortage(data_dir: &Path, limit: u64, may_delete: bool) -> io::Result<Option<String>> {
+    let parts = outside::parts(data_dir).map_err(io::Error::other)?;
+    // Each directory, and the place of its older copy. A tablespace's copy is inside the renamed location.
+    let mut sources = vec![(data_dir.to_owned(), with_suffix(data_dir, DIVERGED_SUFFIX))];
+    for part in &parts {
+        let older = with_suffix(&part.place, DIVERGED_SUFFIX);
+        sources.extend(part.own.iter().map(|own| {
+            let inside = own.strip_prefix(&part.place).unwrap_or(own);
+            (own.clone(), older.join(inside))
+        }));
+    }
+    // For each device: the bytes used, and the bytes that will be free after the rename.
+    let mut volumes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    for (part, older) in sources {
+        let Ok(found) = fs::metadata(&part) else {
+            continue;
+        };
+        let (used, free) = match volumes.entry(found.dev()) {
+            Entry::Occupied(volume) => volume.into_mut(),
+            Entry::Vacant(volume) => volume.insert((0, free_space(&part)?)),
+        };
+        *used += size(&part);
+        if may_delete {
+            *free = free.saturating_add(size(&older));
+        }
+    }
+    let all: u64 = volumes.values().map(|(used, _)| used).sum();
+    if all > limit {
+        return Ok(Some(format!(
+            "it has {all} bytes, more than postgresql.keep_diverged_limit = {limit}"
+        )));
+    }
+    let full = volumes
+        .values()
+        .find(|(used, free)| *free < used.saturating_add(used / 10));
+    Ok(full.map(|(used, free)| {
+        format!("{free} bytes free are too few for a second directory of {used} bytes")
+    }))
+}
+
+/// Removes the `.diverged` directory because a new copy needs its space. Returns whether that has freed any. A link stays, because removing it
+/// would free nothing and would hide where the old data is.
+///
+/// # Errors
+/// The directory could not be removed.
+pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
+    let kept = with_suffix(data_dir, DIVERGED_SUFFIX);
+    let takes_space = kept.exists() && !kept.is_symlink();
+    if takes_space {
+        remove(&kept, Removal::Configured)?;
+    }
+    Ok(takes_space)
+}
+
+/// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed, the earlier
+/// renames are undone.
+fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
+    let parts = outside::parts(data_dir)?;
+    // Each rename deletes the older copy in its way, so a foreseeable failure must come before the first.
+    if let Some(place) = first_mount_point(data_dir, &parts) {
+        let error = io::Error::new(io::ErrorKind::ResourceBusy, "it is a mount point");
+        return Err(FileError::wrap("rename", place)(error));
+    }
+    // A target inside the data directory moves with it.
+    let (inside, parts): (Vec<_>, Vec<_>) =
+        (parts.into_iter()).partition(|part| part.place.starts_with(data_dir));
+    let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
+    let mut containers = Vec::new();
+    for part in parts.iter().filter(|part| part.place.exists()) {
+        let new = with_suffix(&part.place, suffix);
+        if part.owns_location() {
+            renames.push((part.place.clone(), new));
+        } else {
+            let name = |path: &PathBuf| new.join(path.file_name().unwrap_or_default());
+            renames.extend(part.own.iter().map(|own| (own.clone(), name(own))));
+            containers.push(new);
+        }
+    }
+    let kept = with_suffix(data_dir, suffix);
+    renames.push((data_dir.to_owned(), kept.clone()));
+    for (done, (old, new)) in renames.iter().enumerate() {
+        let renamed = remove(new, Removal::OlderSetAside)
+            .and_then(|()| {
+                let parent = new.parent().unwrap_or(new);
+                fs::create_dir_all(parent).map_err(FileError::wrap("create", parent))
+            })
+            .and_then(|()| fs::rename(old, new).map_err(FileError::wrap("rename", old)));
+        if let Err(error) = renamed {
+            for (old, new) in renames[..done].iter().rev() {
+                fs::rename(new, old).map_err(FileError::wrap("rename back", new))?;
+            }
+            // An empty directory of that name would pass for a kept copy, and block the next attempt.
+            for container in &containers {
+                let _ = fs::remove_dir(container);
+            }
+            return Err(error);
+        }
+    }
+    let in_kept = |path: &Path| kept.join(path.strip_prefix(data_dir).unwrap_or(path));
+    let renamed = parts.iter().map(|it| (it, with_suffix(&it.place, suffix)));
+    for (part, new) in renamed.chain(inside.iter().map(|it| (it, in_kept(&it.place)))) {
+        let link = in_kept(&part.link);
+        if new.exists() {
+            fs::remove_file(&link).map_err(FileError::wrap("remove", &link))?;
+            std::os::unix::fs::symlink(new, &link).map_err(FileError::wrap("link", &link))?;
+        }
+    }
+    Ok(kept)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::super::tests::cluster;
+    use super::*;
+
+    #[test]
+    fn moving_aside_takes_wal_and_tablespaces_along() {
+        let root = tempfile::tempdir().unwrap();
+        let data = cluster(root.path());
+        let (wal, space) = (root.path().join("wal"), root.path().join("space"));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), "").unwrap();
+        fs::create_dir_all(space.join("PG_15_202209061")).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        symlink(&space, data.join("pg_tblspc/16384")).unwrap();
+        fs::create_dir_all(root.path().join("data.failed/old")).unwrap();
+        let failed = move_aside(&data).unwrap();
+        assert!(!data.exists() && !wal.exists() && !space.exists());
+        assert!(!failed.join("old").exists());
+        assert!(failed.join("pg_wal/segment").exists());
+        assert_eq!(
+            fs::read_link(failed.join("pg_tblspc/16384")).unwrap(),
+            root.path().join("space.failed")
+        );
+    }
+
+    /// pg_upgrade leaves tablespaces like this, and so do two clusters that share one volume.
+    #[test]
+    fn another_clusters_files_in_a_tablespaces_place_stay_where_they_are() {
+        let root = tempfile::tempdir().unwrap();
+        let space = root.path().join("space");
+        let (own, others) = (space.join("PG_15_202209061"), space.join("PG_14_202107181"));
+        fs::create_dir_all(&others).unwrap();
+        let fill = || {
+            let data = cluster(root.path());
+            symlink(&space, data.join("pg_tblspc/16384")).unwrap();
+            fs::create_dir(&own).unwrap();
+            fs::write(own.join("table"), "").unwrap();
+            data
+        };
+        let failed = move_aside(&fill()).unwrap();
+        assert!(others.exists() && !own.exists());
+        let moved = failed.join("pg_tblspc/16384/PG_15_202209061/table");
+        assert!(moved.exists(), "{}", moved.display());
+        remove(&fill(), Removal::Reinitialise).unwrap();
+        assert!(others.exists() && !own.exists());
+        // With a control file, the catalog version identifies the subdirectory exactly.
+        let newer = space.join("PG_15_202301010");
+        fs::create_dir(&newer).unwrap();
+        let data = fill();
+        let mut control = [0; 64];
+        control[12..16].copy_from_slice(&202_209_061_u32.to_ne_bytes());
+        fs::write(data.join("global/pg_control"), control).unwrap();
+        remove(&data, Removal::Reinitialise).unwrap();
+        assert!(newer.exists() && !own.exists());
+    }
+
+    #[test]
+    fn a_link_that_was_set_aside_makes_way_for_the_next_copy() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = root.path().join("volume");
+        fs::create_dir(&volume).unwrap();
+        symlink(&volume, root.path().join("data.diverged")).unwrap();
+        let data = cluster(root.path());
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
+    }
+
+    #[test]
+    fn a_link_is_not_set_aside_unless_a_setting_gives_the_data_up() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = root.path().join("data");
+        symlink(cluster(volume.path()), &data).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, false);
+        assert!(matches!(kept, SetAside::NotKept { reason } if reason.contains("a link")));
+        assert!(data.is_symlink());
+    }
+
+    #[test]
+    fn an_older_link_to_the_same_volume_does_not_empty_it() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (data, real) = (root.path().join("data"), cluster(volume.path()));
+        symlink(&real, &data).unwrap();
+        symlink(&real, root.path().join("data.diverged")).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("PG_VERSION").exists()));
+    }
+
+    #[test]
+    fn a_relative_link_follows_its_target_aside() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, wal) = (cluster(root.path()), root.path().join("wal"));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("old"), "").unwrap();
+        symlink("../wal", data.join("pg_wal")).unwrap();
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path.join("pg_wal/old").exists()));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("new"), "").unwrap();
+        assert!(remove_diverged(&data).unwrap() && wal.join("new").exists());
+    }
+
+    #[test]
+    fn a_link_whose_path_runs_through_the_data_directory_follows_its_target_aside() {
+        for (target, place) in [
+            ("{data}/../wal", "wal"),
+            ("global/../../wal", "wal"),
+            ("{data}/inner", "data/inner"),
+            ("inner", "data/inner"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (data, wal) = (cluster(root.path()), root.path().join(place));
+            fs::create_dir(&wal).unwrap();
+            fs::write(wal.join("old"), "").unwrap();
+            let target = target.replace("{data}", data.to_str().unwrap());
+            symlink(&target, data.join("pg_wal")).unwrap();
+            let kept = move_aside(&data).unwrap();
+            assert!(kept.join("pg_wal/old").exists(), "{target}");
+            assert!(!wal.exists(), "{target}");
+        }
+    }
+
+    #[test]
+    fn a_rename_that_fails_undoes_the_earlier_ones() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, wal) = (cluster(root.path()), root.path().join("wal"));
+        // With the suffix, this name is longer than a file system allows.
+        let space = root.path().join("s".repeat(255));
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), "").unwrap();
+        fs::create_dir_all(space.join("PG_15_202209061")).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        symlink(&space, data.join("pg_tblspc/16384")).unwrap();
+        move_aside(&data).unwrap_err();
+        assert!(data.join("pg_wal/segment").exists());
+        assert!(data.join("pg_tblspc/16384/PG_15_202209061").exists());
+        assert!(!root.path().join("wal.failed").exists());
+    }
+
+    #[test]
+    fn a_link_that_was_set_aside_frees_no_space() {
+        let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let kept = root.path().join("data.diverged");
+        symlink(cluster(volume.path()), &kept).unwrap();
+        assert!(!remove_diverged(&root.path().join("data")).unwrap());
+        assert!(kept.join("PG_VERSION").exists());
+    }
+
+    #[test]
+    fn an_older_copy_counts_as_free_space_only_if_it_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let data = cluster(root.path());
+        let older = root.path().join("data.diverged");
+        fs::create_dir(&older).unwrap();
+        // Sparse files have a size without taking up space.
+        let large = free_space(&data).unwrap() + (1 << 30);
+        for (place, size) in [(&data, large), (&older, 2 * large)] {
+            let file = fs::File::create(place.join("large")).unwrap();
+            file.set_len(size).unwrap();
+        }
+        let refused = set_aside_diverged(&data, u64::MAX, false);
+        assert!(matches!(refused, SetAside::NotKept { reason } if reason.contains("too few")));
+        let kept = set_aside_diverged(&data, u64::MAX, true);
+        assert!(matches!(kept, SetAside::Kept(path) if path == older));
+    }
+
+    #[test]
+    fn a_diverged_directory_that_was_given_up_is_kept_once() {
+        let root = tempfile::tempdir().unwrap();
+        for content in ["one", "two"] {
+            let data = cluster(root.path());
+            fs::write(data.join("which"), content).unwrap();
+            let SetAside::Kept(path) = set_aside_diverged(&data, u64::MAX, true) else {
+                panic!("not kept")
+            };
+            assert_eq!(path, root.path().join("data.diverged"));
+            assert!(!data.exists());
+            assert_eq!(fs::read_to_string(path.join("which")).unwrap(), content);
+        }
+        let data = cluster(root.path());
+        fs::write(data.join("much"), [0; 100]).unwrap();
+        let SetAside::NotKept { reason } = set_aside_diverged(&data, 99, true) else {
+            panic!("kept")
+        };
+        assert!(reason.contains("keep_diverged_limit"), "{reason}");
+        assert!(data.exists());
+        // Files outside the data directory count too.
+        let wal = root.path().join("wal");
+        fs::create_dir(&wal).unwrap();
+        fs::write(wal.join("segment"), [0; 1 << 20]).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        let SetAside::NotKept { reason } = set_aside_diverged(&data, 1 << 20, true) else {
+            panic!("kept")
+        };
+        assert!(reason.contains("keep_diverged_limit"), "{reason}");
+        assert!(remove_diverged(&data).unwrap() && !remove_diverged(&data).unwrap());
+        assert!(!root.path().join("data.diverged").exists());
+    }
+
+    #[test]
+    fn what_nobody_gave_up_makes_room_for_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        let data = cluster(root.path());
+        let wal = root.path().join("wal");
+        fs::create_dir(&wal).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        let SetAside::Kept(kept) = set_aside_diverged(&data, u64::MAX, false) else {
+            panic!("not kept")
+        };
+        assert_eq!(kept, root.path().join("data.unrewindable"));
+        let data = cluster(root.path());
+        assert!(!remove_diverged(&data).unwrap() && kept.exists());
+        let SetAside::Kept(other) = set_aside_diverged(&data, u64::MAX, true) else {
+            panic!("not kept")
+        };
+        assert!(other != kept && kept.exists());
+        // An `.unrewindable` directory is not replaced by a newer one, and neither is its WAL directory.
+        let data = cluster(root.path());
+        let refused = |data: &Path| match set_aside_diverged(data, u64::MAX, false) {
+            SetAside::NotKept { reason } => reason,
+            SetAside::Kept(_) => panic!("another was given up"),
+        };
+        let reason = refused(&data);
+        assert!(
+            reason.ends_with("data.unrewindable is kept already"),
+            "{reason}"
+        );
+        fs::remove_dir_all(&kept).unwrap();
+        fs::create_dir(&wal).unwrap();
+        symlink(&wal, data.join("pg_wal")).unwrap();
+        let reason = refused(&data);
+        assert!(
+            reason.ends_with("wal.unrewindable is kept already"),
+            "{reason}"
+        );
+    }
+}

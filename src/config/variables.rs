@@ -212,7 +212,7 @@ fn build() -> Vec<Variable> {
         "scope",
         Text,
         NONE,
-        "Name of the cluster; required.",
+        "Name of the cluster. Only a one-member cluster may go without.",
     );
     rows.add(
         "NAME",
@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Before cloning again, keep the old data as `<data_dir>.diverged` if there is room. Only the latest copy is kept. No copy is kept of a mount point, or if the replica method has `keep_data`. If no `remove_data_directory_on_*` setting applies, data that pg_rewind can never repair is renamed to `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Keep the old data when a member is cloned again, if there is room. A mount point cannot be kept, nor can data that a replica method with `keep_data` overwrites. If a `remove_data_directory_on_*` setting allows the clone, the copy is `<data_dir>.diverged`, and replaces an older one. Otherwise only data that pg_rewind can never repair is cloned again. That copy is `<data_dir>.unrewindable`, and Howdah never deletes it.",
             ),
             (
                 "keep_diverged_limit",
@@ -857,7 +857,7 @@ fn build() -> Vec<Variable> {
             "candidate_checks",
             Boolean,
             Is("true"),
-            "Keep a member from leading, while another can, if it has a full disk, an unusable data directory or an unreachable API.",
+            "A member with a full disk, an unusable data directory or an unreachable API leads only if no other member can.",
         ),
         (
             "candidate_free_space",
@@ -1219,7 +1219,7 @@ fn build() -> Vec<Variable> {
                 "target_timeline",
                 Text,
                 Is("latest"),
-                "Timeline to follow: a number, `latest`, or `current` for the backup's own. If unset, a time target follows the timeline of that time.",
+                "Timeline to follow: a number, `latest`, or `current` for the backup's own. With a time target, the default is instead the timeline of that time.",
             ),
             (
                 "follow",

@@ -95,7 +95,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     let vacated = death::vacated(turn, cluster);
     let seen = promised.as_ref().or(vacated.as_ref()).unwrap_or(cluster);
     let choice = with_store(turn, seen);
-    let (step, why) = death::succeed(turn, choice);
+    let (step, why) = death::acquire_as_takeover(turn, choice);
     let why = match promised {
         Some(_) => failsafe::explain(turn, &step, why),
         None => why,
@@ -154,7 +154,7 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
             Some(_) if takeover::is_cut_off(turn, cluster) => rejoin::start_without_upstream(turn),
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
-                turn.memory.abdicating = false;
+                turn.memory.stepping_down = false;
                 rejoin::start_without_upstream(turn)
             }
         })

@@ -156,7 +156,7 @@ pub struct NodeView {
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
     /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
-    pub tie: WalLink,
+    pub wal_link: WalLink,
     /// The leader that this member suspects of having failed, because it has been silent.
     pub suspects: Option<MemberName>,
     /// This standby will learn at once if the leader's container ends.
@@ -379,7 +379,7 @@ impl NodeView {
             scheduled_restart: None,
             watchdog_failed: false,
             cannot_serve: None,
-            tie: WalLink::Unknown,
+            wal_link: WalLink::Unknown,
             suspects: None,
             leader_watched: false,
             leader_unwatched: None,

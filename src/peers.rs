@@ -666,7 +666,7 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
             .is_some_and(|flag| flag.as_bool() != Some(false)),
         cannot_serve: document.contains_key("cannot_serve"),
         streaming: document.get("replication_state").and_then(Value::as_str) == Some("streaming"),
-        tie: wire::parse_wal_link(document.get("cut")),
+        wal_link: wire::parse_wal_link(document.get("cut")),
         suspects: document
             .get("suspects")
             .and_then(Value::as_str)

@@ -92,14 +92,14 @@ pub struct Row {
 
 /// One explanation as `GET /explain` and `patronictl explain` show it.
 #[must_use]
-pub fn explanation(explanation: &Explanation, role: Option<Role>, get_json: &MemberName) -> Value {
+pub fn explanation(explanation: &Explanation, role: Option<Role>, told_by: &MemberName) -> Value {
     json!({
         "member": explanation.member.as_str(),
         "role": role.map(wire::role_text),
         "leader": explanation.leads,
         "sentence": explanation.sentence,
         "waits_for": explanation.waits_for,
-        "told_by": get_json.as_str(),
+        "told_by": told_by.as_str(),
     })
 }
 

@@ -391,7 +391,7 @@ impl Agent {
     async fn observation(&mut self, store: StoreView) -> Observation {
         let postgres = self.observe_postgres().await;
         let mut settings = self.settings.clone();
-        // No fast failover on a store that may end a lease early: the key could be free while its first holder's lease still runs.
+        // The synchronous modes replace no leader early on a store that may end a lease early. The key could be free while its first holder's lease still runs.
         settings.fast_failover_timeout = settings
             .fast_failover_timeout
             .filter(|_| self.store.guarantees_full_ttl());

@@ -1,5 +1,5 @@
 //! `GET /explain` (not in Patroni): why each member is or is not the leader. This node reports its own reason, and describes the others as it
-//! sees them. `get_json` names the source. With `?only=self` it leaves the others out and does not poll them, so that a client that asks all
+//! sees them. `told_by` names the source. With `?only=self` it leaves the others out and does not poll them, so that a client that asks all
 //! members does not make each of them poll all the others.
 
 use std::sync::Arc;

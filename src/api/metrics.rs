@@ -132,7 +132,7 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     page.metric(
         "patroni_postmaster_start_time",
         "gauge",
-        "Epoch seconds since PostgreSQL started.",
+        "When PostgreSQL started, in seconds since the epoch.",
         seconds(postgres.map(|postgres| postgres.postmaster_start_time)),
     );
     page.flag(
@@ -242,7 +242,7 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     page.metric(
         "patroni_dcs_last_seen",
         "gauge",
-        "Epoch seconds when the store last answered.",
+        "When the store last answered, in seconds since the epoch.",
         view.dcs_last_seen.0 / 1000,
     );
     page.flag(

@@ -89,8 +89,8 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     if let Some(because) = &view.cannot_serve {
         put("cannot_serve", because.as_str().into());
     }
-    if let Some(tie) = wire::wal_link_value(view.tie) {
-        put("cut", tie);
+    if let Some(wal_link) = wire::wal_link_value(view.wal_link) {
+        put("cut", wal_link);
     }
     if view.leader_watched {
         put("leader_watched", true.into());

@@ -307,8 +307,8 @@ impl Member {
 
 /// Encodes `cut` for the member document and the status: `false`, or the revision of `sync` under which the member was cut off.
 #[must_use]
-pub fn wal_link_value(tie: WalLink) -> Option<Value> {
-    match tie {
+pub fn wal_link_value(wal_link: WalLink) -> Option<Value> {
+    match wal_link {
         WalLink::Unknown => None,
         WalLink::Kept => Some(false.into()),
         WalLink::Cut(revision) => Some(revision.0.into()),

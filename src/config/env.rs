@@ -996,7 +996,7 @@ mod tests {
         assert_eq!(names(ChildKind::Tool), of_tool);
         let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE"]].concat();
         assert_eq!(names(ChildKind::User), of_user);
-        let check_server = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
-        assert_eq!(names(ChildKind::Server), check_server);
+        let server_variables = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
+        assert_eq!(names(ChildKind::Server), server_variables);
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn is_proven(obs: &Observation) -> bool {
 }
 
 /// Turns the election's attempt to take a free key into a take-over from the dead leader.
-pub(super) fn succeed(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, Why) {
+pub(super) fn acquire_as_takeover(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, Why) {
     let Some(leader) = turn.dead.clone().filter(|_| step == Step::Acquire) else {
         return (step, why);
     };

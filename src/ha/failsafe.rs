@@ -320,14 +320,14 @@ pub(super) fn note(turn: &mut Turn<'_>) {
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     let off = &mut turn.memory.failsafe.off;
     *off = match (&turn.obs.store, *off) {
-        _ if turn.obs.settings.failsafe => FailsafeOff::Unheard,
-        (_, FailsafeOff::Heard) => FailsafeOff::Heard,
-        (StoreView::Silent { .. }, _) => FailsafeOff::Unheard,
-        (StoreView::Fresh(_), FailsafeOff::Unheard) => FailsafeOff::Since(now),
+        _ if turn.obs.settings.failsafe => FailsafeOff::NotSeenByLeader,
+        (_, FailsafeOff::SeenByLeader) => FailsafeOff::SeenByLeader,
+        (StoreView::Silent { .. }, _) => FailsafeOff::NotSeenByLeader,
+        (StoreView::Fresh(_), FailsafeOff::NotSeenByLeader) => FailsafeOff::Since(now),
         (StoreView::Fresh(cluster), FailsafeOff::Since(since))
             if !cluster.is_unlocked() && now.since(since) >= ttl * 2 =>
         {
-            FailsafeOff::Heard
+            FailsafeOff::SeenByLeader
         }
         (StoreView::Fresh(_), since @ FailsafeOff::Since(_)) => since,
     };
@@ -335,7 +335,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
 
 /// The topology under which a leader may continue without the store. It still applies after the mode is turned off, until a leader has seen that.
 fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Topology> {
-    let over = !turn.obs.settings.failsafe && turn.memory.failsafe.off == FailsafeOff::Heard;
+    let over = !turn.obs.settings.failsafe && turn.memory.failsafe.off == FailsafeOff::SeenByLeader;
     topology(cluster).filter(|_| !over)
 }
 
@@ -375,11 +375,13 @@ pub(super) fn await_topology(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     let peers = turn.obs.peers.as_deref().unwrap_or_default();
-    let is_connected = |name: &MemberName| {
-        let is_same_slot = |peer: &Peer| peer.name == *name && peer.is_no_primary();
-        *name == turn.obs.me || peers.iter().any(is_same_slot)
+    let is_known_non_primary = |name: &MemberName| {
+        let reports_non_primary = |peer: &Peer| peer.name == *name && peer.is_no_primary();
+        *name == turn.obs.me || peers.iter().any(reports_non_primary)
     };
-    let silent = topology(cluster)?.keys().find(|name| !is_connected(name))?;
+    let silent = topology(cluster)?
+        .keys()
+        .find(|name| !is_known_non_primary(name))?;
     let silent = silent.clone();
     if was_not_asked(turn, cluster) {
         return Some((Step::Rest, Why::NotInFailsafe { silent }));
@@ -420,7 +422,7 @@ pub(super) fn newcomer_waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     turn.wake_by(until);
-    Some((Step::Rest, Why::KnownGoFirst { peer, until }))
+    Some((Step::Rest, Why::DeferringToTopologyMember { peer, until }))
 }
 
 /// The members of the topology that must be asked in addition to those in `known` (spec/ha.md §6.1 row 12).

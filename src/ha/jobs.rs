@@ -137,7 +137,7 @@ pub(super) fn note(turn: &mut Turn<'_>) {
         // A successful start completes a switchover. If PostgreSQL is down after it, it has crashed since.
         (Job::StartStandby { .. } | Job::StartPrimary { .. }, JobEnd::Done) => {
             turn.memory.switchover.stopped_leader = false;
-            turn.memory.downtime.returns = false;
+            turn.memory.downtime.start_despite_pause = false;
         }
         // Without this the bootstrap would resume at some later time, when other members have long been leading the cluster.
         (Job::Bootstrap, end) if turn.memory.bootstrap.phase == Bootstrap::Claimed => {
@@ -248,7 +248,7 @@ fn adopt_source_history(turn: &mut Turn<'_>) {
     turn.memory.downtime.fresh = true;
     turn.forget_history();
     // The position at which this primary stopped is obsolete, so the switchover ends here. The server must still be started again.
-    turn.memory.downtime.returns |= turn.memory.switchover.stopped_leader;
+    turn.memory.downtime.start_despite_pause |= turn.memory.switchover.stopped_leader;
     turn.memory.switchover.stopped_leader = false;
     turn.memory.downtime.stopped_at = None;
 }

@@ -180,7 +180,7 @@ pub(super) fn repair(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 
 /// Decides for a leader whose server runs as a primary.
 pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline) -> (Step, Why) {
-    turn.memory.abdicating = false;
+    turn.memory.stepping_down = false;
     isolation::listen(turn);
     if let Some(choice) = watchdog(turn) {
         return choice;
@@ -269,7 +269,7 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
     turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
     match turn.obs.postgres.position {
         Some(Position::Primary { .. }) | None => {
-            turn.memory.abdicating = true;
+            turn.memory.stepping_down = true;
             Some((
                 stop(StopMode::Immediate, StopPurpose::CannotLead),
                 Why::WatchdogFailed,

@@ -57,7 +57,7 @@ pub(super) fn retake_or_stop(
     let may_try = tried.acquire.is_none()
         && tried.renew != Some(Outcome::Refused)
         && tried.release.is_none()
-        && !turn.memory.abdicating;
+        && !turn.memory.stepping_down;
     match may_try {
         true => (Step::Acquire, Why::PrimaryTakesFreeKey),
         false => stop_at_once(Why::PrimaryLostRace),

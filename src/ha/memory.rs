@@ -16,7 +16,7 @@ use super::observation::{Received, Request, Source, StandbyNames, Upstream};
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Memory {
     /// The members in the last snapshot that had a leader. An election needs them if member keys have expired.
-    pub(super) last_led: BTreeMap<MemberName, crate::cluster::Member>,
+    pub(super) members_under_last_leader: BTreeMap<MemberName, crate::cluster::Member>,
     /// The leader in the last snapshot that had one.
     pub(super) last_leader: Option<MemberName>,
     pub(super) retry: RetryMemory,
@@ -28,9 +28,9 @@ pub struct Memory {
     pub(super) downtime: DowntimeMemory,
     pub(super) comparison: ComparisonMemory,
     /// PostgreSQL was stopped, or stays down, in order to give up the leader key.
-    pub(super) abdicating: bool,
+    pub(super) stepping_down: bool,
     /// This member may stand for election, because the store has shown a cluster or the server has been seen not running.
-    pub(super) belongs: bool,
+    pub(super) may_stand_for_election: bool,
     /// This standby has taken the leader key and has not been promoted since.
     pub(super) acquired: bool,
     pub(super) switchover: SwitchoverMemory,
@@ -83,7 +83,7 @@ pub(super) struct DowntimeMemory {
     /// The directory was just cloned or rewound and has not been started since, so its history is that of its source.
     pub(super) fresh: bool,
     /// The server is started even in a paused cluster, because a requested clone or a switchover stopped it.
-    pub(super) returns: bool,
+    pub(super) start_despite_pause: bool,
     /// The final position of this former primary, which is yet to be published, and when it was seen (demote-cluster).
     pub(super) ended_at: Option<(Lsn, Moment)>,
     /// The position up to which the last clean stop left commits, and when the end of that stop was seen. It is kept while PostgreSQL is down.
@@ -178,7 +178,7 @@ pub(super) struct HealthMemory {
     /// How long the disk has hung, once that exceeds `disk_timeout`.
     pub(super) disk_hangs: Option<Duration>,
     /// This leader does not look for a healthier successor before then.
-    pub(super) stays_until: Option<Moment>,
+    pub(super) step_down_cooldown_until: Option<Moment>,
     /// Since when the local primary has been running without answering queries.
     pub(super) silent_since: Option<Moment>,
 }
@@ -187,13 +187,13 @@ pub(super) struct HealthMemory {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct TakeoverMemory {
     /// Whether this member takes part in early take-overs, and whether it has cut itself off from its leader.
-    pub(super) tie: WalLink,
+    pub(super) wal_link: WalLink,
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
     /// The current leader succeeded one that was replaced early. Until then, it is itself replaced early only if its processes are gone.
     pub(super) cooldown_until: Option<Moment>,
     /// When this member began to leave an early take-over to a better candidate.
-    pub(super) is_yielding: Option<Moment>,
+    pub(super) yielding_since: Option<Moment>,
     /// The position at which this standby stopped receiving, and the other members that had at least as much WAL.
     pub(super) continued_by: Option<(Lsn, BTreeSet<MemberName>)>,
     /// The leader whose key this member is taking before its lease ends.
@@ -226,8 +226,8 @@ impl Memory {
 
     /// The state of the WAL link to the leader that this member reports when another member asks.
     #[must_use]
-    pub fn tie(&self) -> WalLink {
-        self.takeover.tie
+    pub fn wal_link(&self) -> WalLink {
+        self.takeover.wal_link
     }
 
     /// The leader that this member suspects of being dead, because it does not respond.
@@ -246,9 +246,9 @@ impl Memory {
     /// does not respond.
     #[must_use]
     pub fn published_wal_link(&self) -> WalLink {
-        match self.takeover.tie {
+        match self.takeover.wal_link {
             WalLink::Cut(_) if self.takeover.suspects.is_some() => WalLink::Kept,
-            tie => tie,
+            wal_link => wal_link,
         }
     }
 
@@ -402,11 +402,11 @@ pub(super) struct InForce {
 pub(super) enum FailsafeOff {
     /// The mode is on, or a leader may not know that it is off.
     #[default]
-    Unheard,
+    NotSeenByLeader,
     /// Since then the store has answered without interruption, and the mode has been off.
     Since(Moment),
     /// A leader has learnt that the mode is off.
-    Heard,
+    SeenByLeader,
 }
 
 /// How far this member's bootstrap of a new cluster has come.

@@ -154,7 +154,7 @@ impl Observation {
 pub struct Settings {
     /// Lifetime of the leader key.
     pub ttl: Duration,
-    /// Time between turns when nothing happens.
+    /// The longest time between turns. A third of `ttl` applies if that is shorter.
     pub loop_wait: Duration,
     /// The timeout of a store operation.
     pub retry_timeout: Duration,
@@ -633,7 +633,7 @@ pub struct PeerAnswer {
     /// The peer streams WAL from a running server.
     pub streaming: bool,
     /// The state of the peer's WAL link to the leader, at a moment before `lsn` was read.
-    pub tie: WalLink,
+    pub wal_link: WalLink,
     /// The leader that the peer suspects of being dead.
     pub suspects: Option<MemberName>,
     /// The origin of the peer's WAL, as far as it knows.

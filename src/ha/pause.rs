@@ -17,9 +17,11 @@ pub(super) fn paused(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return PASS;
     }
     // A leader that a switchover has stopped is restarted despite the pause, and so is a member that was to be cloned again.
-    let returning = (turn.memory.switchover.stopped_leader || turn.memory.downtime.returns)
+    let returning = (turn.memory.switchover.stopped_leader
+        || turn.memory.downtime.start_despite_pause)
         && matches!(turn.obs.postgres.process, Process::Down { .. });
-    let has_source = turn.memory.downtime.returns && cluster.leader.is_some() && !turn.leads;
+    let has_source =
+        turn.memory.downtime.start_despite_pause && cluster.leader.is_some() && !turn.leads;
     match &turn.obs.postgres.directory {
         Directory::Present { .. } if returning => return PASS,
         Directory::Empty if returning && has_source => return PASS,

@@ -94,7 +94,7 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let electorate = election::electorate(turn, cluster)?;
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let confirms = electorate.votes(&turn.obs.me)
-        && turn.memory.takeover.tie == WalLink::Kept
+        && turn.memory.takeover.wal_link == WalLink::Kept
         && upstream::is_streaming(turn);
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
@@ -106,7 +106,10 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if primary_alive(&answers).is_some() {
         return PASS;
     }
-    Some((Step::CutOff { from: revision }, Why::LeavingLast { leader }))
+    Some((
+        Step::CutOff { from: revision },
+        Why::DisconnectingFromOldLeader { leader },
+    ))
 }
 
 /// Keeps this member out of the race for reasons that apply even if a request names it. The one exception is a known divergence, which a
@@ -148,7 +151,7 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     // Existing servers are being adopted, and their primary must come first (spec/ha.md §5.6). A standby cluster has its primary elsewhere, so any
     // of its servers may come first.
-    if !turn.memory.belongs && obs.settings.standby_cluster.is_none() {
+    if !turn.memory.may_stand_for_election && obs.settings.standby_cluster.is_none() {
         return Some((Step::Rest, Why::StandbyBeforeItsPrimary));
     }
     if obs.settings.watchdog_required && !obs.watchdog.usable {
@@ -411,7 +414,7 @@ pub(super) fn members_to_ask(
     let is_dead = |member: &Member| turn.dead.as_ref() == Some(&member.name);
     let absent = turn
         .memory
-        .last_led
+        .members_under_last_leader
         .values()
         .filter(|member| !cluster.members.contains_key(&member.name));
     for (member, alive) in cluster
@@ -528,7 +531,7 @@ fn objection(
             why,
         });
     }
-    let impairment = turn.memory.cannot_serve().is_some();
+    let is_self_impaired = turn.memory.cannot_serve().is_some();
     let mut preference = None;
     for (peer, answer) in answers {
         // Commits that were acknowledged on a timeline that this member has never seen are worth waiting for.
@@ -537,7 +540,7 @@ fn objection(
             && turn.obs.settings.standby_cluster.is_none();
         let able = match limitation(answer) {
             None => !failsafe::is_outside_topology(turn, cluster, peer),
-            Some(Limitation::CannotServe) if impairment || newer => false,
+            Some(Limitation::CannotServe) if is_self_impaired || newer => false,
             Some(Limitation::NoFailover | Limitation::Watchdog | Limitation::CannotServe) => {
                 continue;
             }

@@ -110,7 +110,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
         Ok(able) => {
             turn.memory.health.silent_since = None;
-            turn.memory.abdicating = !able.is_empty();
+            turn.memory.stepping_down = !able.is_empty();
             (
                 stop(StopMode::Immediate, StopPurpose::CannotLead),
                 Why::SilentPrimary { after },
@@ -144,7 +144,7 @@ fn too_slow(turn: &mut Turn<'_>, cluster: &Cluster, took: Duration) -> (Step, Wh
         Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
         Ok(able) if able.is_empty() => (Step::Rest, Why::StartSlowNobodyElse),
         Ok(_) => {
-            turn.memory.abdicating = true;
+            turn.memory.stepping_down = true;
             (
                 stop(StopMode::Immediate, StopPurpose::CannotLead),
                 Why::StartTooSlow { after: took },
@@ -166,7 +166,7 @@ pub(super) fn recovering(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) 
         Err(whom) => Some((Step::AskPeers { whom }, Why::AskingCandidates)),
         Ok(able) if able.is_empty() => PASS,
         Ok(_) => {
-            turn.memory.abdicating = true;
+            turn.memory.stepping_down = true;
             Some((Step::CancelJob, Why::RecoveryTooSlow { after }))
         }
     }
@@ -201,7 +201,7 @@ pub(super) fn pause_after_failure(turn: &mut Turn<'_>) -> Choice {
 
 /// Decides for a leader whose postmaster is not running.
 pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (Step, Why) {
-    if turn.memory.abdicating {
+    if turn.memory.stepping_down {
         return (Step::Release { publish: None }, Why::GivingUpLock);
     }
     if turn.memory.switchover.stopped_leader

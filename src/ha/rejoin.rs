@@ -54,7 +54,7 @@ pub(super) fn start_without_upstream(turn: &Turn<'_>) -> (Step, Why) {
 
 /// Starts the stopped server as a standby of the leader `name`, after comparing histories if that is necessary.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
-    turn.memory.abdicating = false;
+    turn.memory.stepping_down = false;
     let Some(leader) = cluster.members.get(name) else {
         return (
             Step::Rest,
@@ -285,8 +285,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
     let allowed =
         settings.may_remove_diverged || (failed && settings.may_remove_after_failed_rewind);
     let because = match failed {
-        _ if is_permanent && !allowed => ReplaceReason::Unrewindable,
-        true => ReplaceReason::RewindFailed,
+        _ if is_permanent && !allowed => ReplaceReason::Irreparable,
+        true => ReplaceReason::RewindFailedOrWalGone,
         false => ReplaceReason::Diverged,
     };
     let may_replace = allowed || (is_permanent && settings.may_set_aside);

@@ -19,11 +19,11 @@ const MIN_RECLONE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Makes this standby follow the leader `name`.
 pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) -> (Step, Why) {
-    turn.memory.abdicating = false;
+    turn.memory.stepping_down = false;
     turn.memory.election.race_backoff = None;
     if takeover::is_cut_off(turn, cluster) {
         let leader = name.clone();
-        return (Step::Rest, Why::CertificateRejected { leader });
+        return (Step::Rest, Why::AwaitingReadmission { leader });
     }
     let steady = Why::Following {
         me: turn.obs.me.clone(),
@@ -159,8 +159,8 @@ fn without_wal(turn: &mut Turn<'_>, leader: &Reference) -> Choice {
     };
     turn.memory.retry.replace = Some(now + MIN_RECLONE_INTERVAL);
     let because = match allowed {
-        true => ReplaceReason::RewindFailed,
-        false => ReplaceReason::Unrewindable,
+        true => ReplaceReason::RewindFailedOrWalGone,
+        false => ReplaceReason::Irreparable,
     };
     let leader = name;
     Some((

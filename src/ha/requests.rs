@@ -95,7 +95,7 @@ fn begin(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> Choice {
                 )),
                 Process::Down { .. } => {
                     turn.memory.request.accepted = None;
-                    turn.memory.downtime.returns = true;
+                    turn.memory.downtime.start_despite_pause = true;
                     let because = match from_leader {
                         true => ReplaceReason::RequestedFromLeader,
                         false => ReplaceReason::Requested,

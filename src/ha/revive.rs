@@ -16,7 +16,7 @@ pub(super) fn is_due(turn: &Turn<'_>) -> bool {
 
 /// Takes the next step towards the requested start. The request is answered once it is certain whether the server may start.
 pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster, request: &Request) -> (Step, Why) {
-    turn.memory.abdicating = false;
+    turn.memory.stepping_down = false;
     let (step, why) = way(turn, cluster);
     let accepted = turn.memory.request.accepted.take().is_some();
     match step {

@@ -86,7 +86,7 @@ pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) ->
     let stays = turn
         .memory
         .health
-        .stays_until
+        .step_down_cooldown_until
         .is_some_and(|until| now < until);
     if !lasts || busy || stays || turn.writes_fail() {
         return PASS;
@@ -100,7 +100,7 @@ pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) ->
                 Some(_) => settings.ttl * SWITCHOVER_COOLDOWN_TTLS,
                 None => settings.loop_wait,
             };
-            turn.memory.health.stays_until = Some(now + pause);
+            turn.memory.health.step_down_cooldown_until = Some(now + pause);
             choice
         }
     }

@@ -139,9 +139,9 @@ fn compare_if_stalled(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
 pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let remote = turn.obs.settings.standby_cluster.clone()?;
     let of = match &cluster.leader {
-        _ if turn.leads && turn.memory.abdicating => return PASS,
+        _ if turn.leads && turn.memory.stepping_down => return PASS,
         Some(leader) if !turn.leads => {
-            turn.memory.abdicating = false;
+            turn.memory.stepping_down = false;
             turn.memory.downtime.ended_at = None;
             let leader = leader.name.clone();
             match turn.upstream(cluster, &leader) {
@@ -155,7 +155,7 @@ pub(super) fn start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             }
         }
         Some(_) | None => {
-            turn.memory.abdicating &= turn.leads;
+            turn.memory.stepping_down &= turn.leads;
             remote
         }
     };

@@ -202,7 +202,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// connection closes when the member dies.
 fn detects_lost_standbys(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let takes_part = |member: &Member| member.wal_link != WalLink::Unknown;
-    turn.memory.takeover.tie != WalLink::Unknown && cluster.members.values().all(takes_part)
+    turn.memory.takeover.wal_link != WalLink::Unknown && cluster.members.values().all(takes_part)
 }
 
 /// Publishes that there are no synchronous standbys. While `synchronous_standby_names` is overridden, no other member is known to have the commits.

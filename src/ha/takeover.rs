@@ -56,7 +56,7 @@ pub(super) fn watched(obs: &Observation) -> Option<&Member> {
 
 /// Updates the state of the WAL link and the suspected leader that this member reports to others.
 pub(super) fn note(turn: &mut Turn<'_>) {
-    turn.memory.takeover.tie = match turn.obs.postgres.cut {
+    turn.memory.takeover.wal_link = match turn.obs.postgres.cut {
         Some(cut) if cut.done => WalLink::Cut(cut.from),
         Some(_) | None if applies(turn.obs) => WalLink::Kept,
         Some(_) | None => WalLink::Unknown,
@@ -177,7 +177,7 @@ pub(super) fn keep_key(turn: &mut Turn<'_>, (step, why): (Step, Why)) -> (Step, 
         return (Step::Exit { failure: false }, why);
     }
     turn.wake_by(until);
-    (Step::Rest, Why::KeyIsOwed { until })
+    (Step::Rest, Why::AwaitingPreviousLease { until })
 }
 
 /// Ends the cut-off once the revision of `sync` has changed, because every candidate that counted on the old revision must then fail. A new leader
@@ -210,7 +210,7 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
     if turn.memory.takeover.suspects.as_ref() != Some(from)
         || election::request_in_force(turn, cluster).is_some()
     {
-        turn.memory.takeover.is_yielding = None;
+        turn.memory.takeover.yielding_since = None;
         return PASS;
     }
     let electorate = election::electorate(turn, cluster)?;
@@ -239,7 +239,7 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
     }
     let votes = |name: &MemberName| electorate.votes(name);
     let tied = |(peer, answer): &&(MemberName, PeerAnswer)| {
-        votes(peer) && answer.tie != WalLink::Unknown && answer.in_recovery
+        votes(peer) && answer.wal_link != WalLink::Unknown && answer.in_recovery
     };
     let able = answers.iter().filter(tied).count() + usize::from(votes(&turn.obs.me));
     let needed = electorate.quorum() as usize + 1;
@@ -302,12 +302,12 @@ fn peers_except_leader(turn: &Turn<'_>, cluster: &Cluster, leader: &MemberName) 
 
 /// Whether the peer takes part in early take-overs and does not suspect `leader`.
 fn hears(answer: &PeerAnswer, leader: &MemberName) -> bool {
-    answer.tie != WalLink::Unknown && answer.suspects.as_ref() != Some(leader)
+    answer.wal_link != WalLink::Unknown && answer.suspects.as_ref() != Some(leader)
 }
 
 /// Keeps a synchronous standby ready to take over at any time.
 pub(super) fn prepare(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
-    let takes_part = turn.memory.takeover.tie != WalLink::Unknown && !turn.paused();
+    let takes_part = turn.memory.takeover.wal_link != WalLink::Unknown && !turn.paused();
     let electorate = election::electorate(turn, cluster).filter(|_| takes_part)?;
     let votes = electorate.votes(&turn.obs.me) && !turn.obs.tags.never_leads();
     sync::prepare(turn, cluster).filter(|_| votes)
@@ -339,7 +339,7 @@ fn decide_takeover(
     let mine = (turn.my_timeline(), turn.my_lsn());
     let continues = |(_, answer): &&(MemberName, PeerAnswer)| {
         let theirs = (answer.timeline, answer.lsn);
-        answer.tie == away && theirs.0 == mine.0 && theirs.1 >= mine.1
+        answer.wal_link == away && theirs.0 == mine.0 && theirs.1 >= mine.1
     };
     let names = answers.iter().filter(continues);
     let names = names.map(|(name, _)| name.clone()).collect();
@@ -348,7 +348,7 @@ fn decide_takeover(
     let mut first = None;
     for (peer, answer) in answers {
         // The position of a server that is still replaying WAL from before its start does not include all of that WAL.
-        let counts = electorate.votes(peer) && answer.tie == away && !answer.replaying;
+        let counts = electorate.votes(peer) && answer.wal_link == away && !answer.replaying;
         if !counts || answer.lsn == Lsn::ZERO {
             continue;
         }
@@ -377,7 +377,7 @@ fn decide_takeover(
         return (Step::Rest, why);
     }
     let now = turn.obs.now;
-    let since = *turn.memory.takeover.is_yielding.get_or_insert(now);
+    let since = *turn.memory.takeover.yielding_since.get_or_insert(now);
     if let Some(why) = first.filter(|_| now.since(since) < BETTER_CANDIDATE_TIMEOUT) {
         return (Step::Rest, why);
     }

@@ -61,8 +61,10 @@ impl<'a> Turn<'a> {
     /// Records in the memory what later turns need to know about this one.
     pub(super) fn remember(&mut self, cluster: &Cluster) {
         if let Some(leader) = &cluster.leader {
-            if self.memory.last_led != cluster.members {
-                self.memory.last_led.clone_from(&cluster.members);
+            if self.memory.members_under_last_leader != cluster.members {
+                self.memory
+                    .members_under_last_leader
+                    .clone_from(&cluster.members);
             }
             if self.memory.last_leader.as_ref() != Some(&leader.name) {
                 self.memory.last_leader = Some(leader.name.clone());
@@ -76,7 +78,7 @@ impl<'a> Turn<'a> {
             }
             self.memory.election = ElectionMemory::default();
         }
-        self.memory.belongs |= cluster.leader.is_some()
+        self.memory.may_stand_for_election |= cluster.leader.is_some()
             || cluster.initialize != Initialize::Absent
             || self.obs.postgres.process != Process::Up;
         self.memory.acquired |= self.obs.tried.acquire == Some(Outcome::Done);

@@ -96,7 +96,7 @@ pub enum Why {
         silent: MemberName,
     },
     /// This member is not in the failsafe topology, and waits for a member that is in it and could lead.
-    KnownGoFirst {
+    DeferringToTopologyMember {
         peer: MemberName,
         until: Moment,
     },
@@ -440,7 +440,7 @@ pub enum Why {
         leader: MemberName,
     },
     /// This standby stops receiving from the last leader, whose PostgreSQL still sends WAL although the key is free.
-    LeavingLast {
+    DisconnectingFromOldLeader {
         leader: MemberName,
     },
     /// This member takes the key from a silent leader that can acknowledge no more commits.
@@ -468,7 +468,7 @@ pub enum Why {
         leader: MemberName,
     },
     /// This standby has cut itself off from a leader that turned out to be alive, and waits to be readmitted.
-    CertificateRejected {
+    AwaitingReadmission {
         leader: MemberName,
     },
     /// The cut-off ends because the synchronous state has changed.
@@ -476,7 +476,7 @@ pub enum Why {
     /// The leader readmits the members that have cut themselves off from it.
     ReadmittingStandbys,
     /// This member took the key early, and must keep it until the previous leader's lease has ended.
-    KeyIsOwed {
+    AwaitingPreviousLease {
         until: Moment,
     },
 
@@ -819,7 +819,7 @@ impl Why {
                 "not racing yet: {silent} does not answer and may have been promised failsafe mode before this agent was started"
             ))
             .waits_for(format!("an answer of {silent}, or one ttl")),
-            Why::KnownGoFirst { peer, until } => says(format!(
+            Why::DeferringToTopologyMember { peer, until } => says(format!(
                 "not racing yet: {peer} may lead, and is among the members of failsafe mode, which this one is not"
             ))
             .waits_for(format!("{peer} to lead"))
@@ -975,11 +975,11 @@ impl Why {
                     format!("reinitializing from {from} on request")
                 }
                 ReplaceReason::Diverged => format!("reinitializing due to diverged timelines, from {from}"),
-                ReplaceReason::RewindFailed => format!("reinitializing after a failed pg_rewind, from {from}"),
+                ReplaceReason::RewindFailedOrWalGone => format!("reinitializing after a failed pg_rewind, from {from}"),
                 ReplaceReason::Upgraded => {
                     format!("reinitializing from {from}, whose data have another major version of PostgreSQL")
                 }
-                ReplaceReason::Unrewindable => {
+                ReplaceReason::Irreparable => {
                     format!("reinitializing from {from}: no pg_rewind can mend this data directory; it is kept aside")
                 }
             })
@@ -1155,7 +1155,7 @@ impl Why {
                 "{leader} leads and answers nobody; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
-            Why::LeavingLast { leader } => says(format!(
+            Why::DisconnectingFromOldLeader { leader } => says(format!(
                 "{leader} leads no more, and nobody has stopped its PostgreSQL; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
@@ -1180,13 +1180,13 @@ impl Why {
                 "the container of {leader}, which led, has ended; standbys still receive WAL that it had sent"
             ))
             .waits_for("that WAL"),
-            Why::CertificateRejected { leader } => says(format!(
+            Why::AwaitingReadmission { leader } => says(format!(
                 "{leader} leads and answers again; waiting until it takes this member back"
             ))
             .waits_for(format!("{leader} to write the synchronous state again")),
             Why::CutEnds => says("the synchronous state has changed; receiving WAL again"),
             Why::ReadmittingStandbys => says("taking back members that had turned away from me"),
-            Why::KeyIsOwed { until } => {
+            Why::AwaitingPreviousLease { until } => {
                 says("keeping the leader lock until the lease of the member that it was taken from is over")
                     .waits_for("the end of that lease")
                     .until(*until)

@@ -190,9 +190,9 @@ pub enum ReplaceReason {
     RequestedFromLeader,
     Diverged,
     /// A rewind failed or the WAL that the standby needs is gone, and either `remove_data_directory_on_*` setting is on.
-    RewindFailed,
-    /// pg_rewind cannot repair the directory. It must be kept aside, or stay where it is.
-    Unrewindable,
+    RewindFailedOrWalGone,
+    /// pg_rewind cannot repair the directory or the WAL that it needs is gone, and no setting allows deleting it. It must be kept aside, or stay.
+    Irreparable,
     /// The cluster has another major version.
     Upgraded,
 }
@@ -204,9 +204,9 @@ impl ReplaceReason {
             ReplaceReason::Requested
             | ReplaceReason::RequestedFromLeader
             | ReplaceReason::Upgraded => true,
-            ReplaceReason::Diverged | ReplaceReason::RewindFailed | ReplaceReason::Unrewindable => {
-                false
-            }
+            ReplaceReason::Diverged
+            | ReplaceReason::RewindFailedOrWalGone
+            | ReplaceReason::Irreparable => false,
         }
     }
 }

@@ -113,8 +113,8 @@ fn refusal(answer: &str) -> Option<(&str, &str)> {
     let status = lines.next()?.split_once(' ')?.1;
     let length = lines.find_map(|line| {
         let (name, value) = line.split_once(':')?;
-        let is_same_slot = name.eq_ignore_ascii_case("content-length");
-        is_same_slot
+        let is_content_length = name.eq_ignore_ascii_case("content-length");
+        is_content_length
             .then(|| value.trim().parse::<usize>().ok())
             .flatten()
     });

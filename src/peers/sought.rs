@@ -191,35 +191,41 @@ mod tests {
         let client = Client::new(&ClientSettings::default()).unwrap();
         let members = Members::new(client, "shop", Vec::new());
         let name = MemberName::new("a").unwrap();
-        for (status, is_same_slot) in [(OURS, true), (THEIRS, false)] {
+        for (status, is_expected_member) in [(OURS, true), (THEIRS, false)] {
             let (url, asked) = answering(status).await;
             let client = members.member(&name);
             let answer = client.call(Method::POST, &url, "restart", Some("{}"), LIMIT);
             match answer.await {
-                Ok(_) => assert!(is_same_slot),
+                Ok(_) => assert!(is_expected_member),
                 Err(CallError::NotSent(why)) => {
                     assert!(
-                        !is_same_slot && why.contains(r#"of cluster "other""#),
+                        !is_expected_member && why.contains(r#"of cluster "other""#),
                         "{why}"
                     );
                 }
                 Err(error) => panic!("{error}"),
             }
-            assert_eq!(client.agrees(&url, "{}", LIMIT).await.is_ok(), is_same_slot);
+            assert_eq!(
+                client.agrees(&url, "{}", LIMIT).await.is_ok(),
+                is_expected_member
+            );
             let mut peers = members.poll([(name.clone(), url.clone())], LIMIT);
             let peer = peers.recv().await.unwrap();
-            assert_eq!((peer.answer.is_some(), peer.state), (is_same_slot, None));
+            assert_eq!(
+                (peer.answer.is_some(), peer.state),
+                (is_expected_member, None)
+            );
             let mut kept = MonitoredPeer::new(client, &url);
             assert_eq!(
                 (kept.answers().await, kept.is_taken()),
-                (is_same_slot, !is_same_slot)
+                (is_expected_member, !is_expected_member)
             );
             let asked = asked.lock().unwrap().clone();
             let changing = asked
                 .iter()
                 .filter(|line| !line.starts_with("GET /patroni"));
             let changing: Vec<&str> = changing.map(String::as_str).collect();
-            match is_same_slot {
+            match is_expected_member {
                 true => assert_eq!(
                     changing,
                     ["POST /restart", "POST /failsafe", "HEAD /liveness"]
@@ -242,7 +248,7 @@ mod tests {
                 r#"{{"database_system_identifier": "{system_id}", "patroni": {{"scope": "{scope}", "name": "{name}"}}}}"#
             )
         };
-        for (status, is_same_slot) in [
+        for (status, is_expected_member) in [
             (status("shop", "a", "7000000000000000001"), true),
             (status("shop", "a", "7000000000000000002"), true),
             (status("other", "a", "7000000000000000001"), false),
@@ -257,7 +263,11 @@ mod tests {
             (String::new(), false),
         ] {
             let stranger = sought.stranger(&status);
-            assert_eq!(stranger.is_none(), is_same_slot, "{status}: {stranger:?}");
+            assert_eq!(
+                stranger.is_none(),
+                is_expected_member,
+                "{status}: {stranger:?}"
+            );
         }
         let anybodys = ExpectedIdentity {
             system_ids: Vec::new(),

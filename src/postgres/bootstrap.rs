@@ -657,8 +657,8 @@ pub enum CleanUp {
     LeftAlone,
 }
 
-/// Cleans up after a failed bootstrap (§7.5) by renaming the stopped server's directory to `.failed`. A directory that cannot be renamed is removed
-/// if it carries our marker.
+/// Cleans up after a failed bootstrap (§7.5) by renaming the stopped server's directory to `.failed`. That replaces an older `.failed`. A directory
+/// that cannot be renamed is removed if it carries our marker.
 ///
 /// # Errors
 /// The directory could not be read, or could be neither renamed nor removed.
@@ -666,7 +666,7 @@ pub fn clean_up(settings: &Settings) -> Result<CleanUp, BootstrapError> {
     let data_dir = &settings.data_dir;
     match directory::contents(data_dir)? {
         directory::Contents::Empty => Ok(CleanUp::Nothing),
-        // A failed custom method leaves no marker. Its result may be worth inspecting and is never removed.
+        // A failed custom method leaves no marker. Its result may be worth inspecting, so it is left alone if it cannot be renamed.
         contents => match directory::move_aside(data_dir) {
             Ok(path) => Ok(CleanUp::Moved(path)),
             Err(error) if matches!(contents, directory::Contents::Incomplete(_)) => {

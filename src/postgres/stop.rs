@@ -120,8 +120,9 @@ const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const STALL_CHECKS: u32 = 10;
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Stops a postmaster. `timeout` is the timeout for the requested mode. After it, an immediate stop gets a second, or `timeout` if that is less, and what
-/// is left is killed. With `None`, a smart stop has no timeout, a fast stop has none unless a client hangs, and an immediate stop gets a second.
+/// Stops a postmaster. `timeout` applies to the requested mode. After it, an immediate stop gets a second, or `timeout` if that is less, and what
+/// is left is killed. With `None`, a smart stop has no timeout, and an immediate stop gets a second. A fast stop then escalates only if it stalls or
+/// a client hangs.
 ///
 /// The time spent in hooks counts towards `timeout`, and a hook is dropped when that timeout ends. A hook that must not be interrupted hands its work to
 /// a task. If the future is dropped, the server goes on stopping.

@@ -134,8 +134,8 @@ fn function(image: &[u8], wanted: &[u8]) -> Option<usize> {
     let (from, length) = (number(symbols + 24, 8)?, number(symbols + 32, 8)?);
     (from..from + length).step_by(24).find_map(|symbol| {
         let name = image.get(names + number(symbol, 4)?..)?;
-        let is_same_slot = name.starts_with(wanted) && name.get(wanted.len()) == Some(&0);
-        is_same_slot.then(|| number(symbol + 8, 8)).flatten()
+        let is_wanted = name.starts_with(wanted) && name.get(wanted.len()) == Some(&0);
+        is_wanted.then(|| number(symbol + 8, 8)).flatten()
     })
 }
 

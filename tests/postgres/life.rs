@@ -330,9 +330,8 @@ async fn a_fast_stop_during_the_restart_after_a_crash_ends() {
     let made = std::process::Command::new("mkfifo").arg(&origins).status();
     assert!(made.unwrap().success());
     let child = |name: &str| {
-        let is_same_slot =
-            |it: &Process| it.command_line().is_some_and(|title| title.contains(name));
-        postmaster.children().into_iter().find(is_same_slot)
+        let has_title = |it: &Process| it.command_line().is_some_and(|title| title.contains(name));
+        postmaster.children().into_iter().find(has_title)
     };
     child("checkpointer").unwrap().signal(Signal::KILL).unwrap();
     let mut pipe = fs::File::options().write(true).open(&origins).unwrap();

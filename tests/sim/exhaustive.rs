@@ -637,7 +637,7 @@ impl Model {
             cannot_serve: false,
             replaying: false,
             streaming: self.streams(node).is_some(),
-            tie: n.memory.tie(),
+            wal_link: n.memory.wal_link(),
             suspects: n.memory.suspects().cloned(),
             grant: None,
             received: n.memory.received().cloned(),

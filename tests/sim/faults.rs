@@ -50,11 +50,11 @@ pub(crate) enum Fault {
     Halt { node: Pick, millis: u64 },
     /// Every container dies.
     Blackout { back: u64 },
-    /// Two nodes cannot reach each other. With `check_single_bootstrap_method`, `b` can still open connections to `a`.
+    /// Two nodes cannot reach each other. With `one_way`, `b` can still open connections to `a`.
     Cut {
         a: Pick,
         b: Pick,
-        check_single_bootstrap_method: bool,
+        one_way: bool,
         millis: u64,
     },
     /// The node is cut off from all other nodes, in both directions.
@@ -326,7 +326,7 @@ impl Plan {
             10 => Fault::Cut {
                 a: node,
                 b: Self::pick(rng, nodes),
-                check_single_bootstrap_method: rng.per_mille(300),
+                one_way: rng.per_mille(300),
                 millis: rng.between(500, 2 * ttl),
             },
             11 => Fault::Outage {
@@ -419,12 +419,12 @@ impl Fault {
             Fault::Cut {
                 a,
                 b,
-                check_single_bootstrap_method,
+                one_way,
                 millis,
             } => {
                 let (a, b) = (a.of(world), b.of(world));
                 world.network.cut.insert((a, b));
-                if !check_single_bootstrap_method {
+                if !one_way {
                     world.network.cut.insert((b, a));
                 }
                 world.later(millis, Fault::Mend(Mend::Link(a, b)));

@@ -54,11 +54,11 @@ fn planted_hidden_ailment_is_found() {
         world.after(15_000);
         let leader = world.writer().expect("a leader after the beginning");
         // With its higher priority, this member wins the election unless it reports its problem.
-        let impairment = other(leader, 3);
-        world.nodes[impairment].tags.failover_priority = Some(2);
+        let impaired = other(leader, 3);
+        world.nodes[impaired].tags.failover_priority = Some(2);
         world.core = core;
         world.inject(Fault::CannotServe {
-            node: number(impairment),
+            node: number(impaired),
             millis: 20 * ttl(),
         });
         world.after(2 * ttl());

@@ -125,7 +125,7 @@ fn forgets_that_it_was_cut_off(obs: &Observation, memory: &Memory) -> Decision {
 /// Planted fault: ends the cut-off without waiting for a new revision of `sync`.
 fn comes_back_by_itself(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    if let Why::CertificateRejected { .. } | Why::TooFewVotes { .. } = decision.why {
+    if let Why::AwaitingReadmission { .. } | Why::TooFewVotes { .. } = decision.why {
         return Decision {
             step: Step::EndCut,
             ..decision
@@ -149,7 +149,7 @@ pub(crate) fn counts_one_too_few(obs: &Observation, memory: &Memory) -> Decision
 /// Planted fault: promotes although the synchronous state has changed since the votes were counted.
 fn disregards_the_revision(obs: &Observation, memory: &Memory) -> Decision {
     let decision = decide(obs, memory);
-    if let Why::KeyIsOwed { .. } = decision.why {
+    if let Why::AwaitingPreviousLease { .. } = decision.why {
         return Decision {
             step: Step::Start(Job::Promote),
             ..decision
@@ -163,7 +163,7 @@ pub(crate) fn is_not_the_most_advanced(obs: &Observation, memory: &Memory) -> De
     let mut obs = obs.clone();
     for peer in obs.peers.iter_mut().flatten() {
         if let Some(answer) = &mut peer.answer
-            && matches!(answer.tie, WalLink::Cut(_))
+            && matches!(answer.wal_link, WalLink::Cut(_))
         {
             answer.lsn = answer.lsn.min(Lsn(1));
         }
@@ -177,9 +177,9 @@ fn counts_who_is_not_cut_off(obs: &Observation, memory: &Memory) -> Decision {
     let revision = obs.cluster().and_then(|cluster| cluster.sync.revision);
     for peer in obs.peers.iter_mut().flatten() {
         if let (Some(answer), Some(revision)) = (&mut peer.answer, revision)
-            && answer.tie != WalLink::Unknown
+            && answer.wal_link != WalLink::Unknown
         {
-            answer.tie = WalLink::Cut(revision);
+            answer.wal_link = WalLink::Cut(revision);
         }
     }
     decide(&obs, memory)

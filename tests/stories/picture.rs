@@ -385,8 +385,8 @@ impl Picture {
             }
             "away" => {
                 let who = name(rest.first().ok_or("who?")?);
-                let tie = self.away();
-                self.cluster.members.get_mut(&who).ok_or("who?")?.wal_link = tie;
+                let wal_link = self.away();
+                self.cluster.members.get_mut(&who).ok_or("who?")?.wal_link = wal_link;
             }
             "silence" => self.silence(rest)?,
             "container" => self.death(rest)?,
@@ -744,7 +744,7 @@ impl Picture {
 
     /// Parses "peers b=standby@900 c=none d=stopped e=starting". In place of `standby`, a peer can be:
     ///
-    /// - `primary`, `nofailover`, `preferred`, `impairment` (cannot serve) or `replaying`
+    /// - `primary`, `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
     /// - `heir` (has the WAL of `b`)
@@ -775,7 +775,7 @@ impl Picture {
                         cannot_serve: kind.starts_with("ailing"),
                         replaying: kind == "replaying",
                         streaming: kind == "receives",
-                        tie: match kind {
+                        wal_link: match kind {
                             "hears" | "suspects" | "receives" => WalLink::Kept,
                             "away" => self.away(),
                             _ => WalLink::Unknown,

@@ -94,13 +94,14 @@ impl Agent {
 
     /// Publishes at once, for other members, whether this member has lost contact with its leader or is cut off from it, and whose WAL it has.
     pub(in crate::agent) fn publish_wal_link(&self) {
-        let (tie, suspects) = (self.memory.tie(), self.memory.suspects().cloned());
+        let (wal_link, suspects) = (self.memory.wal_link(), self.memory.suspects().cloned());
         let received = self.memory.received().cloned();
         self.view.send_if_modified(|view| {
-            let changed = view.tie != tie || view.suspects != suspects || view.received != received;
+            let changed =
+                view.wal_link != wal_link || view.suspects != suspects || view.received != received;
             if changed {
                 let mut next = (**view).clone();
-                (next.tie, next.suspects, next.received) = (tie, suspects, received);
+                (next.wal_link, next.suspects, next.received) = (wal_link, suspects, received);
                 *view = std::sync::Arc::new(next);
             }
             changed

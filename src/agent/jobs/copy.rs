@@ -87,12 +87,9 @@ impl JobContext {
             tracing::warn!("{problem}");
         }
         let begins_there = matches!(methods.first(), Some(clone::Method::BaseBackup(_)));
-        let is_predecessor_unchecked = because.is_some_and(|because| !because.on_request());
-        self.check_source(
-            from,
-            is_predecessor_unchecked || (replace.is_some() && begins_there),
-        )
-        .await?;
+        let is_automatic = because.is_some_and(|because| !because.on_request());
+        self.check_source(from, is_automatic || (replace.is_some() && begins_there))
+            .await?;
         let followed = self.followed_backup(from).await?;
         let follows_archive = followed.is_some();
         if let Some(backup) = followed {
@@ -113,7 +110,7 @@ impl JobContext {
             source: source.as_ref(),
             replace,
             keep_replaced: effective.keep_diverged,
-            only_if_kept: because == Some(ReplaceReason::Unrewindable),
+            only_if_kept: because == Some(ReplaceReason::Irreparable),
             system_id: self.system_id.as_ref(),
             progress: &progress,
         };
@@ -199,7 +196,7 @@ impl JobContext {
         self.check_source(from, !because.on_request()).await?;
         if let Some(postmaster) = self.postmaster() {
             // The server keeps serving reads if the replacement is bound to be refused.
-            if because == ReplaceReason::Unrewindable
+            if because == ReplaceReason::Irreparable
                 && let Some(limit) = self.plan.effective.keep_diverged
             {
                 let data_dir = self.settings().data_dir.clone();

@@ -18,7 +18,7 @@ pub(in crate::agent) struct Leadership {
     authority: Authority,
     guard: Guard,
     /// Init may hold a deadline, possibly one set by the previous agent.
-    is_promised: bool,
+    has_guard_deadline: bool,
     watchdog: Watchdog,
 }
 
@@ -29,7 +29,7 @@ impl Leadership {
             held: None,
             authority: Authority::new(),
             guard,
-            is_promised: true,
+            has_guard_deadline: true,
             watchdog,
         }
     }
@@ -83,7 +83,7 @@ impl Leadership {
         let Some(held) = &self.held else { return };
         self.authority.grant(held.before_expiry(margins.stop));
         if !pause {
-            self.is_promised = true;
+            self.has_guard_deadline = true;
             if let Err(error) = self.guard.set_deadline(held.before_expiry(margins.fence)) {
                 tracing::error!("{error}");
             }
@@ -108,16 +108,16 @@ impl Leadership {
 
     /// Whether init may hold a deadline, at which it stops PostgreSQL.
     pub(in crate::agent) fn has_guard_deadline(&self) -> bool {
-        self.is_promised
+        self.has_guard_deadline
     }
 
     /// Disarms init's guard and the watchdog. Call it only when nothing here accepts writes, or the cluster is paused.
     pub(in crate::agent) fn disarm(&mut self) {
-        if std::mem::take(&mut self.is_promised)
+        if std::mem::take(&mut self.has_guard_deadline)
             && let Err(error) = self.guard.release()
         {
             tracing::error!("{error}");
-            self.is_promised = true;
+            self.has_guard_deadline = true;
         }
         if self.watchdog.armed().is_some() || self.watchdog.is_armed_by_predecessor() {
             self.watchdog.disarm();

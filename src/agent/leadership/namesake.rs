@@ -125,7 +125,7 @@ pub(in crate::agent) struct Namesakes {
     /// The store has not yet shown which process had this name before.
     is_predecessor_unchecked: bool,
     /// The reason why this process exits in favour of the other one.
-    is_yielding: Option<String>,
+    exit_reason: Option<String>,
 }
 
 impl Namesakes {
@@ -139,7 +139,7 @@ impl Namesakes {
             me,
             asked: known.map(|member| (Writer::of(member), clock::now())),
             is_predecessor_unchecked: matches!(predecessor, Predecessor::Unknown),
-            is_yielding: None,
+            exit_reason: None,
         }
     }
 
@@ -149,12 +149,12 @@ impl Namesakes {
 
     /// Whether this process is exiting in favour of the other. It then must not write the member document, or the other might exit too.
     pub(in crate::agent) fn is_yielding(&self) -> bool {
-        self.is_yielding.is_some()
+        self.exit_reason.is_some()
     }
 
     /// Returns how the loop ended. If this process gave way to a namesake, logs that as the last line and returns a failure.
     pub(in crate::agent) fn end(&self, end: End) -> End {
-        match &self.is_yielding {
+        match &self.exit_reason {
             Some(why) => {
                 crate::telemetry::critical(why);
                 End::Failure
@@ -218,7 +218,7 @@ impl Agent {
                 self.touch_member(obs).await;
             }
             Some(_) => {
-                self.namesakes.is_yielding = Some(taken);
+                self.namesakes.exit_reason = Some(taken);
                 self.stopping = true;
                 obs.stopping = true;
             }

@@ -133,7 +133,7 @@ impl Electorate<'_> {
 
 /// Whether the peer still streams WAL although the cluster has no leader. It will disconnect shortly, and until then its position is not final.
 pub(in crate::ha) fn may_confirm(answer: &PeerAnswer) -> bool {
-    answer.streaming && answer.tie == WalLink::Kept
+    answer.streaming && answer.wal_link == WalLink::Kept
 }
 
 /// Whether `theirs` is ahead of `mine`. If the timelines differ, the newer one is ahead: the older one is either a prefix of it, or has a tail that

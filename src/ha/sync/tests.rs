@@ -1089,7 +1089,7 @@ fn answer(lsn: u64) -> PeerAnswer {
         cannot_serve: false,
         replaying: false,
         streaming: false,
-        tie: WalLink::Unknown,
+        wal_link: WalLink::Unknown,
         suspects: None,
         received: None,
     }

@@ -39,7 +39,8 @@ impl Replacement {
         match self {
             // Only an operator removes this directory (S4).
             Replacement::Restore => ".before-restore",
-            // This holds only links to the new directory's files. It is removed as soon as a server has been started on the new directory.
+            // On the leader this shares its data files with the new directory, and is removed once the new server has started. On a replica it is
+            // the whole old directory, and is removed right after the exchange.
             Replacement::Upgrade => ".before-upgrade",
         }
     }

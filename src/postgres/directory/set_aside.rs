@@ -40,7 +40,7 @@ pub enum SetAside {
 /// Renames a diverged data directory before a clone replaces it, so that commits which only this node had can still be looked up. It does so only if
 /// the clone will fit next to it and the directory has at most `limit` bytes.
 ///
-/// `may_delete` means that the directory may be deleted. It then becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
+/// With `may_delete`, the directory becomes `<data_dir>.diverged` and replaces an older one. Otherwise it becomes
 /// `<data_dir>.unrewindable`, unless that exists already.
 #[must_use]
 pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetAside {
@@ -100,7 +100,7 @@ fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), S
 }
 
 /// The reason why this directory is too large to keep next to a new copy, if it is. WAL and tablespaces are counted on their own file systems.
-/// The space of an older `.diverged` copy counts as free only if this directory is `may_delete`, because only then does it replace that copy.
+/// The space of an older `.diverged` copy counts as free only with `may_delete`, because only then does this directory replace that copy.
 fn space_shortage(data_dir: &Path, limit: u64, may_delete: bool) -> io::Result<Option<String>> {
     let parts = outside::parts(data_dir).map_err(io::Error::other)?;
     // Each directory, and the place of its older copy. A tablespace's copy is inside the renamed location.

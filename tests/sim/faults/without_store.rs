@@ -76,7 +76,7 @@ impl Plan {
             6 => Fault::Cut {
                 a: Pick::Leader,
                 b: node,
-                check_single_bootstrap_method: rng.per_mille(500),
+                one_way: rng.per_mille(500),
                 millis,
             },
             7 => Fault::CutStore { node, millis },

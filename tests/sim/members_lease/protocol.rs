@@ -325,7 +325,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         cannot_serve: false,
         replaying: false,
         streaming: false,
-        tie: WalLink::Unknown,
+        wal_link: WalLink::Unknown,
         suspects: None,
         received: None,
         grant,

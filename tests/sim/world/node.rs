@@ -146,7 +146,7 @@ impl Node {
             cannot_serve: self.cannot_serve(),
             replaying: false,
             streaming: self.pg.streaming,
-            tie: memory.map(Memory::tie).unwrap_or_default(),
+            wal_link: memory.map(Memory::wal_link).unwrap_or_default(),
             suspects: memory.and_then(Memory::suspects).cloned(),
             received: memory.and_then(Memory::received).cloned(),
             grant: grantor.and_then(|it| it.report(self.clock.read(now))),

@@ -87,7 +87,7 @@ impl ReplicaBackupWorker {
     ) -> (Progress, Option<Request>) {
         let kind = task.kind.word();
         tracing::info!("backups: making one for {}, {kind}", task.leader);
-        let may_delete = |reason: &str| {
+        let abandon = |reason: &str| {
             tracing::warn!("backups: the {kind} one is given up: {reason}");
             Progress::Failed(reason.to_owned())
         };
@@ -101,21 +101,21 @@ impl ReplicaBackupWorker {
                         tracing::info!("backups: made one for {}, {kind}", task.leader);
                         (Progress::Done, None)
                     }
-                    Err(refusal) => (may_delete(&causes::line(&refusal.into())), None),
+                    Err(refusal) => (abandon(&causes::line(&refusal.into())), None),
                 },
                 request = requests.recv() => match request {
                     Some((again, reply)) if again.id == task.id => {
                         silence = clock::beat(LEADER_POLL_TIMEOUT);
                         let _gone = reply.send(Progress::Running).is_err();
                     }
-                    other => return (may_delete("there is another one to make"), other),
+                    other => return (abandon("there is another one to make"), other),
                 },
                 () = tokio::time::sleep_until(silence) => {
-                    return (may_delete("the leader does not ask for it any more"), None);
+                    return (abandon("the leader does not ask for it any more"), None);
                 }
                 changed = view.changed() => {
                     if changed.is_err() || view.borrow_and_update().is_leader(clock::now()) {
-                        return (may_delete("this member leads now"), None);
+                        return (abandon("this member leads now"), None);
                     }
                 }
             }

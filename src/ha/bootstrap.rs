@@ -275,7 +275,9 @@ pub(super) fn finish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             Some(publish(turn, cluster))
         }
         (Process::Up, None) | (Process::Starting { .. }, _) => Some((Step::Rest, Why::Starting)),
-        (Process::Down { .. }, _) => Some(start_again(turn)),
+        (Process::Down { .. }, _) => {
+            yield_if_superseded(turn, cluster).or_else(|| Some(start_again(turn)))
+        }
     }
 }
 
@@ -288,7 +290,31 @@ fn is_led_by_another(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 
 /// Whether this member has created a cluster and has yet to take its key. Until then its server may start and run as a primary without the key.
 pub(super) fn awaits_first_key(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    turn.memory.bootstrap.phase == Bootstrap::Ready && !is_led_by_another(turn, cluster)
+    turn.memory.bootstrap.phase == Bootstrap::Ready
+        && !is_led_by_another(turn, cluster)
+        && !is_superseded(turn, cluster)
+}
+
+/// Whether `initialize` holds another member's claim or cluster. That happens if this member was away for so long that its own claim was withdrawn.
+fn is_superseded(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    match &cluster.initialize {
+        Initialize::InProgress => !has_claim(turn, cluster),
+        Initialize::Done(theirs) => turn.system_id().is_some_and(|mine| mine != theirs),
+        Initialize::Absent | Initialize::Invalid(_) => false,
+    }
+}
+
+/// Decides for a member whose new cluster has been superseded by another member's.
+fn yield_if_superseded(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    if !is_superseded(turn, cluster) {
+        return PASS;
+    }
+    Some(match (&cluster.initialize, turn.system_id()) {
+        (Initialize::Done(theirs), Some(mine)) => {
+            recovery::foreign(turn, mine.clone(), theirs.clone())
+        }
+        (_, _) => abandoned(turn, cluster),
+    })
 }
 
 /// Starts the new cluster's server, which is down before this member has the key. A failed start is repeated after a pause.
@@ -316,15 +342,11 @@ fn start_again(turn: &mut Turn<'_>) -> (Step, Why) {
 
 fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let obs = turn.obs;
-    // This member was away for so long that its claim was withdrawn, and another member is creating the cluster.
-    if cluster.initialize == Initialize::InProgress && !has_claim(turn, cluster) {
-        return abandoned(turn, cluster);
+    if let Some(choice) = yield_if_superseded(turn, cluster) {
+        return choice;
     }
     let mine = turn.system_id().cloned();
     let written = match (&cluster.initialize, &mine) {
-        (Initialize::Done(theirs), Some(mine)) if theirs != mine => {
-            return recovery::foreign(turn, mine.clone(), theirs.clone());
-        }
         (Initialize::Done(_), _) | (_, None) => true,
         (Initialize::Absent | Initialize::InProgress | Initialize::Invalid(_), Some(_)) => false,
     };

@@ -112,7 +112,9 @@ impl CloneLocations {
         // A copy whose parts are only half moved must not count as complete.
         directory::mark_incomplete(data_dir, FillMethod::Clone)?;
         for part in outside::parts(data_dir)? {
-            let place = |place: &&PathBuf| part.place == place.join(STAGING_DIR);
+            // The link may spell the path differently from the option.
+            let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+            let place = |place: &&PathBuf| real(&part.place) == real(&place.join(STAGING_DIR));
             let Some(place) = self.places.iter().find(place) else {
                 continue;
             };
@@ -267,4 +269,30 @@ fn unescape(name: &str) -> String {
 
 fn escape(name: &str) -> String {
     name.replace('=', "\\=")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_staged_part_is_moved_however_its_location_is_spelled() {
+        for (option, link) in [("x/../wal", "x/../wal"), ("x/../wal", "wal")] {
+            let root = tempfile::tempdir().unwrap();
+            let (data, wal) = (root.path().join("data"), root.path().join("wal"));
+            for place in [&data, &root.path().join("x"), &wal.join(STAGING_DIR)] {
+                fs::create_dir_all(place).unwrap();
+            }
+            fs::write(wal.join(STAGING_DIR).join("segment"), "").unwrap();
+            let staged = root.path().join(link).join(STAGING_DIR);
+            std::os::unix::fs::symlink(staged, data.join("pg_wal")).unwrap();
+            let locations = CloneLocations {
+                places: vec![root.path().join(option)],
+                options: Vec::new(),
+            };
+            locations.settle(&data).unwrap();
+            assert!(wal.join("segment").exists(), "{link}");
+            assert!(data.join("pg_wal/segment").exists(), "{link}");
+        }
+    }
 }

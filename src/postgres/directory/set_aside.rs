@@ -165,8 +165,13 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
         return Err(FileError::wrap("rename", place)(error));
     }
     // A target inside the data directory moves with it.
+    let real = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let relative = |path: &Path| {
+        let relative = path.strip_prefix(data_dir).or(path.strip_prefix(&real));
+        relative.ok().map(Path::to_owned)
+    };
     let (inside, parts): (Vec<_>, Vec<_>) =
-        (parts.into_iter()).partition(|part| part.place.starts_with(data_dir));
+        (parts.into_iter()).partition(|part| relative(&part.place).is_some());
     let mut renames: Vec<(PathBuf, PathBuf)> = Vec::new();
     let mut containers = Vec::new();
     for part in parts.iter().filter(|part| part.place.exists()) {
@@ -199,7 +204,7 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
             return Err(error);
         }
     }
-    let in_kept = |path: &Path| kept.join(path.strip_prefix(data_dir).unwrap_or(path));
+    let in_kept = |path: &Path| kept.join(relative(path).as_deref().unwrap_or(path));
     let renamed = parts.iter().map(|it| (it, with_suffix(&it.place, suffix)));
     for (part, new) in renamed.chain(inside.iter().map(|it| (it, in_kept(&it.place)))) {
         let link = in_kept(&part.link);
@@ -322,6 +327,7 @@ mod tests {
             ("global/../../wal", "wal"),
             ("{data}/inner", "data/inner"),
             ("inner", "data/inner"),
+            ("global/../inner", "data/inner"),
         ] {
             let root = tempfile::tempdir().unwrap();
             let (data, wal) = (cluster(root.path()), root.path().join(place));
@@ -329,7 +335,9 @@ mod tests {
             fs::write(wal.join("old"), "").unwrap();
             let target = target.replace("{data}", data.to_str().unwrap());
             symlink(&target, data.join("pg_wal")).unwrap();
-            let kept = move_aside(&data).unwrap();
+            let alias = root.path().join("alias");
+            symlink(root.path(), &alias).unwrap();
+            let kept = move_aside(&alias.join("data")).unwrap();
             assert!(kept.join("pg_wal/old").exists(), "{target}");
             assert!(!wal.exists(), "{target}");
         }

@@ -267,16 +267,9 @@ pub async fn clone(
             clear(request, removal)?;
             removal = Removal::OwnUnfinished;
         }
-        // A half-overwritten directory may look like a cluster, and a killed agent could not mark it afterwards.
-        let overwrites = keep
-            && matches!(
-                directory::contents(&settings.data_dir)?,
-                Contents::Cluster(_) | Contents::Unrecognised
-            );
-        if overwrites {
-            directory::mark_incomplete(&settings.data_dir, FillMethod::Clone)?;
-        }
-        let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone)?;
+        let mut unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone)?;
+        // A half-overwritten directory may look like a cluster. It is not marked in advance, because a script may expect to be able to empty it.
+        let overwrites = keep && unfinished.cover_existing_content();
         let (name, result) = match method {
             Method::BaseBackup(options) => (
                 "basebackup",
@@ -310,7 +303,6 @@ pub async fn clone(
                 if overwrites {
                     // The method may have failed before it changed anything, so the next one may still set the old data aside.
                     unfinished.disarm();
-                    directory::unmark_incomplete(&settings.data_dir)?;
                 }
             }
         }

@@ -275,18 +275,12 @@ pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileE
 /// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     clear_rewind_markers(data_dir)?;
-    unmark_incomplete(data_dir)?;
-    sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir))
-}
-
-/// Removes the marker of [`mark_incomplete`], if there is one.
-pub(in crate::postgres) fn unmark_incomplete(data_dir: &Path) -> Result<(), FileError> {
     let path = data_dir.join(INCOMPLETE_MARKER);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::wrap("remove", &path)(error))
         }
-        _ => Ok(()),
+        _ => sync_directory(data_dir).map_err(FileError::wrap("sync", data_dir)),
     }
 }
 
@@ -313,8 +307,8 @@ pub(in crate::postgres) struct IncompleteGuard<'a> {
 }
 
 impl<'a> IncompleteGuard<'a> {
-    /// Creates the guard, before the tool starts. A directory that already has content which is not ours is never marked, whatever the tool does to
-    /// it.
+    /// Creates the guard, before the tool starts. A directory that already has content which is not ours is not marked, unless the caller uses
+    /// [`IncompleteGuard::cover_existing_content`].
     ///
     /// # Errors
     /// The directory exists and cannot be read.
@@ -328,6 +322,11 @@ impl<'a> IncompleteGuard<'a> {
             filling,
             is_ours: matches!(found, Contents::Empty | Contents::Incomplete(_)),
         })
+    }
+
+    /// Extends the guard to content that the tool is allowed to overwrite. Returns whether the directory had such content.
+    pub(in crate::postgres) fn cover_existing_content(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_ours, true)
     }
 
     /// Disarms the guard after the tool has ended. The caller decides how to mark the directory.

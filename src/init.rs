@@ -560,7 +560,7 @@ impl Init {
         }
         let end = self.end.as_mut()?;
         let stopped = end.stop.as_mut().is_none_or(|stop| stop.is_complete(now));
-        let status = if self.fenced && end.status != 0 {
+        let status = if self.fenced && !Ended::Status(end.status).is_clean() {
             EXIT_FENCED
         } else {
             end.status

@@ -585,6 +585,7 @@ mod tests {
             }
         }
         assert!(buckets.len() >= 4, "histograms are missing");
+        assert_eq!(buckets.len(), counts.len());
         for (name, buckets) in buckets {
             assert!(
                 buckets.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1),

@@ -97,7 +97,7 @@ impl BackupInfo {
     }
 }
 
-/// The backup annotation that stores [`BackupInfo::proven`]. Its value is a time.
+/// The backup annotation that stores [`BackupInfo::trial_succeeded_at`]. Its value is a time.
 pub const TRIAL_PASSED_ANNOTATION: &str = "howdah-restored";
 /// The backup annotation that stores [`BackupInfo::trial_failure`]. Its value is a time, a space and the reason.
 pub const TRIAL_FAILED_ANNOTATION: &str = "howdah-restore-failed";

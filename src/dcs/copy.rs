@@ -126,7 +126,7 @@ impl KeyCache {
         state.counts(time_limit).then(|| assemble(&state.keys))
     }
 
-    /// Returns one key, under the same conditions as [`Copy::recent`].
+    /// Returns one key, under the same conditions as [`KeyCache::recent`].
     pub(super) fn recent_key(&self, relative: &str, time_limit: Duration) -> Option<Stored> {
         let state = self.state();
         let stored = state.keys.get(relative)?;
@@ -280,7 +280,7 @@ impl KeyCache {
         state.required = state.required.max(index);
     }
 
-    /// Records whether a watch reports ([`Copy::tell`]) all changes after the copy's index. This does not confirm the copy.
+    /// Records whether a watch reports ([`KeyCache::apply_events`]) all changes after the copy's index. This does not confirm the copy.
     pub(super) fn set_watched(&self, watched: bool) {
         let mut state = self.state();
         state.watched = watched;

@@ -4,7 +4,7 @@
 //! when the leader key is created or adopted. The background task only watches.
 //!
 //! An idle node sends as little as safety allows, because one etcd serves many clusters. A leader renews its lease and asks for the newest revision
-//! in every turn, and the other members in every other turn ([`copy::settled`]). The values arrive through the watch.
+//! in every turn, and the other members in every other turn ([`copy::max_cache_age`]). The values arrive through the watch.
 //!
 //! An unanswered write is not repeated. The key is read back once if there is time, and otherwise the outcome is unknown.
 

@@ -56,7 +56,7 @@ impl ExpectedIdentity {
         }
     }
 
-    /// Describes the server that reported `reported` if it is not this member. Returns `None` if nothing contradicts this identity.
+    /// Describes the server behind `reported` if it is not this member. Returns `None` if nothing contradicts this identity.
     pub(crate) fn other(&self, reported: &ReportedIdentity) -> Option<String> {
         if let Some(scope) = reported
             .scope

@@ -397,7 +397,7 @@ impl Prepared {
     /// left out.
     ///
     /// # Errors
-    /// `pg_upgrade` or the copying fails. The current directory is intact, except that it may need [`marks::revive`].
+    /// `pg_upgrade` or the copying fails. The current directory is intact, except that it may need [`marks::restore_control_file`].
     pub async fn link(&self, settings: &Settings) -> Result<Vec<String>, UpgradeError> {
         self.run(settings, "--link").await?;
         let new = Settings {

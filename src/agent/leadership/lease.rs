@@ -1,6 +1,6 @@
 //! The local record of the lease. It counts from when the request was sent, on a clock that keeps running during suspend.
 //!
-//! It tells three parties how long this node may lead: the core (through [`ha::observation::LeaseView`]), the promotion job
+//! It tells three parties how long this node may lead: the core (through [`crate::ha::observation::LeaseView`]), the promotion job
 //! (through [`Authority`], read right before the point of no return) and init's guard (through the promise). None of them
 //! asks the store.
 

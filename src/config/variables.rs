@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again, if there is room. A mount point cannot be kept, nor can data that a replica method with `keep_data` overwrites. If a `remove_data_directory_on_*` setting allows the clone, the copy is `<data_dir>.diverged`, and replaces an older one. Otherwise only data that pg_rewind can never repair is cloned again. That copy is `<data_dir>.unrewindable`, and Howdah never deletes it.",
+                "Keep the old data when a member is cloned again, if there is room. A mount point cannot be kept, nor can data that a replica method with `keep_data` overwrites. With a `remove_data_directory_on_*` setting, the old data is kept as `<data_dir>.diverged`, replacing an earlier one. Without such a setting, a member is cloned again only if pg_rewind can never repair it. Its old data is then kept as `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",

@@ -221,7 +221,7 @@ pub enum Freshness {
 /// The right to lead, as granted by the store. Only a backend creates one, and it cannot be copied. Renewing borrows it, and releasing consumes it.
 #[derive(Debug)]
 pub struct Lease {
-    /// The backend's proof of ownership (session, revision). Other code treats it as opaque.
+    /// The backend's proof of ownership (session, revision). Other code reads only the session, to check a request for a lifeline.
     pub(crate) token: LeaseToken,
 }
 

@@ -165,7 +165,7 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::demote_if_primary(turn, cluster).unwrap_or_else(|| match turn.leads {
+    standby::demote_if_standby_cluster(turn, cluster).unwrap_or_else(|| match turn.leads {
         true => leader::primary(turn, cluster, timeline),
         false => lost_key::retake_or_stop(turn, cluster, timeline),
     })

@@ -347,7 +347,7 @@ impl Init {
 
     fn handle_message(&mut self, message: Message) {
         match message {
-            Message::Promise(deadline) => {
+            Message::Deadline(deadline) => {
                 self.deadline = Some(deadline);
                 (self.overdue, self.fenced) = (false, false);
             }
@@ -361,8 +361,8 @@ impl Init {
             Message::Watchdog(armed) => self.watchdog = armed,
             Message::Router(settings) => self.router.want(settings, clock::now()),
             Message::PruneLifelines => {
-                let sorted = self.anchor.as_ref().map_or(Ok(()), Anchor::drop_closed);
-                if let Err(error) = sorted {
+                let pruned = self.anchor.as_ref().map_or(Ok(()), Anchor::drop_closed);
+                if let Err(error) = pruned {
                     say(
                         "WARNING",
                         &format!("cannot sort out the lifelines: {error}"),
@@ -559,7 +559,7 @@ impl Init {
             self.router.start(command, now);
         }
         let end = self.end.as_mut()?;
-        let stopped = end.stop.as_mut().is_none_or(|stop| stop.is_complete(now));
+        let stopped = end.stop.as_mut().is_none_or(|stop| stop.advance(now));
         let status = if self.fenced && !Ended::Status(end.status).is_clean() {
             EXIT_FENCED
         } else {
@@ -651,7 +651,7 @@ impl Init {
             ));
         }
         if let Some(stop) = &mut self.fencing
-            && stop.is_complete(now)
+            && stop.advance(now)
         {
             say(
                 "ERROR",

@@ -125,7 +125,8 @@ pub struct NodeView {
     /// The server's system identifier, unless unknown or bootstrapping.
     pub system_id: Option<SystemId>,
 
-    /// The end of this node's lease, including any extension by failsafe mode. `None` means that this node is not the leader.
+    /// Until when this node counts as the leader: `stop_margin` before the end of its lease, including any extension by failsafe mode. It is `None`
+    /// without a lease, and while a stop job runs.
     pub leader_until: Option<Moment>,
     /// The last snapshot of the store. It is `None` from a failed read until the next successful one.
     pub snapshot: Option<Snapshot>,
@@ -422,7 +423,7 @@ impl NodeView {
     }
 }
 
-/// A request to the agent from a user or a peer. Each is answered exactly once. A dropped reply counts as an internal failure.
+/// A request to the agent from a user or a peer. Each one that has a `reply` is answered once. A dropped reply counts as an internal failure.
 #[derive(Debug)]
 pub enum Command {
     /// Run a turn at once, for example because the API has written a document to the store.

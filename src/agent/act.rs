@@ -37,7 +37,7 @@ impl Agent {
                 tracing::info!("{why}");
                 self.release_promises(obs).await;
             }
-            Step::Reload => {
+            Step::RereadStore => {
                 obs.store = self.load(Freshness::Latest).await;
                 obs.tried.reloaded = true;
             }
@@ -435,7 +435,7 @@ impl Agent {
                 }
                 None => Outcome::Unknown,
             },
-            Write::Succession(before) => {
+            Write::RecordUpgrade(before) => {
                 let at = self.instance.control.as_ref().map(|it| it.checkpoint);
                 let (now, me) = (crate::timestamps::iso_utc(clock::wall()), self.me.clone());
                 let entry = HistoryEntry::of_upgrade(&before, at.unwrap_or_default(), now, me);

@@ -191,7 +191,7 @@ impl Agent {
             before
                 .walsenders
                 .iter()
-                .any(|old| old.pid == sender.pid && old.has_replied_since(sender))
+                .any(|old| old.pid == sender.pid && old.has_replied_by(sender))
         });
         if has_replied {
             self.replication.standbys_heard = self.replication.standbys_heard.max(Some(before.at));

@@ -43,7 +43,7 @@ enum Wake {
     /// None of the other members answers any more.
     Silence,
     /// The leader has fallen silent or answers again, or the state of its container or of the members' lease has changed.
-    Alarm,
+    Monitor,
 }
 
 impl Agent {
@@ -79,7 +79,7 @@ impl Agent {
             | Wake::Reload
             | Wake::Stop
             | Wake::Silence
-            | Wake::Alarm => self.timer.code_pages_released = false,
+            | Wake::Monitor => self.timer.code_pages_released = false,
         }
     }
 
@@ -103,9 +103,9 @@ impl Agent {
             () = postmaster => Wake::PostmasterExit,
             () = self.job.changed() => Wake::Job,
             () = self.monitors.peers.fell_silent() => Wake::Silence,
-            () = self.monitors.leader.changed() => Wake::Alarm,
-            () = self.monitors.lifeline.changed() => Wake::Alarm,
-            () = self.monitors.members_lease.changed() => Wake::Alarm,
+            () = self.monitors.leader.changed() => Wake::Monitor,
+            () = self.monitors.lifeline.changed() => Wake::Monitor,
+            () = self.monitors.members_lease.changed() => Wake::Monitor,
             Some(command) = self.inbox.commands.recv() => Wake::Command(command),
             changed = self.changes.changed() => {
                 if changed.is_err() {
@@ -121,7 +121,7 @@ impl Agent {
     /// Handles the event. Returns `true` if a turn is due.
     async fn handle_wake(&mut self, wake: Wake) -> bool {
         match wake {
-            Wake::Timer | Wake::Job | Wake::Silence | Wake::Alarm => true,
+            Wake::Timer | Wake::Job | Wake::Silence | Wake::Monitor => true,
             Wake::PostmasterExit => {
                 self.instance.forget_postmaster();
                 true

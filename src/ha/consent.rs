@@ -44,8 +44,8 @@ pub enum Objection {
 
 /// Returns why this member refuses its promise, or `None` if its view of the store shows nothing against the leader.
 #[must_use]
-pub fn objection(request: &FailsafeRequest<'_>, listener: &Recipient<'_>) -> Option<Objection> {
-    let cluster = listener.cluster;
+pub fn objection(request: &FailsafeRequest<'_>, recipient: &Recipient<'_>) -> Option<Objection> {
+    let cluster = recipient.cluster;
     if let Some(leader) = &cluster.leader
         && leader.name != *request.leader
     {
@@ -59,17 +59,17 @@ pub fn objection(request: &FailsafeRequest<'_>, listener: &Recipient<'_>) -> Opt
                 .is_none_or(|url| url == request.api_url)
         })
     };
-    if listener.lists_silent_members && !is_listed() {
+    if recipient.lists_silent_members && !is_listed() {
         return Some(Objection::Removed);
     }
-    (request.refused && listener.answers && may_lead(listener)).then_some(Objection::Refused)
+    (request.refused && recipient.answers && may_lead(recipient)).then_some(Objection::Refused)
 }
 
 /// Whether this member could replace the leader. Only then does it object, because a leader that the store refuses is better than none.
-fn may_lead(listener: &Recipient<'_>) -> bool {
-    let sync = &listener.cluster.sync;
-    let is_electable = sync.leader.is_none() || sync.standbys.contains(listener.me);
-    is_electable && !listener.tags.never_leads()
+fn may_lead(recipient: &Recipient<'_>) -> bool {
+    let sync = &recipient.cluster.sync;
+    let is_electable = sync.leader.is_none() || sync.standbys.contains(recipient.me);
+    is_electable && !recipient.tags.never_leads()
 }
 
 #[cfg(test)]
@@ -105,15 +105,15 @@ mod tests {
             api_url: "http://a/patroni",
             refused,
         };
-        let mut listener = Recipient {
+        let mut recipient = Recipient {
             me: &me,
             tags: &tags,
             cluster,
             answers: true,
             lists_silent_members: false,
         };
-        change(&mut listener);
-        objection(&request, &listener)
+        change(&mut recipient);
+        objection(&request, &recipient)
     }
 
     #[test]
@@ -142,14 +142,14 @@ mod tests {
             api_url: "http://a/patroni",
             refused: true,
         };
-        let listener = Recipient {
+        let recipient = Recipient {
             me: &me,
             tags: &never,
             cluster: &cluster,
             answers: true,
             lists_silent_members: false,
         };
-        assert_eq!(objection(&request, &listener), None);
+        assert_eq!(objection(&request, &recipient), None);
         let synchronous = |standby: &str| Cluster {
             sync: SyncState {
                 leader: Some(name("a")),

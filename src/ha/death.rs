@@ -68,11 +68,11 @@ pub(super) fn vacated(turn: &mut Turn<'_>, cluster: &Cluster) -> Option<Cluster>
         return None;
     }
     // A requested change of leader has its own rules, and so does a failsafe promise.
-    let rests = cluster.failover.is_some() || failsafe::promise(turn).is_some();
+    let other_rules_apply = cluster.failover.is_some() || failsafe::promise(turn).is_some();
     // After a major upgrade, only a standby that has the upgraded data may succeed the leader (`ha::upgrade`).
     let mine = turn.system_id().cloned().map(Initialize::Done);
     let is_ours = mine.as_ref() == Some(&cluster.initialize);
-    if !applies(turn.obs, cluster) || rests || !is_ours {
+    if !applies(turn.obs, cluster) || other_rules_apply || !is_ours {
         return None;
     }
     turn.dead = Some(leader.name.clone());

@@ -44,7 +44,7 @@ pub enum Step {
     /// if it still has one.
     ReleasePromises,
     /// Read the store again (linearizable), then decide again.
-    Reload,
+    RereadStore,
     /// Renew the lease, and publish `status` (position and slots) with it.
     Renew,
     /// Try once to create the leader key.
@@ -131,7 +131,7 @@ pub enum Write {
     /// Rebuild the history document from the local history file.
     History,
     /// Record in the history that the local data is an upgrade of the data with this identifier.
-    Succession(SystemId),
+    RecordUpgrade(SystemId),
     /// Publish the synchronous state; compare-and-set on the revision in it.
     Sync(SyncState),
     /// Remove the `sync` document.

@@ -46,7 +46,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     // because the write may have happened whatever the last snapshot showed.
     let (now, ttl) = (turn.obs.now, turn.obs.settings.ttl);
     turn.memory
-        .tenure
+        .current_lease
         .failsafe_doubt
         .retain(|_, (_, since)| now.since(*since) <= ttl * 2);
     turn.memory.failsafe.uses_full_timeout = false;
@@ -60,14 +60,14 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .values()
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)))
         .collect();
-    if cluster.failsafe.as_ref() == Some(&wanted) && turn.memory.tenure.failsafe_published {
+    if cluster.failsafe.as_ref() == Some(&wanted) && turn.memory.current_lease.failsafe_published {
         return PASS;
     }
     if turn.obs.tried.write.is_some() {
         turn.wake_in(200);
         return PASS;
     }
-    turn.memory.tenure.failsafe_sent = Some(wanted.clone());
+    turn.memory.current_lease.failsafe_sent = Some(wanted.clone());
     Some((Step::Write(Write::Failsafe(wanted)), Why::WritingFailsafe))
 }
 
@@ -92,14 +92,14 @@ fn topology(cluster: &Cluster) -> Option<&Topology> {
 /// Records the outcome of a write of the topology. An unanswered write may have taken effect, so the members that it names are asked as well.
 fn note_doubt(turn: &mut Turn<'_>) {
     let now = turn.obs.now;
-    if let Some(sent) = turn.memory.tenure.failsafe_sent.take() {
+    if let Some(sent) = turn.memory.current_lease.failsafe_sent.take() {
         match turn.obs.tried.write {
-            Some(Outcome::Done) => turn.memory.tenure.failsafe_published = true,
+            Some(Outcome::Done) => turn.memory.current_lease.failsafe_published = true,
             Some(Outcome::Refused) => {}
             Some(Outcome::Unknown) | None => {
                 for (name, api_url) in sent {
                     turn.memory
-                        .tenure
+                        .current_lease
                         .failsafe_doubt
                         .insert(name, (api_url, now));
                 }
@@ -120,7 +120,7 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
     let whom = members_to_ping(turn)?;
     // A snapshot from a watch may be old. A fresh read shows at once whether the store accepts this member at all.
     if turn.obs.tried.rejected && !turn.obs.tried.reloaded {
-        return Some((Step::Reload, Why::RenewalRejected));
+        return Some((Step::RereadStore, Why::RenewalRejected));
     }
     Some((Step::AskFailsafe { whom }, Why::AskingFailsafe))
 }
@@ -142,14 +142,14 @@ pub(super) fn release_promises(turn: &Turn<'_>) -> Choice {
 fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
     let obs = turn.obs;
     let applies = obs.settings.failsafe
-        && turn.memory.tenure.failsafe_published
+        && turn.memory.current_lease.failsafe_published
         && obs.settings.standby_cluster.is_none()
         && obs.lease.is_some()
         && !turn.paused()
         && !obs.stopping
         // A leader whose required watchdog is not armed must not outlast its current lease. The watchdog is armed after a renewal, so it is still
         // unarmed if the store stopped answering right after the primary was restarted.
-        && (obs.watchdog.armed || !obs.settings.watchdog_required)
+        && (obs.watchdog.is_ready || !obs.settings.watchdog_required)
         && lease::may_write(turn);
     // While this member is being promoted, it reports itself as a standby to members that ask.
     let no_primary = matches!(
@@ -166,7 +166,7 @@ fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
     topology.get(&obs.me)?;
     let mut whom: Topology = turn
         .memory
-        .tenure
+        .current_lease
         .failsafe_doubt
         .iter()
         .map(|(name, (api_url, _))| (name.clone(), api_url.clone()))
@@ -228,7 +228,7 @@ pub(super) fn retake_key(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let refused = tried.renew == Some(Outcome::Refused);
     if cluster.is_led_by(&turn.obs.me) && refused {
         return match tried.acquire {
-            _ if !tried.reloaded => Some((Step::Reload, Why::FailsafeTakesKeyBack)),
+            _ if !tried.reloaded => Some((Step::RereadStore, Why::FailsafeTakesKeyBack)),
             None => Some((Step::Adopt, Why::FailsafeTakesKeyBack)),
             Some(Outcome::Done | Outcome::Refused | Outcome::Unknown) => PASS,
         };

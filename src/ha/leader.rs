@@ -26,7 +26,7 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             && !lost
             && obs.tried.acquire.is_none()
             && !obs.stopping
-            && !turn.memory.key_of_a_namesake
+            && !turn.memory.key_held_by_namesake
             && failsafe::promise(turn).is_none();
         return adopt.then_some((Step::Adopt, Why::KeyIsMine));
     };
@@ -68,8 +68,8 @@ fn note_namesake(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
     let is_new = obs.lease.is_none()
         && matches!(obs.postgres.directory, Directory::Empty)
         && !cluster.members.contains_key(&obs.me);
-    let known = turn.memory.key_of_a_namesake;
-    turn.memory.key_of_a_namesake = mine && (known || is_new);
+    let known = turn.memory.key_held_by_namesake;
+    turn.memory.key_held_by_namesake = mine && (known || is_new);
 }
 
 fn unanswered(turn: &mut Turn<'_>) -> Choice {
@@ -230,17 +230,17 @@ fn history(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> Choice {
 /// Arms the watchdog if it is usable. Arming counts as the first keepalive, so it follows a renewal.
 fn arm(turn: &mut Turn<'_>) -> Choice {
     let view = turn.obs.watchdog;
-    if view.armed {
-        turn.memory.tenure.watchdog_tried = false;
+    if view.is_ready {
+        turn.memory.current_lease.watchdog_tried = false;
         return PASS;
     }
-    if turn.memory.tenure.watchdog_tried || !view.usable {
+    if turn.memory.current_lease.watchdog_tried || !view.usable {
         return PASS;
     }
     if turn.obs.tried.renew.is_none() {
         return Some((Step::Renew, Why::RenewalDue));
     }
-    turn.memory.tenure.watchdog_tried = true;
+    turn.memory.current_lease.watchdog_tried = true;
     Some((Step::ArmWatchdog, Why::ArmingWatchdog))
 }
 
@@ -253,7 +253,8 @@ pub(super) fn guard_promotion(turn: &mut Turn<'_>, cancelled: bool) -> Choice {
     if let Some(choice) = arm(turn) {
         return Some(choice);
     }
-    let lacks_required_watchdog = turn.obs.settings.watchdog_required && !turn.obs.watchdog.armed;
+    let lacks_required_watchdog =
+        turn.obs.settings.watchdog_required && !turn.obs.watchdog.is_ready;
     (lacks_required_watchdog && !cancelled && !turn.promotion_has_begun())
         .then_some((Step::CancelJob, Why::WatchdogFailed))
 }
@@ -263,7 +264,7 @@ fn watchdog(turn: &mut Turn<'_>) -> Choice {
     if let Some(choice) = arm(turn) {
         return Some(choice);
     }
-    if turn.obs.watchdog.armed || !turn.obs.settings.watchdog_required {
+    if turn.obs.watchdog.is_ready || !turn.obs.settings.watchdog_required {
         return PASS;
     }
     turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);

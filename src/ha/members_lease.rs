@@ -171,14 +171,14 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// Builds the next edition of `tenure`.
 fn wanted(turn: &mut Turn<'_>, cluster: &Cluster) -> Tenure {
     let (obs, holder) = (turn.obs, &turn.obs.holder);
-    let cooldown_until = &mut turn.memory.tenure.cooldown_until;
+    let cooldown_until = &mut turn.memory.current_lease.cooldown_until;
     if cluster.tenure.iter().any(|it| it.revoked.is_some()) {
         *cooldown_until = Some(obs.now + FAILOVER_COOLDOWN);
     }
-    let is_spared = cooldown_until.is_some_and(|until| obs.now < until);
+    let in_cooldown = cooldown_until.is_some_and(|until| obs.now < until);
     let names = grantors(obs).into_iter().map(|member| member.name.clone());
     let heard_by: BTreeSet<MemberName> = names
-        .filter(|name| holder.steady.contains(name) && !is_spared && !holder.frozen)
+        .filter(|name| holder.steady.contains(name) && !in_cooldown && !holder.frozen)
         .collect();
     let known = cluster.tenure.iter().chain(&holder.confirmed);
     let newest = known.map(|it| it.edition).fold(holder.closed, u64::max);

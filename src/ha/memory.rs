@@ -39,14 +39,14 @@ pub struct Memory {
     pub(super) following: FollowingMemory,
     pub(super) sync: SyncMemory,
     pub(super) failsafe: FailsafeMemory,
-    pub(super) tenure: TenureMemory,
+    pub(super) current_lease: CurrentLeaseMemory,
     pub(super) health: HealthMemory,
     pub(super) takeover: TakeoverMemory,
     pub(super) members_lease: MembersLeaseMemory,
     /// The origin of the WAL that this standby has received since it was started or given another upstream.
     pub(super) received: Option<Received>,
     /// The leader key has this member's name but belongs to another process: this agent started without data and without a member document.
-    pub(super) key_of_a_namesake: bool,
+    pub(super) key_held_by_namesake: bool,
 }
 
 /// The earliest times at which steps that have failed are tried again.
@@ -73,7 +73,7 @@ pub(super) struct BootstrapMemory {
     pub(super) claim: Option<Revision>,
     /// The revision of an empty `initialize` for which no member is bootstrapping, and since when that has been so.
     pub(super) claim_idle: Option<(Option<Revision>, Moment)>,
-    /// How long a shutdown waits for the running bootstrap to finish.
+    /// Until when a shutdown waits for the running bootstrap to finish.
     pub(super) finish_until: Option<Moment>,
 }
 
@@ -105,8 +105,9 @@ pub(super) struct ComparisonMemory {
 /// An attempt to make this standby stream. It is reset as a whole once the standby streams.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FollowingMemory {
-    /// The upstream that replication was last pointed at, and when. This prevents an immediate repeat while the observation still differs.
-    pub(super) last_upstream_change: Option<(Upstream, Moment)>,
+    /// The upstream that this standby should stream from, and when it was last set or the wait for the next comparison began.
+    /// This prevents an immediate repeat while the observation still differs.
+    pub(super) upstream_awaited: Option<(Upstream, Moment)>,
     /// How often the histories have been compared again since the upstream was set, because the server does not stream.
     pub(super) compared_again: u32,
 }
@@ -161,7 +162,7 @@ pub(super) struct SyncMemory {
     pub(super) leaving: Option<Moment>,
 }
 
-/// What failsafe mode keeps across leases. The rest is in [`TenureMemory`].
+/// What failsafe mode keeps across leases. The rest is in [`CurrentLeaseMemory`].
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct FailsafeMemory {
     /// Whether a leader may still be unaware that failsafe mode is off.
@@ -336,7 +337,7 @@ pub(super) struct ElectionMemory {
 
 /// What this member has done under its present lease. It is reset as a whole while there is no lease.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(super) struct TenureMemory {
+pub(super) struct CurrentLeaseMemory {
     /// The failsafe topology that was sent to the store in this turn.
     pub(super) failsafe_sent: Option<BTreeMap<MemberName, String>>,
     /// This leader has published the topology under its present lease.
@@ -345,7 +346,7 @@ pub(super) struct TenureMemory {
     pub(super) failsafe_doubt: BTreeMap<MemberName, (String, Moment)>,
     /// An attempt to arm the watchdog was made since it was last seen armed or not needed.
     pub(super) watchdog_tried: bool,
-    /// The base revision of a write of `sync` that was sent in this turn.
+    /// The base revision of the last write of `sync` under this lease, until `sync::in_doubt` has looked at its outcome.
     pub(super) sync_sent: Option<Option<Revision>>,
     /// The revision of `initialize` on which the last leader's unfinished upgrade could still take effect.
     pub(super) upgrade_open_at: Option<Revision>,
@@ -368,7 +369,7 @@ pub(super) struct HistoryMemory {
     pub(super) crash_recovery_done: bool,
     /// The crash recovery ran on a standby's directory, whose control file has looked like a primary's since.
     pub(super) recovered_standby: bool,
-    /// The leader, and its timeline, in the last comparison of histories that reached a verdict.
+    /// The leader, and its timeline, in the last comparison of histories that completed.
     pub(super) compared_with: Option<(Source, Option<Timeline>)>,
 }
 
@@ -421,7 +422,7 @@ pub(super) enum Bootstrap {
     InDoubt(Moment),
     /// This member holds the claim. The job is running or about to start.
     Claimed,
-    /// The server is running. The documents and the leader key have yet to be written.
+    /// The data directory has been created, but the server may be down. The documents and the leader key have yet to be written.
     Ready,
     /// The job failed and has cleaned up. The claim has yet to be withdrawn.
     Failed,

@@ -261,7 +261,7 @@ pub enum StoreView {
     Silent {
         /// When the store last answered, or `None` if it never has.
         since: Option<Moment>,
-        /// The last snapshot, for topology only.
+        /// The last snapshot, however old.
         last: Option<Arc<Cluster>>,
         /// The store does answer, but refuses all reads by this member.
         refuses: bool,
@@ -304,7 +304,7 @@ pub struct Tried {
     pub cut_off: Option<Outcome>,
     /// Outcome of [`super::Step::Kill`] in this turn.
     pub killed: Option<Outcome>,
-    /// The store was read again by [`super::Step::Reload`].
+    /// The store was read again by [`super::Step::RereadStore`].
     pub reloaded: bool,
     /// Steps carried out in this turn so far.
     pub steps: u32,
@@ -440,7 +440,7 @@ pub enum SenderSyncState {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Directory {
-    /// Missing or empty by the rule of spec/postgres-management.md §1.3.
+    /// Missing, empty by the rule of spec/postgres-management.md §1.3, or marked as an unfinished bootstrap or clone, which may be deleted.
     Empty,
     /// The directory cannot be read. The text gives the reason.
     Inaccessible(String),
@@ -655,7 +655,7 @@ pub struct Received {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchdogView {
     /// The device is armed, or need not be because the mode is off, or is `automatic` and the device does not work.
-    pub armed: bool,
+    pub is_ready: bool,
     /// The device is armed or could be, or the mode is not `required`.
     pub usable: bool,
 }

@@ -546,8 +546,8 @@ fn objection(
             }
         };
         // A timeline that the store does not know was opened by a leader that lost the store before it could publish it.
-        let untold = answer.timeline > turn.my_timeline();
-        if (untold || !opened_newest_timeline(turn, cluster))
+        let has_newer_timeline = answer.timeline > turn.my_timeline();
+        if (has_newer_timeline || !opened_newest_timeline(turn, cluster))
             && election::ahead((answer.timeline, answer.lsn), (turn.my_timeline(), mine))
         {
             let (peer, lsn) = (peer.clone(), answer.lsn);

@@ -13,6 +13,8 @@ use super::{lost_key, rejoin, serving, switchover, sync, upgrade};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
 pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
+/// How often a server that is still starting is checked.
+const START_POLL_MILLIS: u64 = 1000;
 
 /// Checks that the data directory has a readable control file and belongs to this cluster (spec/ha.md §5.6).
 pub(super) fn identity(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -126,7 +128,7 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
     }
     let obs = turn.obs;
     if !turn.leads {
-        turn.wake_in(RETRY_DELAY_MILLIS);
+        turn.wake_in(START_POLL_MILLIS);
         return (Step::Rest, Why::Starting);
     }
     let timeout = turn.start_limit();
@@ -135,7 +137,7 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
         return too_slow(turn, cluster, took);
     }
     turn.wake_by(since + timeout);
-    turn.wake_in(RETRY_DELAY_MILLIS);
+    turn.wake_in(START_POLL_MILLIS);
     switchover::on_request(turn, cluster).unwrap_or((Step::Rest, Why::Starting))
 }
 

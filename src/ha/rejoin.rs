@@ -112,7 +112,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
 
 /// How long a server may fail to stream from its leader before the histories are compared again. A standby with delayed replay may not stream for
 /// hours, so the interval doubles, up to a limit, after each comparison that finds nothing new.
-pub(super) fn until_next_comparison(turn: &Turn<'_>) -> Duration {
+pub(super) fn comparison_interval(turn: &Turn<'_>) -> Duration {
     const MAX_BACKOFF_DOUBLINGS: u32 = 6;
     turn.obs.settings.loop_wait
         * 2u32.pow(

@@ -182,20 +182,20 @@ fn wait_or_compare_again(
     let waited = turn
         .memory
         .following
-        .last_upstream_change
+        .upstream_awaited
         .as_ref()
         .filter(|(last, _)| *last == upstream)
         .map(|(_, since)| now.since(*since));
     match waited {
-        Some(waited) if may_compare && waited >= rejoin::until_next_comparison(turn) => {}
+        Some(waited) if may_compare && waited >= rejoin::comparison_interval(turn) => {}
         Some(_) => return (Step::Rest, steady),
         None => {
-            turn.memory.following.last_upstream_change = Some((upstream, now));
+            turn.memory.following.upstream_awaited = Some((upstream, now));
             turn.memory.following.compared_again = 0;
             return (Step::Rest, steady);
         }
     }
-    turn.memory.following.last_upstream_change = Some((upstream, now));
+    turn.memory.following.upstream_awaited = Some((upstream, now));
     turn.memory.following.compared_again += 1;
     rejoin::prove(turn, leader)
 }

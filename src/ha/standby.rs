@@ -20,7 +20,7 @@ use super::{leader, rejoin, switchover};
 const RETRY_DELAY_MILLIS: u64 = 1000;
 
 /// Stops a primary in a standby cluster, so that it restarts as a standby. If another member has the key, `lost_key` stops it instead.
-pub(super) fn demote_if_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+pub(super) fn demote_if_standby_cluster(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     turn.obs.settings.standby_cluster.as_ref()?;
     if !turn.leads && !cluster.is_unlocked() {
         return PASS;
@@ -80,7 +80,7 @@ fn receive(
     // A server that was, or may have been, a primary follows another member only after a comparison.
     if !pointed
         && !turn.leads
-        && (turn.memory.history.was_primary_on.is_some() || is_stalled_behind_remote(turn))
+        && (turn.memory.history.was_primary_on.is_some() || may_have_diverged_while_running(turn))
         && let Some(reference) = Reference::of_the_remote(turn)
         && !histories::proven(turn, &reference)
         && !turn.paused()
@@ -116,11 +116,11 @@ fn compare_if_stalled(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     if turn.paused() {
         return PASS;
     }
-    let (now, time_limit) = (turn.obs.now, rejoin::until_next_comparison(turn));
-    let since = match &turn.memory.following.last_upstream_change {
+    let (now, time_limit) = (turn.obs.now, rejoin::comparison_interval(turn));
+    let since = match &turn.memory.following.upstream_awaited {
         Some((last, since)) if *last == upstream => *since,
         Some(_) | None => {
-            turn.memory.following.last_upstream_change = Some((upstream.clone(), now));
+            turn.memory.following.upstream_awaited = Some((upstream.clone(), now));
             turn.memory.following.compared_again = 0;
             now
         }
@@ -129,7 +129,7 @@ fn compare_if_stalled(turn: &mut Turn<'_>, upstream: Upstream) -> Choice {
     if now.since(since) < time_limit {
         return PASS;
     }
-    turn.memory.following.last_upstream_change = Some((upstream, now));
+    turn.memory.following.upstream_awaited = Some((upstream, now));
     turn.memory.following.compared_again += 1;
     Some(rejoin::prove(turn, &reference))
 }
@@ -200,7 +200,7 @@ fn may_have_diverged_from_remote(turn: &Turn<'_>) -> bool {
 }
 
 /// Like [`may_have_diverged_from_remote`], for a running server. A server that streams from the remote primary does share its history.
-fn is_stalled_behind_remote(turn: &Turn<'_>) -> bool {
+fn may_have_diverged_while_running(turn: &Turn<'_>) -> bool {
     may_have_diverged_from_remote(turn) && !upstream::is_streaming(turn)
 }
 

@@ -165,7 +165,7 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 edition: cluster.sync.edition + 1,
                 ..cluster.sync.clone()
             };
-            turn.memory.tenure.sync_sent = Some(again.revision);
+            turn.memory.current_lease.sync_sent = Some(again.revision);
             Some((Step::Write(Write::Sync(again)), Why::SettlingSync))
         }
         Change::Require { needed, listed } => {
@@ -364,7 +364,7 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster, quorum: usize, voters: &Nodes
     } else {
         Why::EnablingSync
     };
-    turn.memory.tenure.sync_sent = Some(cluster.sync.revision);
+    turn.memory.current_lease.sync_sent = Some(cluster.sync.revision);
     (Step::Write(Write::Sync(sync)), why)
 }
 
@@ -400,10 +400,10 @@ fn assign(names: StandbyNames) -> (Step, Why) {
 /// that it might publish is taken off the list. `fresh` means that nothing is known of earlier writes, because the agent may have been restarted in
 /// the middle of one.
 fn in_doubt(turn: &mut Turn<'_>, cluster: &Cluster, fresh: bool) -> bool {
-    if fresh && turn.memory.tenure.sync_sent.is_none() {
+    if fresh && turn.memory.current_lease.sync_sent.is_none() {
         turn.memory.sync.doubt = Some((cluster.sync.revision, turn.obs.now));
     }
-    if let Some(based_on) = turn.memory.tenure.sync_sent.take() {
+    if let Some(based_on) = turn.memory.current_lease.sync_sent.take() {
         match turn.obs.tried.write {
             Some(Outcome::Unknown) | None => {
                 turn.memory.sync.doubt = Some((based_on, turn.obs.now));
@@ -475,7 +475,7 @@ pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     let wanted = document(turn, cluster, quorum, &others);
     // Patroni leaves a quorum's document alone until after the promotion. The old leader, which needs no votes, could then take over again without
     // the commits that this one has acknowledged. The document is written even if it is unchanged, because an earlier write may be in flight.
-    if begun && (wanted != cluster.sync || turn.memory.tenure.sync_sent.is_none()) {
+    if begun && (wanted != cluster.sync || turn.memory.current_lease.sync_sent.is_none()) {
         return Some(match turn.obs.tried.write {
             None | Some(Outcome::Done) => publish(turn, cluster, quorum, &others),
             Some(Outcome::Refused | Outcome::Unknown) => {

@@ -23,8 +23,8 @@ use super::{death, failsafe, sync};
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How soon to check again while the other standbys are about to notice the silence too, or to cut themselves off.
 const FAST_POLL_MILLIS: u64 = 20;
-/// Once the leader has been silent for twice this time, a quick take-over is unlikely and the checks slow down.
-const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(2);
+/// Once the leader has been silent for this long, a quick take-over is unlikely and the checks slow down.
+const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(4);
 const SLOW_POLL_MILLIS: u64 = 500;
 /// How long a better candidate is given to take the key.
 const BETTER_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -143,7 +143,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
     let taken = turn.memory.takeover.taking_from.take();
     if turn.just_acquired()
         && turn.memory.takeover.previous_lease.is_none()
-        && let Some(from) = taken.or_else(|| left(turn, cluster))
+        && let Some(from) = taken.or_else(|| leader_cut_off_from(turn, cluster))
     {
         // The old leader's last renewal was before this member took the key.
         turn.memory.takeover.previous_lease = Some((from, now + turn.obs.settings.ttl));
@@ -157,7 +157,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
 }
 
 /// The leader from which this member was cut off when it got the key. A restarted agent has no other record of the take-over.
-fn left(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
+fn leader_cut_off_from(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
     turn.obs.postgres.cut?;
     let owner = cluster.sync.leader.as_ref();
     owner.filter(|owner| **owner != turn.obs.me).cloned()
@@ -186,11 +186,15 @@ pub(super) fn end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let cut = turn.obs.postgres.cut?;
     // A new leader has yet to be promoted under that revision, or its promotion has failed.
     let elected = turn.leads && cluster.sync.leader.as_ref() != Some(&turn.obs.me);
-    let is_owed = turn.memory.takeover.previous_lease.is_some();
-    if in_force(cluster, cut) || elected || is_owed || is_claim_in_flight(turn, cluster) {
+    let awaits_previous_lease = turn.memory.takeover.previous_lease.is_some();
+    if in_force(cluster, cut)
+        || elected
+        || awaits_previous_lease
+        || is_claim_in_flight(turn, cluster)
+    {
         return PASS;
     }
-    turn.memory.following.last_upstream_change = None;
+    turn.memory.following.upstream_awaited = None;
     Some((Step::EndCut, Why::CutEnds))
 }
 
@@ -238,10 +242,10 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
         return Some((Step::Rest, Why::HearingNobody { leader }));
     }
     let votes = |name: &MemberName| electorate.votes(name);
-    let tied = |(peer, answer): &&(MemberName, PeerAnswer)| {
+    let can_cut_off = |(peer, answer): &&(MemberName, PeerAnswer)| {
         votes(peer) && answer.wal_link != WalLink::Unknown && answer.in_recovery
     };
-    let able = answers.iter().filter(tied).count() + usize::from(votes(&turn.obs.me));
+    let able = answers.iter().filter(can_cut_off).count() + usize::from(votes(&turn.obs.me));
     let needed = electorate.quorum() as usize + 1;
     if able < needed {
         let leader = from.clone();
@@ -281,7 +285,7 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
 fn schedule_recheck(turn: &mut Turn<'_>) {
     let died = turn.obs.death.as_ref().map(|death| death.at);
     let since = turn.obs.silence.as_ref().map(|it| it.since).or(died);
-    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW * 2);
+    let lasts = since.is_some_and(|since| turn.obs.now.since(since) > QUICK_TAKEOVER_WINDOW);
     turn.wake_in(if lasts {
         SLOW_POLL_MILLIS
     } else {
@@ -432,7 +436,7 @@ pub(super) fn readmit_standbys(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice
     if !owner || turn.obs.tried.write.is_some() || !others.any(|member| member.wal_link == away) {
         return PASS;
     }
-    turn.memory.tenure.sync_sent = Some(cluster.sync.revision);
+    turn.memory.current_lease.sync_sent = Some(cluster.sync.revision);
     let again = SyncState {
         edition: cluster.sync.edition + 1,
         ..cluster.sync.clone()

@@ -7,7 +7,7 @@ use crate::types::{Lsn, MemberName, Moment, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
 use super::memory::{
-    DowntimeMemory, ElectionMemory, HistoryMemory, Memory, SuccessorMemory, TenureMemory,
+    CurrentLeaseMemory, DowntimeMemory, ElectionMemory, HistoryMemory, Memory, SuccessorMemory,
 };
 use super::observation::{
     Control, ControlState, Directory, JobEnd, JobView, Observation, Outcome, Position, Process,
@@ -26,7 +26,7 @@ pub(super) struct Turn<'a> {
     pub(super) memory: Memory,
     /// This member holds the lease, and the snapshot confirms it.
     pub(super) leads: bool,
-    /// The leader whose key counts as free, because its container has ended.
+    /// The leader whose key counts as free, because its container has ended or the members have revoked its `tenure`.
     pub(super) dead: Option<MemberName>,
     wake_at: Option<Moment>,
 }
@@ -86,7 +86,7 @@ impl<'a> Turn<'a> {
             self.memory.acquired = false;
         }
         if self.obs.lease.is_none() {
-            self.memory.tenure = TenureMemory::default();
+            self.memory.current_lease = CurrentLeaseMemory::default();
         }
         // Divergence from a former remote primary does not affect who may lead, once the cluster has another one or is no standby cluster.
         let remote = self.obs.settings.standby_cluster.as_ref();

@@ -47,7 +47,7 @@ fn take_effect(
     }
     if !is_announced(cluster, theirs) {
         return (
-            Step::Write(Write::Succession(theirs.clone())),
+            Step::Write(Write::RecordUpgrade(theirs.clone())),
             Why::RecordingUpgrade,
         );
     }
@@ -69,7 +69,13 @@ fn is_announced(cluster: &Cluster, of: &SystemId) -> bool {
 pub(super) fn before_promotion(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let present = cluster.system_id().filter(|id| is_announced(cluster, id))?;
     let revision = cluster.initialize_revision?;
-    if *turn.memory.tenure.upgrade_open_at.get_or_insert(revision) != revision {
+    if *turn
+        .memory
+        .current_lease
+        .upgrade_open_at
+        .get_or_insert(revision)
+        != revision
+    {
         return PASS;
     }
     let step = if turn.writes_fail() {

@@ -53,7 +53,7 @@ pub enum Why {
     StoreRefuses {
         until: Moment,
     },
-    /// The store does not answer, and the local server is not a primary.
+    /// The store does not answer or a write to it has failed, and there is nothing to do meanwhile.
     StoreSilent,
     /// The store does not answer, and the cluster is paused.
     StoreSilentPaused,
@@ -397,7 +397,7 @@ pub enum Why {
     Racing,
     /// The named candidate takes the key.
     RacingAsCandidate,
-    /// A running primary takes the free key.
+    /// A primary takes the free key. In a paused cluster it may be stopped, or still being promoted.
     PrimaryTakesFreeKey,
     /// In a paused standby cluster, the standby that follows the remote primary takes the free key.
     StandbyLeaderTakesFreeKey,
@@ -530,7 +530,7 @@ pub enum Why {
     ConfirmingLease,
     /// Commits wait, because the mode is strict and no standby is available.
     CommitsWait,
-    /// The synchronous state could not be written before the promotion.
+    /// The synchronous state has changed since the election, or could not be written before the promotion.
     PromotionPostponed,
     /// The promotion waits until the server has loaded the new `synchronous_standby_names`.
     NamesNotInForce,

@@ -8,7 +8,8 @@ use crate::types::{Lsn, MemberName, Moment};
 /// A long-running operation. Jobs run one at a time, outside the loop, and can be cancelled.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Job {
-    /// Create a new database cluster: initdb or a custom method, start, users and post_bootstrap. Cleans up after itself.
+    /// Create a new database cluster: initdb or a custom method, start, users and post_bootstrap. It cleans up after a failure. What a
+    /// cancelled one leaves is deleted by the next bootstrap or clone.
     Bootstrap,
     /// Copy another server's data directory, then configure it as its standby (not started).
     Clone {

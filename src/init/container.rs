@@ -244,8 +244,8 @@ fn remove_placeholder(data_dir: &Path) {
 }
 
 /// Tries to take ownership of a volume, whose mount point Docker creates as root. If that fails, the agent later reports what to do.
-fn own_volume(data_dir: &Path) {
-    let nearest = data_dir.ancestors().find(|path| path.exists());
+fn own_volume(dir: &Path) {
+    let nearest = dir.ancestors().find(|path| path.exists());
     let is_unclaimed = |found: fs::Metadata| found.uid() == 0 || is_placeholder(&found);
     if let Some(place) = nearest.filter(|path| fs::metadata(path).is_ok_and(is_unclaimed)) {
         let quiet = || std::process::Stdio::null();

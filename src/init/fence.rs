@@ -43,7 +43,7 @@ impl Stop {
     }
 
     /// Advances the stop. Returns `true` once neither the postmaster nor any of its backends runs.
-    pub(super) fn is_complete(&mut self, now: Moment) -> bool {
+    pub(super) fn advance(&mut self, now: Moment) -> bool {
         if now >= self.force_at {
             self.kill();
         }
@@ -51,7 +51,7 @@ impl Stop {
         !self.postmaster.is_alive() && self.orphans.is_empty()
     }
 
-    /// The next moment at which [`Stop::is_complete`] has something to do.
+    /// The next moment at which [`Stop::advance`] has something to do.
     pub(super) fn next_check_at(&self, now: Moment) -> Moment {
         if self.force_at > now {
             self.force_at.min(now + STOP_POLL_INTERVAL)

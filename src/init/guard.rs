@@ -131,7 +131,7 @@ impl Guard {
     /// # Errors
     /// Fails if the message cannot be sent. The earlier promise then still applies.
     pub fn set_deadline(&self, deadline: Moment) -> Result<(), GuardError> {
-        self.send(&Message::Promise(deadline))
+        self.send(&Message::Deadline(deadline))
     }
 
     /// Disarms the guard, because this member is no longer a primary (PostgreSQL is stopped or read-only).
@@ -198,7 +198,7 @@ impl Guard {
         let Some(pipe) = &self.pipe else {
             return Ok(());
         };
-        // Use a single write, because a pipe takes a write below PIPE_BUF whole or not at all.
+        // Use a single write, because the socket takes each one whole or not at all.
         let mut pipe = pipe.lock().unwrap_or_else(PoisonError::into_inner);
         pipe.write_all(format!("{message}\n").as_bytes())?;
         Ok(())

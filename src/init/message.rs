@@ -1,4 +1,4 @@
-//! The messages that the agent sends to init over the guard's pipe. Each is one line of text, far below PIPE_BUF, so it is never split.
+//! The messages that the agent sends to init over the guard's socket. Each is one line of text, sent in a single write.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::types::Moment;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Message {
     /// PostgreSQL may be writable until this moment. It is stopped by then unless the promise is renewed.
-    Promise(Moment),
+    Deadline(Moment),
     /// This member is no longer the primary, so there is nothing to guard.
     Release,
     /// Freeze PostgreSQL from this moment until a later one is sent. `None` lets it run.
@@ -30,7 +30,7 @@ pub(super) enum Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Message::Promise(deadline) => write!(f, "promise {}", deadline.0.as_nanos()),
+            Message::Deadline(deadline) => write!(f, "promise {}", deadline.0.as_nanos()),
             Message::Release => f.write_str("release"),
             Message::FreezeAt(Some(at)) => write!(f, "freeze {}", at.0.as_nanos()),
             Message::FreezeAt(None) => f.write_str("thaw"),
@@ -52,7 +52,7 @@ impl Message {
     pub(super) fn parse(line: &str) -> Option<Message> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
-            "promise" => Some(Message::Promise(Moment(Duration::from_nanos(
+            "promise" => Some(Message::Deadline(Moment(Duration::from_nanos(
                 rest.parse().ok()?,
             )))),
             "release" => Some(Message::Release),
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn every_message_reads_back() {
         for message in [
-            Message::Promise(Moment(Duration::new(77, 5))),
+            Message::Deadline(Moment(Duration::new(77, 5))),
             Message::Release,
             Message::FreezeAt(Some(Moment(Duration::new(78, 6)))),
             Message::FreezeAt(None),

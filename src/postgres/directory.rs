@@ -1,7 +1,6 @@
 //! The data directory on disk: what it contains, and which cluster and user it belongs to (spec/postgres-management.md §1.3).
 //!
-//! Data is deleted only by [`remove`], which takes the reason (safety rule S4). Contents of files other than
-//! `PG_VERSION` and our own marker are not read.
+//! Data is deleted only by [`remove`], which takes the reason (safety rule S4).
 
 pub mod cut;
 pub mod exchange;

@@ -103,8 +103,8 @@ pub struct Sender {
 impl Sender {
     /// Whether `later`, a later row of the same WAL sender, shows that the standby has sent a message in between.
     #[must_use]
-    pub fn has_replied_since(&self, later: &Sender) -> bool {
-        let replied_at = |sender: &Sender| {
+    pub fn has_replied_by(&self, later: &Sender) -> bool {
+        let last_report = |sender: &Sender| {
             (
                 sender.written,
                 sender.flushed,
@@ -112,7 +112,7 @@ impl Sender {
                 sender.replied.clone(),
             )
         };
-        replied_at(self) != replied_at(later)
+        last_report(self) != last_report(later)
     }
 }
 

@@ -124,8 +124,9 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// is left is killed. With `None`, a smart stop has no timeout, and an immediate stop gets a second. A fast stop then escalates only if it stalls or
 /// a client hangs.
 ///
-/// The time spent in hooks counts towards `timeout`, and a hook is dropped when that timeout ends. A hook that must not be interrupted hands its work to
-/// a task. If the future is dropped, the server goes on stopping.
+/// The time spent in hooks counts towards `timeout`. [`Hooks::before_signal`] always runs to its end, and so does a [`Hooks::safepoint`] that is
+/// called only after the server has ended. Any other hook is dropped when the timeout ends, so it hands work that must not be interrupted to a task.
+/// If the future is dropped, the server goes on stopping.
 ///
 /// # Errors
 /// Signalling the postmaster is not permitted. The server is then unaffected.
@@ -222,7 +223,7 @@ pub async fn checkpoint_first(
 }
 
 /// Ends the processes that are left after the postmaster has exited or was killed. It gives them a moment to notice, and then kills them. Returns
-/// when none is left. Only then has the node stopped accepting writes.
+/// when none is left, or after 100 rounds of killing. The node has stopped accepting writes only when none is left.
 pub async fn kill_leftovers(settings: &Settings) {
     let left = process::survivors(settings);
     if left.is_empty() {

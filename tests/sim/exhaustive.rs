@@ -601,7 +601,7 @@ impl Model {
                 self.nodes[node].finished = Some((job, JobEnd::Done));
                 return false;
             }
-            Step::Reload
+            Step::RereadStore
             | Step::AskFailsafe { .. }
             | Step::ReleasePromises
             | Step::CancelJob
@@ -673,7 +673,7 @@ impl Model {
             }
             Write::ClaimInitialize
             | Write::Initialize(_)
-            | Write::Succession(_)
+            | Write::RecordUpgrade(_)
             | Write::WithdrawClaim(_)
             | Write::Config
             | Write::ClearFailover

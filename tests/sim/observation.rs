@@ -37,7 +37,7 @@ pub(crate) fn plain(
         job: JobView::Idle,
         peers: None,
         watchdog: WatchdogView {
-            armed: true,
+            is_ready: true,
             usable: true,
         },
         requests: Vec::new(),

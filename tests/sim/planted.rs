@@ -296,7 +296,7 @@ pub(crate) fn steps_down_again(obs: &Observation, memory: &Memory) -> Decision {
 /// Leads as if its watchdog worked.
 pub(crate) fn ignores_the_watchdog(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
-    (obs.watchdog.armed, obs.watchdog.usable) = (true, true);
+    (obs.watchdog.is_ready, obs.watchdog.usable) = (true, true);
     decide(&obs, memory)
 }
 

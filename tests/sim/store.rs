@@ -403,7 +403,7 @@ impl Store {
                 self.changing().history_revision = Some(revision);
                 true
             }
-            Write::Succession(before) => {
+            Write::RecordUpgrade(before) => {
                 let same = seen.history_revision == self.cluster.history_revision;
                 if same {
                     let entry = HistoryEntry::of_upgrade(

@@ -214,7 +214,7 @@ impl Picture {
             job: JobView::Idle,
             peers: None,
             watchdog: WatchdogView {
-                armed: true,
+                is_ready: true,
                 usable: true,
             },
             requests: Vec::new(),
@@ -413,7 +413,7 @@ impl Picture {
             "lacks" => self.obs.postgres.missing_wal = rest.first().map(ToString::to_string),
             "watchdog" => {
                 self.obs.watchdog = WatchdogView {
-                    armed: rest.contains(&"armed"),
+                    is_ready: rest.contains(&"armed"),
                     usable: !rest.contains(&"unusable"),
                 };
             }

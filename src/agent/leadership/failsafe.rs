@@ -255,14 +255,14 @@ fn answer(
         refused: ping.refused,
     };
     let objection = recent.and_then(|(cluster, _)| {
-        let listener = Recipient {
+        let recipient = Recipient {
             me: &view.name,
             tags: &view.tags,
             cluster,
             answers: heard.answers,
             lists_silent_members: heard.lists_silent_members,
         };
-        objection(&request, &listener)
+        objection(&request, &recipient)
     });
     if let Some(objection) = objection {
         let outcome = match objection {

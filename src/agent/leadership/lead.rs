@@ -146,7 +146,7 @@ impl Leadership {
 
     pub(in crate::agent) fn watchdog_view(&self) -> WatchdogView {
         WatchdogView {
-            armed: !self.watchdog.is_wanted(),
+            is_ready: !self.watchdog.is_wanted(),
             usable: self.watchdog.is_usable(),
         }
     }

@@ -16,9 +16,9 @@ use crate::types::Moment;
 #[derive(Debug)]
 pub(in crate::agent) struct HeldLease {
     pub(in crate::agent) lease: dcs::Lease,
-    /// When the last confirmed acquire or renewal was sent.
+    /// When the last confirmed acquire, renewal or failsafe request was sent.
     pub(in crate::agent) sent: Moment,
-    /// `sent` plus the lease's term at that time ([`crate::ha::lease_term`]).
+    /// `sent` plus the lease's term at that time ([`crate::ha::lease_term`]), or the end of the members' failsafe agreement.
     pub(in crate::agent) expires: Moment,
 }
 
@@ -46,7 +46,7 @@ impl HeldLease {
     }
 }
 
-/// The right to lead, as other tasks may read it: a deadline that only moves forward while the lease is held, and is zero otherwise.
+/// The right to lead, as other tasks may read it: a deadline while the lease is held, and zero otherwise.
 #[derive(Debug, Clone, Default)]
 pub struct Authority(Arc<AtomicU64>);
 

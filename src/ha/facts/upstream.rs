@@ -60,7 +60,7 @@ pub(in crate::ha) fn is_streaming(turn: &Turn<'_>) -> bool {
     }
 }
 
-/// Changes the upstream of a standby whose history is proven to match.
+/// Changes the upstream of a running standby. The caller decides whether the histories must be compared first.
 pub(in crate::ha) fn point(
     turn: &mut Turn<'_>,
     upstream: Upstream,
@@ -68,13 +68,13 @@ pub(in crate::ha) fn point(
     steady: Why,
 ) -> (Step, Why) {
     let words = named(&upstream);
-    if let Some((last, at)) = &turn.memory.following.last_upstream_change
+    if let Some((last, at)) = &turn.memory.following.upstream_awaited
         && *last == upstream
         && turn.obs.now.since(*at) < turn.obs.settings.loop_wait
     {
         return (Step::Rest, steady);
     }
-    turn.memory.following.last_upstream_change = Some((upstream.clone(), turn.obs.now));
+    turn.memory.following.upstream_awaited = Some((upstream.clone(), turn.obs.now));
     turn.memory.following.compared_again = 0;
     turn.memory.received = None;
     // primary_conninfo can be reloaded since PostgreSQL 13.

@@ -1209,7 +1209,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         job: JobView::Idle,
         peers: None,
         watchdog: WatchdogView {
-            armed: true,
+            is_ready: true,
             usable: true,
         },
         requests: Vec::new(),

@@ -54,7 +54,10 @@ struct Role {
 /// The live rows of `pg_authid`, judged by their hint bits without the commit log. Every login reads this table, which sets the hint bits.
 fn rows(table: &[u8]) -> Vec<Role> {
     // The page header contains the page size, as a multiple of 256.
-    let Some(length) = Fields(table).u16(18).map(|text| usize::from(text & 0xff00)) else {
+    let Some(length) = Fields(table)
+        .u16(18)
+        .map(|size_and_version| usize::from(size_and_version & 0xff00))
+    else {
         return Vec::new();
     };
     if length == 0 {
@@ -121,7 +124,7 @@ fn role(row: &Fields<'_>) -> Option<Role> {
         may_log_in: is_set(4),
         // The password follows seven booleans and an aligned 32-bit integer.
         password: match has_password {
-            true => short_text(
+            true => read_text(
                 row.0
                     .get(data + (after + 7 - data).next_multiple_of(4) + 4..)?,
             ),
@@ -131,7 +134,7 @@ fn role(row: &Fields<'_>) -> Option<Role> {
 }
 
 /// Reads a `text` value. A value of fewer than 127 bytes has a one-byte header. A SCRAM verifier is longer, and has an aligned four-byte header.
-fn short_text(bytes: &[u8]) -> Option<Secret> {
+fn read_text(bytes: &[u8]) -> Option<Secret> {
     let first = *bytes.first()?;
     let little = cfg!(target_endian = "little");
     let is_short = first & (if little { 0x01 } else { 0x80 }) != 0;

@@ -30,7 +30,7 @@ fn brief(step: &Step) -> String {
         Step::Rest
         | Step::AskFailsafe { .. }
         | Step::ReleasePromises
-        | Step::Reload
+        | Step::RereadStore
         | Step::Renew
         | Step::Acquire
         | Step::Adopt
@@ -205,7 +205,7 @@ impl World {
                             reply.as_ref().and_then(|it| it.cluster.initialize_revision);
                     }
                 }
-                Step::Reload => {
+                Step::RereadStore => {
                     obs.tried.reloaded = true;
                     if rejected {
                         obs.store = StoreView::Silent {
@@ -255,7 +255,7 @@ impl World {
         }
         self.promise(node);
         let rereads = match step {
-            Step::Renew | Step::Reload => false,
+            Step::Renew | Step::RereadStore => false,
             _ => reply.is_none(),
         };
         if rereads {
@@ -384,7 +384,7 @@ impl World {
             Step::Acquire | Step::Adopt | Step::Take | Step::TakeOver if !self.may_try(node) => {
                 return true;
             }
-            Step::Reload => Op::Load { latest: true },
+            Step::RereadStore => Op::Load { latest: true },
             Step::Renew => Op::Renew {
                 session,
                 publish: pg_end,

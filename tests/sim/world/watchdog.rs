@@ -94,7 +94,7 @@ impl World {
         let required = match self.allowed.watchdog {
             Watchdog::Off => {
                 return WatchdogView {
-                    armed: true,
+                    is_ready: true,
                     usable: true,
                 };
             }
@@ -107,7 +107,7 @@ impl World {
             State::Idle | State::Left => (true, !device.missing),
         };
         WatchdogView {
-            armed: !wanted,
+            is_ready: !wanted,
             usable: !required || works,
         }
     }

@@ -429,6 +429,9 @@ impl Agent {
                 .await
             {
                 Some(history) => {
+                    // The data must name the opener first. Otherwise a member that crashes here and returns under another name would take its own
+                    // timeline for another member's.
+                    self.note_opener(obs).await;
                     let value = wire::history_text(&history);
                     let expect = cluster.history_revision.map_or(Expect::Absent, Expect::At);
                     self.put(Document::History, &value, expect).await

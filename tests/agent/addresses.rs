@@ -1,5 +1,8 @@
 //! Reused addresses: another cluster's primary answers at the address of a lost member. Both clusters have the same passwords.
 
+use howdah::clock;
+use howdah::postgres::directory::former_primary;
+
 use crate::cluster::{Cluster, ELECTION, Node, TIMEOUT, TTL};
 use crate::etcd::Wire;
 use crate::port::free_port;
@@ -44,6 +47,30 @@ fn a_member_that_comes_back_under_another_name_keeps_its_data() {
     assert_eq!(node.query("SELECT count(*) FROM orders"), "1000");
     for aside in ["data.unrewindable", "data.diverged"] {
         assert!(!node.dir.join(aside).exists(), "{aside}: {}", node.log());
+    }
+}
+
+/// If the member were killed in between and came back under another name, it would take its own timeline for another member's and never lead.
+#[test]
+fn the_data_records_who_opened_a_timeline_before_the_store_does() {
+    let mut cluster = Cluster::start(1);
+    for opened in 2..=6 {
+        let node = &mut cluster.nodes[0];
+        node.stop();
+        node.start();
+        // The two records are only milliseconds apart, so poll without a pause.
+        let until = clock::now() + TIMEOUT;
+        let is_published = || {
+            let (_, body) = node.ask("GET", "/history", "")?;
+            let entries: Vec<serde_json::Value> = serde_json::from_str(&body).ok()?;
+            Some(entries.last()?[0] == opened - 1)
+        };
+        while is_published() != Some(true) {
+            assert!(clock::now() < until, "timeline {opened} is not published");
+        }
+        let recorded = former_primary::read_opener(&node.data());
+        assert_eq!(recorded.map(|(timeline, _)| timeline.0), Some(opened));
+        cluster.await_healthy();
     }
 }
 

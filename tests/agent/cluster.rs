@@ -244,7 +244,7 @@ impl Node {
         self.server_processes("walreceiver")
     }
 
-    /// PostgreSQL's processes with this word in their title.
+    /// PostgreSQL's processes of this kind. A backend has the word `startup` later in its title, while its client connects.
     pub(crate) fn server_processes(&self, word: &str) -> Vec<Pid> {
         let Some(postmaster) = self.postmaster() else {
             return Vec::new();
@@ -254,7 +254,7 @@ impl Node {
         let children = children.unwrap_or_default();
         let is_selected = |pid: &i32| {
             let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            title.contains(word)
+            title.contains(&format!(": {word}"))
         };
         let pids = children
             .split_whitespace()

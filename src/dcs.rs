@@ -237,7 +237,7 @@ pub(crate) struct LeaseToken {
 /// Every call returns within the current `retry_timeout` (plus scheduling delay), whether or not it succeeds. `ttl` counts in whole seconds.
 #[async_trait]
 pub trait Dcs: Send + Sync {
-    /// The name of the store's section in the configuration, such as "etcd3" or "raft".
+    /// The name of the store, such as "etcd3" or "raft". It is that of its section in the configuration, except that Exhibitor gives "zookeeper".
     fn store(&self) -> &'static str;
 
     /// Reads the cluster's documents, at one revision if the store can. Kubernetes cannot, so there they may be from different instants.

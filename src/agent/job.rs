@@ -425,25 +425,25 @@ mod tests {
             checkpoint: false,
             purpose: StopPurpose::Shutdown,
         };
-        let mut time_limit = RetryBackoff::default();
-        assert_eq!(time_limit.not_before(&start, at(0)), None);
-        time_limit.note(&start, true, at(0));
-        assert_eq!(time_limit.not_before(&start, at(10)), Some(at(1000)));
-        assert_eq!(time_limit.not_before(&Job::CrashRecovery, at(10)), None);
-        assert_eq!(time_limit.not_before(&start, at(1000)), None);
-        time_limit.note(&start, true, at(1000));
-        assert_eq!(time_limit.not_before(&start, at(1001)), Some(at(3000)));
+        let mut backoff = RetryBackoff::default();
+        assert_eq!(backoff.not_before(&start, at(0)), None);
+        backoff.note(&start, true, at(0));
+        assert_eq!(backoff.not_before(&start, at(10)), Some(at(1000)));
+        assert_eq!(backoff.not_before(&Job::CrashRecovery, at(10)), None);
+        assert_eq!(backoff.not_before(&start, at(1000)), None);
+        backoff.note(&start, true, at(1000));
+        assert_eq!(backoff.not_before(&start, at(1001)), Some(at(3000)));
         for _ in 0..8 {
-            time_limit.note(&start, true, at(3000));
+            backoff.note(&start, true, at(3000));
         }
-        assert_eq!(time_limit.not_before(&start, at(3000)), Some(at(13000)));
-        time_limit.note(&start, false, at(3000));
-        assert_eq!(time_limit.not_before(&start, at(3000)), None);
-        time_limit.note(&start, true, at(3000));
-        time_limit.leader_changed();
-        assert_eq!(time_limit.not_before(&start, at(3000)), None);
-        time_limit.note(&stop, true, at(0));
-        assert_eq!(time_limit.not_before(&stop, at(0)), None);
+        assert_eq!(backoff.not_before(&start, at(3000)), Some(at(13000)));
+        backoff.note(&start, false, at(3000));
+        assert_eq!(backoff.not_before(&start, at(3000)), None);
+        backoff.note(&start, true, at(3000));
+        backoff.leader_changed();
+        assert_eq!(backoff.not_before(&start, at(3000)), None);
+        backoff.note(&stop, true, at(0));
+        assert_eq!(backoff.not_before(&stop, at(0)), None);
     }
 
     #[test]
@@ -451,14 +451,14 @@ mod tests {
         let compare = Job::CheckDivergence {
             with: Upstream::Nobody,
         };
-        let mut time_limit = RetryBackoff::default();
+        let mut backoff = RetryBackoff::default();
         for (now, until) in [(0, 1000), (1000, 3000), (3000, 7000)] {
             for job in [&Job::CrashRecovery, &compare] {
-                assert_eq!(time_limit.not_before(job, at(now)), None);
-                time_limit.note(job, true, at(now));
+                assert_eq!(backoff.not_before(job, at(now)), None);
+                backoff.note(job, true, at(now));
             }
             for job in [&Job::CrashRecovery, &compare] {
-                assert_eq!(time_limit.not_before(job, at(now)), Some(at(until)));
+                assert_eq!(backoff.not_before(job, at(now)), Some(at(until)));
             }
         }
     }
@@ -468,20 +468,20 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut time_limit = RetryBackoff::default();
+        let mut backoff = RetryBackoff::default();
         let mut now = 0;
         for wait in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
-            time_limit.note(&start, false, at(now));
-            time_limit.crashed(at(now + 50));
+            backoff.note(&start, false, at(now));
+            backoff.crashed(at(now + 50));
             // A second report of the same crash changes nothing.
-            time_limit.crashed(at(now + 60));
+            backoff.crashed(at(now + 60));
             now += 50 + wait;
-            assert_eq!(time_limit.not_before(&start, at(now - 1)), Some(at(now)));
-            assert_eq!(time_limit.not_before(&start, at(now)), None);
+            assert_eq!(backoff.not_before(&start, at(now - 1)), Some(at(now)));
+            assert_eq!(backoff.not_before(&start, at(now)), None);
         }
-        time_limit.note(&start, false, at(now));
-        time_limit.crashed(at(now + 20_000));
-        assert_eq!(time_limit.not_before(&start, at(now + 20_000)), None);
+        backoff.note(&start, false, at(now));
+        backoff.crashed(at(now + 20_000));
+        assert_eq!(backoff.not_before(&start, at(now + 20_000)), None);
     }
 
     #[test]
@@ -489,11 +489,11 @@ mod tests {
         let start = Job::StartPrimary {
             timeout: Duration::ZERO,
         };
-        let mut time_limit = RetryBackoff::default();
+        let mut backoff = RetryBackoff::default();
         for now in (0..20_000).step_by(2000) {
-            time_limit.note(&start, false, at(now));
-            time_limit.crashed(at(now + 1500));
-            assert_eq!(time_limit.not_before(&start, at(now + 1500)), None);
+            backoff.note(&start, false, at(now));
+            backoff.crashed(at(now + 1500));
+            assert_eq!(backoff.not_before(&start, at(now + 1500)), None);
         }
     }
 

@@ -264,7 +264,7 @@ impl Agent {
         let may_rewind = self.instance.rewindable();
         self.settings = core_settings(&self.loaded.config, &self.dynamic, &effective, may_rewind);
         self.configure_watchdog();
-        self.serving.check(CheckSettings::of(
+        self.serving.set_settings(CheckSettings::of(
             &self.dynamic,
             &self.loaded.config.postgresql.data_dir,
         ));

@@ -151,7 +151,7 @@ pub struct Dynamic {
     pub failsafe_mode: bool,
     /// Whether a leader that reaches neither the store nor any member holds its commits. Not in Patroni.
     pub isolation_hold: bool,
-    /// Whether a leader that is gone or silent is replaced before its lease ends, in the synchronous modes. Not in Patroni.
+    /// Whether a leader that is gone or silent is replaced before its lease ends, in any mode. Not in Patroni.
     pub fast_failover: bool,
     /// How long the leader may be silent before a fast failover.
     pub fast_failover_timeout: Duration,
@@ -295,7 +295,7 @@ impl Dynamic {
             failsafe_mode: read.boolean("failsafe_mode"),
             isolation_hold: read.boolean_or("isolation_hold", true),
             fast_failover: read.boolean_or("fast_failover", true),
-            fast_failover_timeout: read.silence(),
+            fast_failover_timeout: read.fast_failover_timeout(),
             silence_failover_timeout: read.silence_failover_timeout(),
             pause: read.boolean("pause"),
             synchronous_mode: if standby_cluster.is_some() {
@@ -482,7 +482,7 @@ impl<'a> LenientReader<'a> {
         })
     }
 
-    fn silence(&mut self) -> Duration {
+    fn fast_failover_timeout(&mut self) -> Duration {
         let given = self.integer(
             "fast_failover_timeout",
             DEFAULT_FAST_FAILOVER_TIMEOUT.as_millis() as i64,

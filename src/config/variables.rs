@@ -413,7 +413,7 @@ fn build() -> Vec<Variable> {
                 "primary_when",
                 Choice(&["lock", "writable"]),
                 Is("lock"),
-                "When `/primary` returns 200: once the member holds the leader key, as in Patroni, or once PostgreSQL also accepts writes.",
+                "With `lock`, `/primary` returns 200 once the member holds the leader key, as in Patroni. With `writable`, PostgreSQL must also accept writes.",
             ),
         ],
     );
@@ -659,19 +659,19 @@ fn build() -> Vec<Variable> {
                 "remove_data_directory_on_rewind_failure",
                 Boolean,
                 Is("false"),
-                "Clone the member again if pg_rewind fails.",
+                "Clone the member again if pg_rewind fails, or if the WAL that it needs is gone.",
             ),
             (
                 "remove_data_directory_on_diverged_timelines",
                 Boolean,
                 Is("false"),
-                "Clone the member again if its timeline has diverged.",
+                "Clone the member again if its timeline has diverged and is not rewound, or if the WAL that it needs is gone.",
             ),
             (
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again, if there is room. A mount point cannot be kept, nor can data that a replica method with `keep_data` overwrites. With a `remove_data_directory_on_*` setting, the old data is kept as `<data_dir>.diverged`, replacing an earlier one. Without such a setting, a member is cloned again only if pg_rewind can never repair it. Its old data is then kept as `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Keep the old data when a member is cloned again, if there is room. The old data is not kept if the data directory is a mount point, or if the replica method writes over it (`keep_data`). With a `remove_data_directory_on_*` setting, the old data is kept as `<data_dir>.diverged`, replacing an earlier one. Without such a setting, a member is cloned again only if pg_rewind can never repair it or the WAL that it needs is gone. Its old data is then kept as `<data_dir>.unrewindable`, which Howdah never deletes.",
             ),
             (
                 "keep_diverged_limit",

@@ -120,17 +120,17 @@ impl KeyCache {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Returns the snapshot if the copy is watched, was confirmed within the last `time_limit`, and is not known to be outdated.
-    pub(super) fn recent(&self, time_limit: Duration) -> Option<Cluster> {
+    /// Returns the snapshot if the copy is watched, was confirmed within the last `max_age`, and is not known to be outdated.
+    pub(super) fn recent(&self, max_age: Duration) -> Option<Cluster> {
         let state = self.state();
-        state.counts(time_limit).then(|| assemble(&state.keys))
+        state.counts(max_age).then(|| assemble(&state.keys))
     }
 
     /// Returns one key, under the same conditions as [`KeyCache::recent`].
-    pub(super) fn recent_key(&self, relative: &str, time_limit: Duration) -> Option<Stored> {
+    pub(super) fn recent_key(&self, relative: &str, max_age: Duration) -> Option<Stored> {
         let state = self.state();
         let stored = state.keys.get(relative)?;
-        state.counts(time_limit).then(|| stored.clone())
+        state.counts(max_age).then(|| stored.clone())
     }
 
     /// Whether a watch is reporting changes.
@@ -348,10 +348,10 @@ impl State {
         false
     }
 
-    fn counts(&self, time_limit: Duration) -> bool {
+    fn counts(&self, max_age: Duration) -> bool {
         let confirmed = self
             .confirmed
-            .is_some_and(|at| clock::now().since(at) <= time_limit);
+            .is_some_and(|at| clock::now().since(at) <= max_age);
         let known = self.index.max(self.wanted) > 0 && self.index >= self.required;
         self.watched && confirmed && known
     }

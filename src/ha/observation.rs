@@ -206,7 +206,8 @@ pub struct Settings {
     pub stop_margin: Duration,
     /// How long before the lease's end an armed watchdog device resets the host; zero without one.
     pub reset_margin: Duration,
-    /// A leader whose container has provably ended is replaced before its lease ends, in the asynchronous mode.
+    /// The setting `fast_failover`. Here it decides whether an asynchronous leader whose container has ended is replaced before its lease ends. It also
+    /// switches the two timeouts below.
     pub fast_failover: bool,
     /// How long a leader may be silent in the synchronous modes. With `None` it is not replaced before its lease ends.
     pub fast_failover_timeout: Option<Duration>,

@@ -154,8 +154,8 @@ impl Follower {
     }
 }
 
-fn take(updates: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
-    match updates {
+fn take(event: FollowerEvent, routing: &mut RoutingState, names: &mut DnsCache) {
+    match event {
         FollowerEvent::Report(url, report) => routing.hear(&url, report),
         FollowerEvent::Connected => names.look_up_all(),
         FollowerEvent::Store(seen) => routing.record_store_snapshot(seen),

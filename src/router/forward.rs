@@ -48,7 +48,8 @@ pub(super) struct Limits {
     pub(super) wait: Duration,
     /// The most clients that may be connected at once.
     pub(super) connections: usize,
-    /// How long a server's host may leave everything unanswered.
+    /// How long a server's host may leave everything unanswered. A client that leaves its server's first answer without a reply for this long can be
+    /// evicted.
     pub(super) silence: Duration,
 }
 
@@ -76,7 +77,7 @@ pub(super) enum ForwarderRequest {
     EndIdle(MemberName, Vec<SocketAddr>),
 }
 
-/// The key number that marks a timer of a listener instead of a session. The listener at index `place` failed to accept and is tried again.
+/// The key number of timers that belong to no session: the round's timer, or the retry of the listener at index `place` after it failed to accept.
 const LISTENER_KEY_NUMBER: u32 = 0;
 
 /// Whose socket an event is about.
@@ -334,7 +335,7 @@ impl Forwarder {
             }
             (Stage::Connecting, Side::Server) => self.connected(key),
             (Stage::Greeting | Stage::Refused(_), Side::Client) => self.listen(key),
-            (Stage::Closing(ending), Side::Client) => self.finish_forwarding(key, ending),
+            (Stage::Closing(ending), Side::Client) => self.discard_input(key, ending),
             (Stage::Waiting | Stage::Connecting, Side::Client) if hung_up => {
                 self.end(key, CloseReason::Client);
             }

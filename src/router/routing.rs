@@ -85,8 +85,8 @@ impl Routes {
 
     /// Every backend in these routes.
     pub(super) fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
-        let leading = self.primary.iter_mut().chain(&mut self.replicas);
-        leading.chain(&mut self.servers)
+        let routed = self.primary.iter_mut().chain(&mut self.replicas);
+        routed.chain(&mut self.servers)
     }
 
     /// The servers that may have sessions of this port, through any router.

@@ -177,7 +177,7 @@ pub(in crate::agent) struct CallbackRunner {
 }
 
 impl CallbackRunner {
-    /// Creates a caller that has reported nothing yet. Needs a running tokio runtime.
+    /// Creates a runner that has reported nothing yet. Needs a running tokio runtime.
     pub(in crate::agent) fn new() -> Self {
         CallbackRunner {
             known: Arc::new(Mutex::new(CallbackState::new())),

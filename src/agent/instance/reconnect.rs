@@ -27,8 +27,8 @@ const MIN_PING_INTERVAL: Duration = Duration::from_millis(20);
 const FAST_PING_PERIOD: Duration = Duration::from_secs(1);
 /// The longest pause between pings of an upstream that does not respond. These pings reach no log.
 const MAX_PING_INTERVAL_SILENT: Duration = Duration::from_millis(500);
-/// The longest pause between pings of an upstream that is starting, which logs each one. PostgreSQL itself retries this often.
-const MAX_PING_INTERVAL_STARTING: Duration = Duration::from_secs(5);
+/// The longest pause between pings of an upstream that responds. One that is starting logs each ping. PostgreSQL itself retries this often.
+const MAX_PING_INTERVAL_RESPONDING: Duration = Duration::from_secs(5);
 /// How long an upstream may take to answer.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -162,9 +162,9 @@ async fn keep_connected(standby: &Standby) {
         let longest = match answer {
             Ok(Ping::Accepting) => {
                 wake_startup(&standby.postmaster);
-                MAX_PING_INTERVAL_STARTING
+                MAX_PING_INTERVAL_RESPONDING
             }
-            Ok(Ping::Rejecting) => MAX_PING_INTERVAL_STARTING,
+            Ok(Ping::Rejecting) => MAX_PING_INTERVAL_RESPONDING,
             Ok(Ping::NoResponse) | Err(_) => MAX_PING_INTERVAL_SILENT,
         };
         let past = clock::now().since(lost);

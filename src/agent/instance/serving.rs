@@ -76,7 +76,7 @@ impl HealthChecker {
         }
     }
 
-    pub(in crate::agent) fn check(&self, checks: CheckSettings) {
+    pub(in crate::agent) fn set_settings(&self, checks: CheckSettings) {
         self.checks.send_if_modified(|now| {
             let changed = *now != checks;
             *now = checks;

@@ -125,15 +125,15 @@ impl Slots {
     }
 
     /// Logs each problem once, and again if it returns after having gone away.
-    fn log_problems(&mut self, logged: Vec<String>) {
-        let logged: BTreeSet<String> = logged.into_iter().collect();
-        for complaint in logged.difference(&self.logged) {
-            tracing::error!("{complaint}");
+    fn log_problems(&mut self, problems: Vec<String>) {
+        let problems: BTreeSet<String> = problems.into_iter().collect();
+        for problem in problems.difference(&self.logged) {
+            tracing::error!("{problem}");
         }
-        self.logged = logged;
+        self.logged = problems;
     }
 
-    /// Collects the results of finished tasks. The current sample may predate their changes, so their work is planned again only in the next turn.
+    /// Collects the results of finished tasks. The current sample may predate their changes, so `carry_out` starts their work again only in the next turn.
     async fn collect(&mut self) -> Option<LogicalSlotsReport> {
         (self.statements_ended, self.logical_ended) = (false, false);
         if self
@@ -290,7 +290,7 @@ impl Agent {
         let configured = self.logical_slots();
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);
-        let mut logged = slot_problems(&desired, &taken, &configured, version);
+        let mut problems = slot_problems(&desired, &taken, &configured, version);
         let parameters = &self.instance.plan().effective.parameters;
         if is_leader
             && version.at_least(17)
@@ -300,7 +300,7 @@ impl Agent {
             let absent = slots::awaited(awaited)
                 .filter(|name| *name != own_slot && !is_there(name))
                 .filter(|name| !desired.slots.contains_key(*name));
-            logged.extend(absent.map(missing_slot_message));
+            problems.extend(absent.map(missing_slot_message));
         }
 
         let ignored: Vec<IgnoreSlot> = self.ignored_slots();
@@ -349,7 +349,7 @@ impl Agent {
                 })
                 .zip(feedback_slot);
             let slots = &mut self.slots;
-            slots.record_copies(found, address.as_ref(), &present, &logical, &mut logged);
+            slots.record_copies(found, address.as_ref(), &present, &logical, &mut problems);
             let copies = slots::copies(&present, &logical, published, &slots.broken, replayed);
             slots.missing = copies.missing;
             copy.behind = copies.behind;
@@ -363,7 +363,7 @@ impl Agent {
                 self.wake_by(clock::now());
             }
         }
-        self.slots.log_problems(logged);
+        self.slots.log_problems(problems);
         if !matches!(obs.job, JobView::Running { .. }) {
             self.slots
                 .forget_fetched(&settings, &self.instance.blocking_worker);
@@ -399,7 +399,7 @@ impl Slots {
         leader: Option<&(conninfo::Upstream, String)>,
         present: &[PresentSlot],
         logical: &BTreeMap<String, LogicalSlot>,
-        logged: &mut Vec<String>,
+        problems: &mut Vec<String>,
     ) {
         let copies = present.iter().map(|slot| slot.name.as_str());
         self.readiness
@@ -415,7 +415,7 @@ impl Slots {
                     tracing::info!("Logical slot {name} is safe to be used after a failover");
                 }
             }
-            SlotCheck::NoFeedback if found.feedback_is_off => logged.push(
+            SlotCheck::NoFeedback if found.feedback_is_off => problems.push(
                 "Logical slot failover requires \"hot_standby_feedback\". Please check postgresql.auto.conf"
                     .to_owned(),
             ),
@@ -699,15 +699,15 @@ fn slot_problems(
     let taken = taken.iter().map(|slot| {
         format!("the permanent logical replication slot {slot:?} has the name of a member's slot and is not created; give it another one in slots")
     });
-    let mut logged: Vec<String> = shared.chain(taken).collect();
+    let mut problems: Vec<String> = shared.chain(taken).collect();
     if !logical.is_empty() && !version.at_least(11) {
-        logged.push(format!(
+        problems.push(format!(
             "Permanent logical replication slots are supported only from PostgreSQL 11 on; this is {}.{}",
             version.0 / 10_000,
             version.0 % 10_000 / 100
         ));
     }
-    logged
+    problems
 }
 
 fn present_slot(slot: &Slot) -> PresentSlot {

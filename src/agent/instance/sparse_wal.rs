@@ -30,13 +30,13 @@ impl Agent {
     pub(in crate::agent) fn begin_sparse_wal(&mut self, upstream: &Upstream) {
         let cluster = self.last_cluster.as_deref();
         let leader = cluster.and_then(|cluster| cluster.leader_member());
-        let is_promoted = leader.is_some_and(|leader| {
+        let awaits_promotion = leader.is_some_and(|leader| {
             matches!(upstream, Upstream::Member { name, .. } if *name == leader.name)
                 && matches!(leader.role, Some(Role::Replica | Role::Promoted))
         });
         let plan = self.instance.plan();
         let is_ours = plan.effective.parameters.get(WAL_INIT_ZERO).is_none();
-        if is_promoted && plan.synchronous && is_ours && self.instance.version().at_least(13) {
+        if awaits_promotion && plan.synchronous && is_ours && self.instance.version().at_least(13) {
             self.instance.set_sparse_wal(true);
             self.replication.sparse_wal_until = Some(clock::now() + SPARSE_WAL_DURATION);
         }

@@ -29,6 +29,8 @@ use super::JobContext;
 
 /// The database that every new cluster has.
 const DEFAULT_DATABASE: &str = "postgres";
+/// The superuser's name if none is configured.
+const DEFAULT_SUPERUSER: &str = "postgres";
 /// A database that always exists and is never copied. pg_restore connects to it while it replaces the database `postgres`.
 const TEMPLATE_DATABASE: &str = "template1";
 /// Separates the columns of a result. It is unlikely to occur in a name.
@@ -242,7 +244,7 @@ impl Importer<'_> {
         }
         let roles = binaries::run_checked(dump).await?;
         let superuser = self.inside.superuser.username.as_deref();
-        let roles = without_role(&roles, superuser.unwrap_or(DEFAULT_DATABASE));
+        let roles = without_role(&roles, superuser.unwrap_or(DEFAULT_SUPERUSER));
         fs::write(script, roles).with_context(|| format!("write {}", script.display()))?;
         let mut restore = self.inside("psql", DEFAULT_DATABASE);
         restore

@@ -26,6 +26,7 @@ use super::Context;
 use crate::agent::Agent;
 
 /// How long the coordinator may take to answer an event for which it does not have to wait (spec/rest-api.md §15).
+/// It also limits the end of a transaction.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a change without an event waits for running queries. This is Citus' own default.
@@ -338,10 +339,10 @@ impl CoordinatorTask {
             Err(trouble) => {
                 self.session = None;
                 self.agenda.closed();
-                let last_problem = format!("citus: {doing}: {trouble}");
-                if self.last_problem.as_ref() != Some(&last_problem) {
-                    tracing::warn!("{last_problem}");
-                    self.last_problem = Some(last_problem);
+                let problem = format!("citus: {doing}: {trouble}");
+                if self.last_problem.as_ref() != Some(&problem) {
+                    tracing::warn!("{problem}");
+                    self.last_problem = Some(problem);
                 }
             }
         }

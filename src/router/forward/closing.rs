@@ -44,11 +44,11 @@ impl Forwarder {
         session.stage = Stage::Closing(ending);
         self.release_client_slot(key);
         self.set_due(key, Some(clock::now() + DISCONNECT_TIMEOUT));
-        self.finish_forwarding(key, ending);
+        self.discard_input(key, ending);
     }
 
     /// Discards the input of a client that was sent the reason for the end, until it disconnects.
-    pub(super) fn finish_forwarding(&mut self, key: Key, ending: CloseReason) {
+    pub(super) fn discard_input(&mut self, key: Key, ending: CloseReason) {
         while let Some(session) = self.sessions.get(key) {
             match (&session.client.stream).read(&mut self.buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,

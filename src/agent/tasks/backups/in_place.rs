@@ -338,8 +338,8 @@ async fn examine(
 
     let address = Address::of(backup, &settings.data_dir);
     let found = source::find(&restore_spec.of(backup), &address).await?;
-    let above = Replacement::Restore.staging_path(&settings.data_dir);
-    let free = spawn_blocking(move || directory::free_space(&above)).await;
+    let staging = Replacement::Restore.staging_path(&settings.data_dir);
+    let free = spawn_blocking(move || directory::free_space(&staging)).await;
     let free = free.map_err(std::io::Error::other)??;
     let size = found.backup.size;
     let needed = size + size / 10 + (64 << 20);

@@ -362,7 +362,7 @@ pub(in crate::agent) async fn annotate(
 pub(super) struct Primary<'a> {
     pub(super) server: &'a Server,
     /// The key and certificates with which the replica and the leader authenticate each other.
-    pub(super) tls_identity: &'a Files,
+    pub(super) tls_files: &'a Files,
 }
 
 /// Makes a backup in one repository, and expires old ones there except for `kept` full backups and those that depend on them. `primary` is given if
@@ -413,7 +413,7 @@ pub(super) async fn serve(
     address: &Address,
     settings: &Settings,
     (listen, port): (&str, u16),
-    tls_identity: &Files,
+    tls_files: &Files,
 ) -> ProgramError {
     let mut command = ending_with(std::process::id());
     let [configuration, _] = address.words();
@@ -424,16 +424,13 @@ pub(super) async fn serve(
         .arg(format!("--tls-server-port={port}"))
         .arg(format!(
             "--tls-server-ca-file={}",
-            tls_identity.trusted.display()
+            tls_files.trusted.display()
         ))
         .arg(format!(
             "--tls-server-cert-file={}",
-            tls_identity.certificate.display()
+            tls_files.certificate.display()
         ))
-        .arg(format!(
-            "--tls-server-key-file={}",
-            tls_identity.key.display()
-        ))
+        .arg(format!("--tls-server-key-file={}", tls_files.key.display()))
         .arg(format!(
             "--tls-server-auth={}={}",
             replica::COMMON_NAME,
@@ -559,22 +556,16 @@ fn connect(command: &mut Command, settings: &Settings) {
 }
 
 /// Adds the options with which pgBackRest on a replica reaches the leader's server.
-fn reach(
-    command: &mut Command,
-    Primary {
-        server,
-        tls_identity,
-    }: Primary<'_>,
-) {
+fn reach(command: &mut Command, Primary { server, tls_files }: Primary<'_>) {
     let path = |path: &Path| Some(path.display().to_string());
     let options = [
         ("host", Some(server.host.clone())),
         ("host-type", Some("tls".to_owned())),
         ("host-port", Some(server.port.to_string())),
         ("host-config", path(&server.configuration)),
-        ("host-ca-file", path(&tls_identity.trusted)),
-        ("host-cert-file", path(&tls_identity.certificate)),
-        ("host-key-file", path(&tls_identity.key)),
+        ("host-ca-file", path(&tls_files.trusted)),
+        ("host-cert-file", path(&tls_files.certificate)),
+        ("host-key-file", path(&tls_files.key)),
         ("path", path(&server.data_dir)),
         ("port", Some(server.postgresql_port.to_string())),
         ("socket-path", server.socket_dir.as_deref().and_then(path)),

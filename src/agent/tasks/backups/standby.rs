@@ -149,12 +149,12 @@ impl ReplicaBackupWorker {
             return Err(Refusal::Lags);
         }
         drop(session);
-        let tls_identity =
+        let tls_files =
             write_tls_files(&tls_identity, &task.certificate, &settings.data_dir).await?;
         let address = Address::of(&backup, &settings.data_dir);
         let primary = Primary {
             server: &task.server,
-            tls_identity: &tls_identity,
+            tls_files: &tls_files,
         };
         let (repository, kept) = (task.repository, task.keep);
         let making = program::make(

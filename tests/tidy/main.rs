@@ -206,8 +206,6 @@ fn programs_inherit_what_one_place_decides() {
 #[test]
 fn data_is_deleted_in_one_place() {
     let allowed = [
-        // The socket directory of the server that recovers a restore.
-        ("src/agent/tasks/backups/in_place.rs", 2),
         // Keys and certificates.
         ("src/agent/tasks/backups/tls_identity.rs", 1),
         // Dumps that have been imported.

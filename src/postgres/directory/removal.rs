@@ -28,7 +28,7 @@ pub enum Removal {
     UnusedReplacement,
     /// These are the files of the old major version, and the upgraded ones have taken their place.
     ReplacedByUpgrade,
-    /// This is the working directory of a trial restore or of an upgrade.
+    /// This is the working directory of a restore, a trial restore or an upgrade.
     Scratch,
     /// A clone uses this staging directory for its WAL or a tablespace, and no finished clone is in it.
     CloneStaging,

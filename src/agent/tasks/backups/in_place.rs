@@ -20,6 +20,7 @@ use crate::config::{self, Backup};
 use crate::ha::decision::Data;
 use crate::node::{Command, RestartOutcome};
 use crate::postgres::bootstrap::{self, BootstrapError};
+use crate::postgres::directory::Removal;
 use crate::postgres::directory::exchange::{ExchangeError, Replacement};
 use crate::postgres::files::write::FileError;
 use crate::postgres::process::binaries::{self, ToolError};
@@ -299,8 +300,8 @@ pub(super) async fn clear(settings: &Settings) {
     let data_dir = settings.data_dir.clone();
     let home = place(&data_dir);
     let clearing = spawn_blocking(move || {
-        let _missing = fs::remove_dir_all(home).is_err();
-        Replacement::Restore.clear(&data_dir)
+        let scratch = directory::remove(&home, Removal::Scratch);
+        Replacement::Restore.clear(&data_dir).and(scratch)
     });
     match clearing.await {
         Ok(Ok(())) => {}
@@ -309,7 +310,7 @@ pub(super) async fn clear(settings: &Settings) {
     }
 }
 
-/// The directory for the scratch server's socket and configuration.
+/// The directory for the scratch server's socket and configuration. The backup's tablespaces, if it has any, are restored there too.
 fn place(data_dir: &Path) -> std::path::PathBuf {
     Home::of(data_dir).dir().join("restore")
 }
@@ -429,7 +430,8 @@ async fn prepare(
         let reached = reached::check(&restored, newest).await;
         reached.map_err(|error| not_reached(causes::line(&error)))?;
     }
-    tokio::fs::remove_dir_all(home).await?;
+    let removing = spawn_blocking(move || directory::remove(&home, Removal::Scratch));
+    removing.await.map_err(std::io::Error::other)??;
     Ok(disabled)
 }
 

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again, if there is room. The old data is not kept if the data directory is a mount point, or if the replica method writes over it (`keep_data`). With a `remove_data_directory_on_*` setting, the old data is kept as `<data_dir>.diverged`, replacing an earlier one. Without such a setting, a member is cloned again only if pg_rewind can never repair it or the WAL that it needs is gone. Its old data is then kept as `<data_dir>.unrewindable`, which Howdah never deletes.",
+                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the data goes to `<data_dir>.diverged`, replacing an earlier copy. It is deleted instead if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones only if it can keep the data, as `<data_dir>.unrewindable`, and never deletes that copy.",
             ),
             (
                 "keep_diverged_limit",
@@ -1103,7 +1103,7 @@ fn build() -> Vec<Variable> {
                 "replica_wal",
                 Amount("MB"),
                 Is("10240"),
-                "Create a new replica from the latest backup, unless the WAL written since is larger than this limit or than the database. 0: never use a backup. Not used in the synchronous modes.",
+                "The most WAL that a new replica may have to replay when it starts from the latest backup. If there is more than this, or more than the database's size, the replica clones the leader. 0: never use a backup. Not used in the synchronous modes.",
             ),
             (
                 "trial_schedule",

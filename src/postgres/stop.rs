@@ -15,9 +15,8 @@ use crate::postgres::control::{self, ControlData, ControlState};
 use crate::postgres::process::pidfile::{PidFile, Status};
 use crate::postgres::process::watch::Watch;
 use crate::postgres::process::{self, Postmaster};
-use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::wal::consumers::Consumers;
-use crate::types::{Lsn, PgVersion};
+use crate::types::Lsn;
 
 /// PostgreSQL's shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -195,31 +194,6 @@ pub async fn stop(
         hooks.safepoint().await;
     }
     Ok(how)
-}
-
-/// Runs a checkpoint, so that the shutdown checkpoint is short (spec §4.1 step 2). Clients are served meanwhile. The caller should stop the server
-/// even if this fails.
-///
-/// # Errors
-/// The connection or the statement fails, or `limit` has passed. In the last case the checkpoint goes on in the server.
-pub async fn checkpoint_first(
-    settings: &Settings,
-    version: PgVersion,
-    limit: Option<Duration>,
-) -> Result<(), SqlError> {
-    let work = async {
-        let session = Target::local(settings)
-            .statement_limit(None)
-            .connect()
-            .await?;
-        session.checkpoint(version).await
-    };
-    match limit {
-        None => work.await,
-        Some(limit) => tokio::time::timeout(limit, work)
-            .await
-            .unwrap_or(Err(SqlError::Timeout("checkpoint"))),
-    }
 }
 
 /// Ends the processes that are left after the postmaster has exited or was killed. It gives them a moment to notice, and then kills them. Returns

@@ -178,13 +178,7 @@ async fn the_shutdown_checkpoint_is_reported_while_the_archiver_works() {
     cluster.configure("archive_mode = on\narchive_command = 'sleep 1'\n");
     let postmaster = cluster.start().await;
     cluster.psql("create table t()");
-    stop::checkpoint_first(
-        &cluster.settings,
-        PgVersion(150_000),
-        Some(Duration::from_secs(20)),
-    )
-    .await
-    .unwrap();
+    cluster.psql("checkpoint");
     let mut hooks = Alive(postmaster.clone(), None);
     let how = stop::stop(&cluster.settings, &postmaster, Mode::Fast, None, &mut hooks)
         .await

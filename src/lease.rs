@@ -113,7 +113,7 @@ pub struct Margins {
 pub fn margins(ttl: Duration, timeout: Option<Duration>) -> Margins {
     let lead = timeout.map_or(Duration::ZERO, |timeout| ttl.saturating_sub(timeout));
     let stop = stop_margin(ttl - lead);
-    // The agent has the first half of the margin to itself. In the second half init stops a server that still runs, even if the agent is healthy.
+    // The agent has about the first half of the margin to itself. After that, init stops a server that still runs, even if the agent is healthy.
     let reserve = (stop / 2).saturating_sub(QUIT_LEAD);
     Margins {
         stop: lead + stop,

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the data goes to `<data_dir>.diverged`, replacing an earlier copy. It is deleted instead if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones only if it can keep the data, as `<data_dir>.unrewindable`, and never deletes that copy.",
+                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the old data is moved to `<data_dir>.diverged`, replacing any earlier copy. It is deleted rather than moved if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones only a member whose WAL is gone or that pg_rewind can never repair. The old data must then be kept, as `<data_dir>.unrewindable`, and Howdah never deletes it.",
             ),
             (
                 "keep_diverged_limit",
@@ -1103,7 +1103,7 @@ fn build() -> Vec<Variable> {
                 "replica_wal",
                 Amount("MB"),
                 Is("10240"),
-                "The most WAL that a new replica may have to replay when it starts from the latest backup. If there is more than this, or more than the database's size, the replica clones the leader. 0: never use a backup. Not used in the synchronous modes.",
+                "The most WAL that a new replica may have to replay when it starts from the latest backup. If there is more than this, or more than the database's size, the replica clones the leader. With 0, or in the synchronous modes, a new replica always clones the leader.",
             ),
             (
                 "trial_schedule",

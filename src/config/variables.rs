@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the old data is moved to `<data_dir>.diverged`, replacing any earlier copy. It is deleted rather than moved if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones only a member whose WAL is gone or that pg_rewind can never repair. The old data must then be kept, as `<data_dir>.unrewindable`, and Howdah never deletes it.",
+                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the old data is moved to `<data_dir>.diverged`, replacing any earlier copy. It is deleted rather than moved if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones a member only if the leader has removed WAL that the member needs, or if pg_rewind can never repair it. Even then, Howdah clones only if it can keep the old data as `<data_dir>.unrewindable`, which it never deletes.",
             ),
             (
                 "keep_diverged_limit",
@@ -1085,7 +1085,7 @@ fn build() -> Vec<Variable> {
                 "full_schedule",
                 Text,
                 Is("0 0 * * 0"),
-                "Cron schedule for full backups. The first backup after each match is full and the others are incremental; `off`: only the very first is full.",
+                "Cron schedule for full backups. After each time in this schedule, the next backup is full. The others are incremental. With `off`, only the very first backup is full.",
             ),
             (
                 "keep",

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when a member is cloned again automatically. If a `remove_data_directory_on_*` setting allows the clone, the old data is moved to `<data_dir>.diverged`, replacing any earlier copy. It is deleted rather than moved if space is short, the directory is a mount point, or the replica method writes over it (`keep_data`). Without such a setting, Howdah clones a member only if the leader has removed WAL that the member needs, or if pg_rewind can never repair it. Even then, Howdah clones only if it can keep the old data as `<data_dir>.unrewindable`, which it never deletes.",
+                "Keep the old data when Howdah clones a member again. Where a `remove_data_directory_on_*` setting applies, the old data becomes `<data_dir>.diverged`, replacing any earlier copy. Otherwise it becomes `<data_dir>.unrewindable`, which Howdah never deletes. With `false`, nothing is kept, and only those settings allow a new clone.",
             ),
             (
                 "keep_diverged_limit",
@@ -1085,7 +1085,7 @@ fn build() -> Vec<Variable> {
                 "full_schedule",
                 Text,
                 Is("0 0 * * 0"),
-                "Cron schedule for full backups. After each time in this schedule, the next backup is full. The others are incremental. With `off`, only the very first backup is full.",
+                "When a full backup becomes due, as a cron expression. The next scheduled backup is then full, and the others are incremental. With `off`, only the very first backup is full.",
             ),
             (
                 "keep",

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Keep the old data when Howdah clones a member again. Where a `remove_data_directory_on_*` setting applies, the old data becomes `<data_dir>.diverged`, replacing any earlier copy. Otherwise it becomes `<data_dir>.unrewindable`, which Howdah never deletes. With `false`, no old data is kept, and Howdah clones a member again only if a `remove_data_directory_on_*` setting is on.",
+                "Rename the old data directory, if possible, before a member is cloned again. This also lets Howdah replace a member that is beyond repair, without a `remove_data_directory_on_*` setting.",
             ),
             (
                 "keep_diverged_limit",

@@ -17,7 +17,7 @@ pub(super) fn add(rows: &mut Rows) {
             (
                 "bind_addr",
                 Text,
-                Computed("`self_addr` if you set it, else 0.0.0.0 with the port of the default `self_addr`"),
+                Computed("`self_addr` if you set it, else 0.0.0.0 on this node's port (normally 2222)"),
                 "Address to listen on.",
             ),
             (

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Rename the old data directory, if possible, before a member is cloned again. This also lets Howdah replace a member that is beyond repair, without a `remove_data_directory_on_*` setting.",
+                "Rename the old data directory, if possible, before a member is cloned again. With this on, a member that can never be rewound, or that needs WAL that is gone, is cloned again even without a `remove_data_directory_on_*` setting.",
             ),
             (
                 "keep_diverged_limit",
@@ -1103,7 +1103,7 @@ fn build() -> Vec<Variable> {
                 "replica_wal",
                 Amount("MB"),
                 Is("10240"),
-                "The most WAL that a new replica may have to replay when it starts from the latest backup. If there is more than this, or more than the database's size, the replica clones the leader. With 0, or in the synchronous modes, a new replica always clones the leader.",
+                "A new replica starts from the latest backup only if the WAL to replay is no larger than this, and no larger than the database. Otherwise it clones the leader. With 0, or in the synchronous modes, a new replica always clones the leader.",
             ),
             (
                 "trial_schedule",

@@ -1029,7 +1029,7 @@ fn build() -> Vec<Variable> {
         "throwaway",
         Boolean,
         Is("false"),
-        "Run a test database that need not survive a machine crash: nothing is flushed and no extra WAL is kept. Only for a single member or a test cluster whose data was created in this mode.",
+        "Run a test database that need not survive a machine crash: nothing is flushed and no extra WAL is kept. Only for a single member or a test cluster. It cannot be turned on for existing data.",
     );
     rows.add(
         "TUNE_BY_MEMORY",

@@ -77,7 +77,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let check = |_| slowest_check(to, &connector, || processes.memory());
     let (slowest, memory) = (0..runs).map(check).unzip();
     report.medians(
-        "slowest TLS health check with 10,000 silent connections, 400 connections stalled midway and 64 connections sending requests nonstop",
+        "slowest TLS health check during a connection flood",
         "ms",
         slowest,
     );

@@ -30,12 +30,12 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         (Vec::new(), Vec::new())
     };
     report.medians(
-        "the leader's agent killed, longest time without a write",
+        "the leader's agent is killed, longest time without a write",
         "s",
         killed,
     );
     report.medians(
-        "the leader's agent is frozen: from the old leader's last write to the new leader's first",
+        "the leader's agent is frozen, time without a write",
         "s",
         frozen,
     );

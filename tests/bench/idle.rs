@@ -1,4 +1,4 @@
-//! Measures the memory and processor time of an idle leader.
+//! Measures the memory and CPU time of an idle leader.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         memory,
     );
     report.medians(
-        "processor time of agent and init, idle leader, `loop_wait` 10",
+        "CPU time of agent and init, idle leader, `loop_wait` 10",
         unit,
         asynchronous,
     );

@@ -1,4 +1,4 @@
-//! Reads the memory and processor time of a container's processes.
+//! Reads the memory and CPU time of a container's processes.
 
 use std::fs;
 
@@ -28,9 +28,9 @@ impl Processes {
         kib as f64 * 1024.0 / 1e6
     }
 
-    /// The processor time they have used since they started, in milliseconds.
+    /// The CPU time they have used since they started, in milliseconds.
     pub(crate) fn time(&self) -> f64 {
-        let nanos: u64 = self.0.iter().map(|pid| processor_nanos(*pid)).sum();
+        let nanos: u64 = self.0.iter().map(|pid| cpu_nanos(*pid)).sum();
         nanos as f64 / 1e6
     }
 }
@@ -47,8 +47,8 @@ fn kib(pid: i32, file: &str, field: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// The processor time of all threads of a process. `/proc/PID/stat` is not used, because it counts in steps of 10 ms.
-fn processor_nanos(pid: i32) -> u64 {
+/// The CPU time of all threads of a process. `/proc/PID/stat` is not used, because it counts in steps of 10 ms.
+fn cpu_nanos(pid: i32) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten();

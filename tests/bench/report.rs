@@ -85,7 +85,7 @@ impl Report {
         if self.column != Some(column) {
             self.column = Some(column);
             let beside = match column {
-                Column::Range => "from … to",
+                Column::Range => "range",
                 Column::Slowest => "99th percentile",
             };
             self.line(&format!(

@@ -25,7 +25,7 @@ struct Way {
     /// The processes of the proxy, if the route has one.
     proxy: Option<Processes>,
     rates: Vec<f64>,
-    /// The proxy's processor time per 1,000 transactions, in milliseconds.
+    /// The proxy's CPU time per 1,000 transactions, in milliseconds.
     costs: Vec<f64>,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
     for (way, name) in ways[1..].iter().zip(["the router", "HAProxy"]) {
         report.medians(
-            &format!("processor time of {name} per 1,000 queries"),
+            &format!("CPU time of {name} per 1,000 queries"),
             "ms",
             way.costs.clone(),
         );

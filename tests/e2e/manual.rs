@@ -14,10 +14,9 @@ pub(crate) struct Example {
 }
 
 impl Example {
-    /// Takes the example in `docs/postgres-image.md` that contains `words`. `change` is a compose file that overrides it, and must give every service
-    /// the lab's label.
-    pub(crate) fn with(words: &str, lab: &Lab, change: &str) -> Example {
-        let manual = fs::read_to_string("docs/postgres-image.md").unwrap();
+    /// Takes the example on `page` that contains `words`. `change` is a compose file that overrides it, and must give every service the lab's label.
+    pub(crate) fn with(page: &str, words: &str, lab: &Lab, change: &str) -> Example {
+        let manual = fs::read_to_string(page).unwrap();
         let mut blocks = manual.split("```yaml\n").skip(1);
         let block = blocks.find(|block| block.split("```").next().unwrap().contains(words));
         let block = block.expect("the manual has such an example");

@@ -159,7 +159,7 @@ fn an_application_starts_when_the_database_is_ready() {
 networks: {{default: {{external: true, name: {}}}}}\n",
         lab.network()
     );
-    let example = Example::with("depends_on", &lab, &change);
+    let example = Example::with("docs/postgres-image.md", "depends_on", &lab, &change);
     let output = example.up(&["--exit-code-from", "app"]);
     for service in ["db", "app"] {
         example.container(&lab, service);

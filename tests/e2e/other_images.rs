@@ -43,7 +43,8 @@ END
         "services: {{db: {{network_mode: bridge, labels: {{{key}: {value}}}}}}}
 volumes: {{data: {{external: true, name: {volume}}}}}\n"
     );
-    let example = Example::with(&format!("data:{mount}"), &lab, &change);
+    let page = "docs/reference/other-images.md";
+    let example = Example::with(page, &format!("data:{mount}"), &lab, &change);
     let output = example.up(&["-d"]);
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");

@@ -228,9 +228,12 @@ fn the_python_example_finds_the_application_that_does_not_retry() {
         "{:?}, driver=None).with_kwargs(labels={{{key:?}: {value:?}}})",
         image()
     );
-    let program = example("unittest").replace("\"howdah\", driver=None)", &ours);
+    let program = fs::read_to_string("tests/testcontainers/failover.py").unwrap();
+    let is_excerpt = (program.replace("\n        ", "\n")).contains(&example("PostgresContainer"));
+    assert!(is_excerpt, "the page's code differs from the program");
+    let program = program.replace("\"howdah\", driver=None)", &ours);
     let output = Command::new("target/interop/testcontainers/bin/python")
-        .args(["-c", &format!("{program}\nunittest.main()")])
+        .args(["-c", &program])
         // Ryuk, the cleanup helper of Testcontainers, would need an external image.
         .env("TESTCONTAINERS_RYUK_DISABLED", "true")
         .output()
@@ -248,12 +251,6 @@ fn the_python_example_finds_the_application_that_does_not_retry() {
 
 #[test]
 fn the_rust_example_survives_a_failover() {
-    let program = fs::read_to_string("tests/testcontainers/src/bin/failover.rs").unwrap();
-    assert!(
-        program
-            .replace("\n    ", "\n")
-            .contains(&example("ExecCommand"))
-    );
     let lab = Lab::new("cluster-rust");
     let mut example = Command::new("target/interop/rust/debug/failover");
     let output = example.args([&image(), lab.label()]).output().unwrap();

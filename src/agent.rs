@@ -81,7 +81,7 @@ pub struct Agent {
     /// The plan that the running job writes.
     job_plan: Option<Arc<instance::plan::Plan>>,
     peers: peers::Peers,
-    namesakes: leadership::namesake::Namesakes,
+    duplicates: leadership::duplicate_name::Duplicates,
     failsafe: Failsafe,
     monitors: Monitors,
     reconnection: instance::reconnect::ReceiverMonitor,

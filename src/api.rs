@@ -62,7 +62,7 @@ use crate::config::{BasicAuth, Secret};
 use crate::dcs::{Freshness, Store};
 use crate::mutex::lock;
 use crate::node::{CommandSender, NodeView, ViewReceiver};
-use crate::router::figures::RouterCounters;
+use crate::router::counters::RouterCounters;
 use crate::tls::pem::Fingerprint;
 use crate::types::Moment;
 use crate::{clock, config, json_text, page, peers, topology};
@@ -596,7 +596,7 @@ impl Api {
                 && let Some(permit) = self.heartbeats.take_free()
             {
                 let listener = self.departures.listener(mark, permit);
-                heartbeat::answer(probed.status(), heartbeat::pace(&query), listener)
+                heartbeat::answer(probed.status(), heartbeat::interval(&query), listener)
             } else {
                 probed
             };

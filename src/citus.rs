@@ -5,9 +5,9 @@
 //! that does not exist (`-demoted`). While an open transaction has changed a primary's address, Citus makes queries to that group wait. This is how
 //! traffic is paused.
 //!
-//! [`agenda`] decides the order of events, and `agent::tasks::citus` applies the changes.
+//! [`event_queue`] decides the order of events, and `agent::tasks::citus` applies the changes.
 
-pub mod agenda;
+pub mod event_queue;
 
 use std::collections::BTreeSet;
 use std::fmt;

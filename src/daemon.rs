@@ -303,15 +303,15 @@ mod tests {
 
     /// Standard output or error of a test.
     #[derive(Clone, Default)]
-    struct Paper(Arc<Mutex<Vec<u8>>>);
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl Paper {
+    impl CapturedOutput {
         fn text(&self) -> String {
             String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
         }
     }
 
-    impl std::io::Write for Paper {
+    impl std::io::Write for CapturedOutput {
         fn write(&mut self, part: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(part);
             Ok(part.len())
@@ -337,7 +337,7 @@ mod tests {
 
     /// Status, standard output, standard error.
     fn answered(question: OneShotCommand, variables: &[(&str, &str)]) -> (u8, String, String) {
-        let (out, err) = (Paper::default(), Paper::default());
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
         let mut screen = Screen {
             out: Box::new(out.clone()),
             err: Box::new(err.clone()),

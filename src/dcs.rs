@@ -50,7 +50,6 @@ pub mod kubernetes;
 #[cfg(any(feature = "consul", feature = "etcd3", feature = "zookeeper"))]
 mod limit;
 pub mod memory;
-pub mod news;
 mod open;
 #[cfg(feature = "raft")]
 pub mod raft;
@@ -62,6 +61,7 @@ pub mod raft;
     feature = "zookeeper"
 ))]
 mod tunnel;
+pub mod wakeup;
 #[cfg(any(
     feature = "consul",
     feature = "etcd",
@@ -250,7 +250,7 @@ pub trait Dcs: Send + Sync {
     /// Returns a counter that changes whenever something relevant below the base path may have changed. It is level-triggered: the receiver reloads,
     /// so a missed value does no harm. A backend also increments it when its watch had to restart.
     ///
-    /// [`news::is_news`] defines what is relevant, and excludes what every node writes in every turn. On a connection without a member name, the
+    /// [`wakeup::should_wake`] defines what is relevant, and excludes what every node writes in every turn. On a connection without a member name, the
     /// first call starts the watch and needs a running tokio runtime.
     fn changes(&self) -> watch::Receiver<u64>;
 

@@ -74,9 +74,9 @@ const NOTE_CHECKING: &str = "looking";
 pub fn watch(
     ask: impl Fn(&str) -> Result<(), String>,
     note: &Path,
-    pace: WatchTiming,
+    timing: WatchTiming,
 ) -> Result<(), String> {
-    let end = clock::now() + pace.limit;
+    let end = clock::now() + timing.limit;
     // If the file cannot be written, only the state for the next check is lost, not this result.
     let leave = |text: &str| drop(fs::write(note, text));
     let found = fs::read_to_string(note).unwrap_or_default();
@@ -84,8 +84,8 @@ pub fn watch(
         loop {
             match ask("readiness") {
                 Ok(()) => break leave(NOTE_WAS_READY),
-                Err(reason) if clock::now() + pace.before >= end => return Err(reason),
-                Err(_) => std::thread::sleep(pace.before),
+                Err(reason) if clock::now() + timing.before >= end => return Err(reason),
+                Err(_) => std::thread::sleep(timing.before),
             }
         }
         return Ok(());
@@ -96,8 +96,8 @@ pub fn watch(
     }
     leave(NOTE_CHECKING);
     let mut outcome = Ok(());
-    while outcome.is_ok() && clock::now() + pace.after < end {
-        std::thread::sleep(pace.after);
+    while outcome.is_ok() && clock::now() + timing.after < end {
+        std::thread::sleep(timing.after);
         outcome = ask("liveness");
     }
     leave(NOTE_WAS_READY);
@@ -232,7 +232,7 @@ mod tests {
     fn a_container_is_healthy_once_its_member_has_been_ready() {
         let dir = tempfile::tempdir().unwrap();
         let note = dir.path().join("note");
-        let pace = WatchTiming {
+        let timing = WatchTiming {
             limit: Duration::from_millis(50),
             before: Duration::from_millis(1),
             after: Duration::from_millis(10),
@@ -243,7 +243,7 @@ mod tests {
                 assert_eq!(name, question);
                 ask(&asked)
             };
-            let outcome = watch(ask, &note, pace);
+            let outcome = watch(ask, &note, timing);
             (outcome.is_ok(), asked.get())
         };
         assert!(!check(&[false], "readiness").0);

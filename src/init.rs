@@ -8,7 +8,6 @@
 //!
 //! [`run`] describes how the container ends.
 
-mod companion;
 mod container;
 mod fence;
 mod freeze;
@@ -17,6 +16,7 @@ mod lifeline;
 mod message;
 mod process;
 mod restart;
+mod router_supervisor;
 mod watchdog;
 
 use std::ffi::OsString;
@@ -50,12 +50,12 @@ pub(crate) use process::postmaster_of;
 use crate::clock;
 use crate::lease::{KILL_LEAD, QUIT_LEAD, before};
 use crate::types::Moment;
-use companion::RouterSupervisor;
 use fence::Stop;
 use freeze::{Change, Freezer};
 use lifeline::Anchor;
 use message::{Lines, Message};
 use restart::{Crashes, Ended};
+use router_supervisor::RouterSupervisor;
 
 /// The exit status of an agent that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
 pub const EXIT_LOG_QUEUE_FULL: u8 = 5;

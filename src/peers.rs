@@ -3,9 +3,9 @@
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
 pub(crate) mod events;
-pub(crate) mod kept;
+mod identity;
 pub(crate) mod lifeline;
-mod sought;
+pub(crate) mod persistent;
 pub(crate) mod tls;
 
 use std::sync::{Arc, PoisonError, RwLock};
@@ -33,8 +33,8 @@ use crate::tls::pem::Fingerprint;
 use crate::types::{Lsn, MemberName, PgState, SystemId, Timeline};
 
 pub use crate::tls::TlsError;
-pub(crate) use sought::ReportedIdentity;
-pub use sought::{ExpectedIdentity, Members};
+pub(crate) use identity::ReportedIdentity;
+pub use identity::{ExpectedIdentity, Members};
 
 /// The size limit of a response. A longer one is an error. A status document is a few kilobytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -439,22 +439,21 @@ impl Client {
     ) -> mpsc::Receiver<Peer> {
         let peers: Vec<_> = peers.into_iter().collect();
         let (sender, receiver) = mpsc::channel(peers.len().max(1));
-        for (sought, api_url) in peers {
+        for (expected, api_url) in peers {
             let (client, sender) = (self.clone(), sender.clone());
             tokio::spawn(async move {
-                let name = sought.name.clone();
+                let name = expected.name.clone();
                 let call = client.ask(Method::GET, &api_url, "patroni", None, timeout);
                 let answer = tokio::select! {
                     answer = call => answer,
                     () = sender.closed() => return,
                 };
-                let said =
-                    answer
-                        .map_err(|error| error.to_string())
-                        .and_then(|answer| match sought.stranger(&answer.body) {
-                            None => Ok(answer.body),
-                            Some(stranger) => Err(format!("{api_url}: {stranger}")),
-                        });
+                let said = answer
+                    .map_err(|error| error.to_string())
+                    .and_then(|answer| match expected.stranger(&answer.body) {
+                        None => Ok(answer.body),
+                        Some(stranger) => Err(format!("{api_url}: {stranger}")),
+                    });
                 let body = said.unwrap_or_else(|error| {
                     tracing::warn!("member {name} does not answer: {error}");
                     String::new()
@@ -472,13 +471,13 @@ impl Client {
 
     /// Checks whether a process other than `me` answers at `api_url` under the same name (spec/rest-api.md §15, D12; spec/packaging.md P4).
     /// The address may by now belong to another member, to a member of another cluster, or to an unrelated program. None of those count.
-    pub async fn namesake(
+    pub async fn find_duplicate(
         &self,
         api_url: &str,
         me: &Identity<'_>,
         system_ids: &[SystemId],
         limit: Duration,
-    ) -> Option<Namesake> {
+    ) -> Option<Duplicate> {
         let call = self.call(Method::GET, api_url, "patroni", None, limit);
         let answer = match call.await {
             Ok(answer) => answer,
@@ -499,7 +498,7 @@ impl Client {
         let document: Map<String, Value> = serde_json::from_str(&answer.body).ok()?;
         let identity = document.get("patroni")?.as_object()?;
         let is_told = identity.contains_key("name") && identity.contains_key("scope");
-        is_told.then(|| Namesake {
+        is_told.then(|| Duplicate {
             has_data: document.contains_key("database_system_identifier"),
         })
     }
@@ -517,7 +516,7 @@ pub struct Identity<'a> {
 
 /// Another process under the same name in the same cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Namesake {
+pub struct Duplicate {
     /// Whether that process has a data directory.
     pub has_data: bool,
 }
@@ -821,7 +820,7 @@ mod tests {
             scope: "demo",
             instance: "1",
         };
-        let with_data = Some(Namesake { has_data: true });
+        let with_data = Some(Duplicate { has_data: true });
         let ours = ["7000000000000000001".parse().unwrap()];
         for (instance, body, expected) in [
             (
@@ -856,7 +855,7 @@ mod tests {
                     .await
                     .unwrap();
             };
-            let asking = client.namesake(&url, &me, &ours, Duration::from_secs(5));
+            let asking = client.find_duplicate(&url, &me, &ours, Duration::from_secs(5));
             let (found, ()) = tokio::join!(asking, answer);
             assert_eq!(found, expected, "{instance} {body}");
         }

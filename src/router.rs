@@ -8,7 +8,7 @@
 //! stopping is withheld from a new client while another server may become available. A client that loses its server is sent the reason.
 
 mod cancel;
-pub mod figures;
+pub mod counters;
 mod follow;
 mod forward;
 mod protocol;
@@ -38,7 +38,7 @@ use crate::peers::{Client, ClientSettings};
 use crate::pooler::{Pooler, Primary};
 use crate::{causes, clock, listen, telemetry};
 
-use figures::LiveCounters;
+use counters::LiveCounters;
 use follow::Follower;
 use forward::{Forwarder, Limits};
 use routing::{Port, Rules};

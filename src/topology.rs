@@ -55,17 +55,17 @@ impl ClusterRole {
 }
 
 /// A WAL position and its lag behind the leader in bytes, or `None` if it is unknown.
-pub type Distance = Option<(Lsn, u64)>;
+pub type PositionAndLag = Option<(Lsn, u64)>;
 
 /// The lag of a member that is not the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
     /// The received position and its lag.
-    pub receive: Distance,
+    pub receive: PositionAndLag,
     /// The replayed position and its lag.
-    pub replay: Distance,
+    pub replay: PositionAndLag,
     /// The greater of the received and replayed positions, as the member publishes it, and its lag.
-    pub any: Distance,
+    pub any: PositionAndLag,
 }
 
 /// One member.

@@ -31,8 +31,8 @@ impl Agent {
     pub(super) async fn act(&mut self, step: Step, why: &Why, obs: &mut Observation) -> Next {
         match step {
             Step::Rest => {}
-            Step::AskPeers { whom } => obs.peers = Some(self.ask_peers(&whom).await),
-            Step::AskFailsafe { whom } => self.ask_failsafe(&whom, obs).await,
+            Step::AskPeers { targets } => obs.peers = Some(self.ask_peers(&targets).await),
+            Step::AskFailsafe { targets } => self.ask_failsafe(&targets, obs).await,
             Step::ReleasePromises => {
                 tracing::info!("{why}");
                 self.release_promises(obs).await;
@@ -523,13 +523,13 @@ impl Agent {
     }
 
     /// Asks members for their status. Each has its own timeout, which is shortened to what the lease allows.
-    async fn ask_peers(&mut self, whom: &[PeerTarget]) -> Vec<Peer> {
+    async fn ask_peers(&mut self, targets: &[PeerTarget]) -> Vec<Peer> {
         let longest = self.budget(Duration::from_secs(2));
         let members = self.members();
-        let answers = self.await_within(longest * 2, Peers::ask(&members, whom, longest));
+        let answers = self.await_within(longest * 2, Peers::ask(&members, targets, longest));
         answers.await.unwrap_or_else(|_| {
             let silent = |asked: &PeerTarget| Peer::silent(asked.name.clone());
-            whom.iter().map(silent).collect()
+            targets.iter().map(silent).collect()
         })
     }
 }

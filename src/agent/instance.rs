@@ -8,7 +8,6 @@ pub(super) mod disk;
 pub(crate) mod effective;
 mod files;
 mod following;
-pub(super) mod forgotten;
 pub(super) mod lineage;
 mod own_slot;
 pub(super) mod plan;
@@ -18,9 +17,10 @@ mod refusals;
 pub(super) mod server;
 pub(super) mod server_files;
 pub(super) mod serving;
+pub(super) mod silent_connection;
 pub(super) mod slots;
 mod sparse_wal;
-mod vet;
+mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -40,7 +40,7 @@ use crate::postgres::directory::former_primary;
 use crate::postgres::directory::lock::DirectoryLock;
 use crate::postgres::files::changes::{self, RequiredAction, SettingRow};
 use crate::postgres::files::conninfo::Conninfo;
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::postgres::files::params::{Parameters, PendingRestart};
 use crate::postgres::files::write::{self, DesiredFiles, Written};
 use crate::postgres::observe::{Observer, Sample, SampleOptions};
@@ -71,7 +71,7 @@ pub(super) struct Instance {
     /// The plan that the files and a running server reflect, or `None` if that is unknown, as for a server that was found running.
     applied: Option<Arc<Plan>>,
     /// The configured settings that the `postgres` program checked last.
-    pub(super) vetted: Option<Parameters>,
+    pub(super) validated: Option<Parameters>,
     reload_wanted: bool,
     /// The last error from applying a plan, kept so that it is logged once.
     apply_error: Option<String>,
@@ -121,8 +121,8 @@ impl Instance {
     /// Returns an error if there are no usable binaries, or the data directory belongs to another major version.
     pub(super) async fn open(mut plan: Plan, lock: DirectoryLock) -> anyhow::Result<Self> {
         let settings = &plan.effective.settings;
-        let binaries = inquire::usable_programs(settings).await?;
-        match inquire::known_names(settings).await {
+        let binaries = introspect::usable_programs(settings).await?;
+        match introspect::known_names(settings).await {
             Ok(names) => plan.known_names = Some(Arc::new(names)),
             Err(error) => tracing::warn!("cannot list the settings PostgreSQL knows: {error}"),
         }
@@ -137,7 +137,7 @@ impl Instance {
             follows: alone.then_some(Upstream::Nobody),
             plan: Arc::new(plan),
             applied: None,
-            vetted: None,
+            validated: None,
             reload_wanted: false,
             apply_error: None,
             pending_restart_refresh_at: None,
@@ -165,7 +165,7 @@ impl Instance {
             caller: CallbackRunner::new(),
         };
         // Check the settings at start-up, when the check delays nothing else.
-        instance.vet_settings(SETTINGS_CHECK_TIMEOUT).await;
+        instance.validate_settings(SETTINGS_CHECK_TIMEOUT).await;
         Ok(instance)
     }
 
@@ -700,7 +700,7 @@ impl Instance {
         if !self.is_unsettled() {
             return;
         }
-        self.vet_settings(limit).await;
+        self.validate_settings(limit).await;
         let applied = tokio::time::timeout(limit, self.apply_running(now)).await;
         let error = match applied {
             Ok(Ok(())) => {
@@ -810,7 +810,7 @@ impl Instance {
         };
         let limits = self.control.as_ref().map(|control| control.limits);
         let settings = &self.plan.effective.settings;
-        let asking = inquire::pending_restart(session.client(), settings);
+        let asking = introspect::pending_restart(session.client(), settings);
         match tokio::time::timeout(limit, asking).await {
             Ok(Ok(mut pending)) => {
                 // Recovery settings left from its time as a standby do not matter to a running primary. They do matter to a standby: before version
@@ -906,7 +906,7 @@ impl Instance {
 pub(super) async fn setting_rows(
     session: &crate::postgres::sql::Session,
 ) -> anyhow::Result<Vec<SettingRow>> {
-    let rows = session.simple(inquire::SETTINGS_SQL).await?;
+    let rows = session.simple(introspect::SETTINGS_SQL).await?;
     Ok(rows
         .into_iter()
         .filter_map(|row| {

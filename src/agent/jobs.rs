@@ -20,14 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::causes;
-use crate::citus::agenda::Phase;
+use crate::citus::event_queue::Phase;
 use crate::config::Secret;
 use crate::ha::decision::{Job, ReplaceReason, StopPurpose};
 use crate::ha::observation::{JobEnd, Upstream};
 use crate::init::Guard;
 use crate::node::ViewSender;
 use crate::postgres::directory::lock::DirectoryLock;
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::postgres::process::Postmaster;
 use crate::postgres::{Settings, files::render, files::write};
 use crate::slots::LogicalSlot;
@@ -171,7 +171,7 @@ impl JobContext {
             .plan
             .layout(self.version, &StartAs::RunningPrimary, None);
         let asked = match write::write(self.settings(), &layout.wanted) {
-            Ok(_) => inquire::value_by_files(self.settings(), name)
+            Ok(_) => introspect::value_by_files(self.settings(), name)
                 .await
                 .map_err(anyhow::Error::from),
             Err(error) => Err(error.into()),

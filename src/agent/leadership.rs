@@ -2,6 +2,7 @@
 //!
 //! Start with `lead`, which changes the lease and its guards together.
 
+pub(super) mod duplicate_name;
 pub(super) mod failsafe;
 pub(super) mod lead;
 pub(super) mod leader_monitor;
@@ -9,6 +10,5 @@ pub(super) mod lease;
 pub(super) mod leftover;
 pub(super) mod lifeline;
 pub(super) mod members_lease;
-pub(super) mod namesake;
 pub(super) mod peer_heartbeat;
 pub(super) mod watchdog;

@@ -283,7 +283,7 @@ impl Agent {
             | Job::Rewind { .. }
             | Job::Replace { .. } => {
                 let limit = self.budget(UPKEEP_TIMEOUT.min(self.settings.ttl / 4));
-                self.instance.vet_settings(limit).await;
+                self.instance.validate_settings(limit).await;
             }
             Job::Promote | Job::Stop { .. } | Job::CheckDivergence { .. } | Job::CrashRecovery => {}
         }

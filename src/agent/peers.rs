@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use crate::clock;
 use crate::ha::decision::PeerTarget;
 use crate::ha::observation::Peer;
-use crate::peers::{Client, FailsafeError, Identity, Members, Namesake};
+use crate::peers::{Client, Duplicate, FailsafeError, Identity, Members};
 use crate::types::{Lsn, MemberName, SystemId};
 
 /// The client for the other members.
@@ -30,14 +30,14 @@ impl Peers {
     /// report its WAL position.
     pub(super) async fn agree(
         members: &Members,
-        whom: &[PeerTarget],
+        targets: &[PeerTarget],
         body: &str,
         limit: Duration,
         attempt: Duration,
     ) -> Vec<(MemberName, Result<Option<Lsn>, String>)> {
         let attempt = attempt.min(limit / 2);
         let mut calls = JoinSet::new();
-        for asked in whom {
+        for asked in targets {
             let (client, name, api_url) = (
                 members.member(&asked.name),
                 asked.name.clone(),
@@ -59,7 +59,7 @@ impl Peers {
         while let Some(answer) = calls.join_next().await {
             answers.extend(answer);
         }
-        for asked in whom {
+        for asked in targets {
             if !answers.iter().any(|(name, _)| *name == asked.name) {
                 answers.push((asked.name.clone(), Err("asking it failed".to_owned())));
             }
@@ -70,12 +70,12 @@ impl Peers {
     /// Releases these members from their failsafe promise, in parallel. A member that misses the request stays bound until its promise expires.
     pub(super) async fn release(
         members: &Members,
-        whom: impl IntoIterator<Item = (MemberName, String)>,
+        targets: impl IntoIterator<Item = (MemberName, String)>,
         body: &str,
         limit: Duration,
     ) {
         let mut calls = JoinSet::new();
-        for (name, api_url) in whom {
+        for (name, api_url) in targets {
             let (client, body) = (members.member(&name), body.to_owned());
             calls.spawn(async move {
                 let response = client
@@ -90,36 +90,38 @@ impl Peers {
     }
 
     /// Returns the other process that answers at `api_url` under this member's name, if there is one.
-    pub(super) async fn namesake(
+    pub(super) async fn find_duplicate(
         &self,
         api_url: &str,
         me: &Identity<'_>,
         system_ids: &[SystemId],
         limit: Duration,
-    ) -> Option<Namesake> {
-        self.client.namesake(api_url, me, system_ids, limit).await
+    ) -> Option<Duplicate> {
+        self.client
+            .find_duplicate(api_url, me, system_ids, limit)
+            .await
     }
 
-    /// Returns one answer per member, in the order of `whom`. A member that does not answer within its timeout counts as unreachable.
+    /// Returns one answer per member, in the order of `targets`. A member that does not answer within its timeout counts as unreachable.
     pub(super) async fn ask(
         members: &Members,
-        whom: &[PeerTarget],
+        targets: &[PeerTarget],
         longest: Duration,
     ) -> Vec<Peer> {
-        let mut answers: Vec<Peer> = whom
+        let mut answers: Vec<Peer> = targets
             .iter()
             .map(|asked| Peer::silent(asked.name.clone()))
             .collect();
-        let mut open: Vec<bool> = vec![true; whom.len()];
+        let mut open: Vec<bool> = vec![true; targets.len()];
         let began = clock::now();
-        let wanted = whom
+        let wanted = targets
             .iter()
             .map(|asked| (asked.name.clone(), asked.api_url.clone()));
         let mut replies = members.poll(wanted, longest);
         loop {
             let waited = clock::now().since(began);
             // Wait for the longest timeout among the members that have not answered yet.
-            let time_limit = whom
+            let time_limit = targets
                 .iter()
                 .zip(&open)
                 .filter(|(_, open)| **open)
@@ -133,7 +135,7 @@ impl Peers {
             };
             match tokio::time::timeout(left, replies.recv()).await {
                 Ok(Some(peer)) => {
-                    if let Some(at) = whom.iter().position(|asked| asked.name == peer.name) {
+                    if let Some(at) = targets.iter().position(|asked| asked.name == peer.name) {
                         open[at] = false;
                         answers[at] = peer;
                     }

@@ -59,7 +59,7 @@ impl Agent {
         crate::telemetry::settle();
         // Publish the view first, because the API must not wait for the store.
         self.publish_view(obs, why);
-        if matches!(obs.store, StoreView::Fresh(_)) && !self.namesakes.is_yielding() {
+        if matches!(obs.store, StoreView::Fresh(_)) && !self.duplicates.is_yielding() {
             self.touch_member(obs).await;
         }
         // Some stores reveal how long a session lasts only once there is one. Run the next turn at once, because until then the other members assume
@@ -145,7 +145,7 @@ impl Agent {
                 .map(ScheduledRestart::published),
             pause: obs.settings.pause,
             cannot_serve: self.memory.cannot_serve(),
-            instance: Some(self.namesakes.me().to_owned()),
+            instance: Some(self.duplicates.me().to_owned()),
             wal_link: self.memory.published_wal_link(),
             slot: Some(self.instance.plan().slot.clone())
                 .filter(|slot| *slot != self.me.slot_name()),

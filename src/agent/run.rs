@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::dcs::{Freshness, news};
+use crate::dcs::{Freshness, wakeup};
 use crate::ha::observation::{Heard, Observation, StoreView, Tried};
 use crate::ha::{self, Step};
 use crate::resident;
@@ -52,7 +52,7 @@ impl Agent {
         self.systemd.notify(Notice::Ready);
         loop {
             if let Some(end) = self.turn().await {
-                return self.namesakes.end(end);
+                return self.duplicates.end(end);
             }
             loop {
                 let wake = self.wait().await;
@@ -154,7 +154,7 @@ impl Agent {
                 // A stopping leader publishes its position just before it hands the key over. A turn for that change would delay the switchover.
                 let ignores_status = self.lead.is_held() || self.leader_stops(clock::now());
                 let matters = self.last_cluster.as_deref().is_none_or(|last| {
-                    news::should_wake_between(Some(&self.me), ignores_status, last, &cluster)
+                    wakeup::should_wake_between(Some(&self.me), ignores_status, last, &cluster)
                 });
                 if !matters {
                     self.remember(cluster);
@@ -318,7 +318,7 @@ impl Agent {
         if let Some(why) = before.and_then(|before| ha::passed_over(&obs, &before)) {
             tracing::info!("{why}");
         }
-        self.handle_namesake(&mut obs).await;
+        self.handle_duplicate(&mut obs).await;
         let mut end = None;
         let mut why;
         let mut wake_at;
@@ -335,7 +335,7 @@ impl Agent {
             let members = self.members();
             let heartbeat_peers = ha::heartbeat_peers(&obs).into_iter();
             let heartbeat_peers =
-                heartbeat_peers.map(|(name, api_url)| (members.sought(&name), api_url));
+                heartbeat_peers.map(|(name, api_url)| (members.expected_identity(&name), api_url));
             self.monitors.peers.listen_to(heartbeat_peers.collect());
             self.monitors.leader.listen_to(ha::watched(&obs), &members);
             if let Some(cluster) = obs.cluster() {

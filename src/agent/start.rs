@@ -34,10 +34,10 @@ use super::instance::plan::Plan;
 use super::instance::server_files::ServerFiles;
 use super::instance::serving::{CheckSettings, HealthChecker};
 use super::job::JobSlot;
+use super::leadership::duplicate_name::{self, Duplicates, Predecessor};
 use super::leadership::failsafe::PromiseLock;
 use super::leadership::lead::Leadership;
 use super::leadership::leftover::Leftover;
-use super::leadership::namesake::{self, Namesakes, Predecessor};
 use super::peers::Peers;
 use super::{Addresses, Agent, End};
 use super::{instance, leadership, tasks};
@@ -159,7 +159,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         commands =
             leadership::failsafe::spawn_responder(commands, promise_lock.clone(), view, store);
     }
-    let free = namesake::ensure_unique_name(&store, &client, identity, leftover, &promise_lock);
+    let free =
+        duplicate_name::ensure_unique_name(&store, &client, identity, leftover, &promise_lock);
     let predecessor = tokio::select! {
         free = free => free?,
         () = signals.stop() => {
@@ -168,7 +169,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         }
     };
     let scheduled_restart = match &predecessor {
-        Predecessor::Known(Some(member)) => namesake::published_restart(member),
+        Predecessor::Known(Some(member)) => duplicate_name::published_restart(member),
         Predecessor::Known(None) | Predecessor::Unknown => None,
     };
 
@@ -301,7 +302,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             ),
         },
         peers: Peers::new(client),
-        namesakes: Namesakes::new(instance_id, &predecessor),
+        duplicates: Duplicates::new(instance_id, &predecessor),
         failsafe: super::Failsafe {
             promise_lock,
             agreement: leadership::failsafe::Agreement::default(),

@@ -15,7 +15,7 @@ pub(super) struct LoggedDocuments(BTreeMap<String, Revision>);
 impl LoggedDocuments {
     /// Logs the documents of this snapshot that cannot be parsed, each once per revision.
     pub(super) fn log_unreadable(&mut self, cluster: &Cluster) {
-        for document in self.news(cluster) {
+        for document in self.unreported(cluster) {
             let beginning: String = document.text.chars().take(MAX_LOGGED_CHARS).collect();
             let more = if beginning.len() < document.text.len() {
                 " and so on"
@@ -29,7 +29,7 @@ impl LoggedDocuments {
         }
     }
 
-    fn news<'a>(&mut self, cluster: &'a Cluster) -> Vec<&'a Unreadable> {
+    fn unreported<'a>(&mut self, cluster: &'a Cluster) -> Vec<&'a Unreadable> {
         let unreadable = &cluster.unreadable;
         self.0
             .retain(|key, _| unreadable.iter().any(|document| document.key == *key));
@@ -57,10 +57,10 @@ mod tests {
             ..Cluster::default()
         };
         let mut named = LoggedDocuments::default();
-        let mut news = |cluster: &Cluster| named.news(cluster).len();
-        assert_eq!((news(&broken(1)), news(&broken(1))), (1, 0));
-        assert_eq!(news(&broken(2)), 1);
-        assert_eq!(news(&Cluster::default()), 0);
-        assert_eq!(news(&broken(2)), 1, "it was gone meanwhile");
+        let mut unreported = |cluster: &Cluster| named.unreported(cluster).len();
+        assert_eq!((unreported(&broken(1)), unreported(&broken(1))), (1, 0));
+        assert_eq!(unreported(&broken(2)), 1);
+        assert_eq!(unreported(&Cluster::default()), 0);
+        assert_eq!(unreported(&broken(2)), 1, "it was gone meanwhile");
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn is_wanted(request: &Request<Incoming>) -> bool {
 }
 
 /// Returns the time between two lines: a second, or less if the query parameter `beat` asks for it, in milliseconds.
-pub(super) fn pace(query: &Query) -> Duration {
+pub(super) fn interval(query: &Query) -> Duration {
     let wanted = query.get("beat").and_then(|text| text.parse().ok());
     wanted.map_or(clock::BEAT, |wanted| {
         Duration::from_millis(wanted).clamp(MIN_HEARTBEAT_INTERVAL, clock::BEAT)

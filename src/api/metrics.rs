@@ -6,7 +6,7 @@ use crate::backup::report::Report;
 use crate::cluster::CONTRACT_VERSION;
 use crate::histogram::Histogram;
 use crate::node::{NodeView, PgTimestamp, Xlog};
-use crate::router::figures::RouterCounters;
+use crate::router::counters::RouterCounters;
 use crate::types::{Lsn, Moment, PgState, ReplicationState, Role, WallTime};
 
 use super::health::{self, SyncRole};

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::clock;
 use crate::mutex::lock;
 use crate::node::{Command, NodeView};
-use crate::router::figures::RouterCounters;
+use crate::router::counters::RouterCounters;
 use crate::router::report::{self, Availability, ClusterSnapshot, Report};
 use crate::types::Moment;
 

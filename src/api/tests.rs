@@ -362,7 +362,7 @@ async fn whoever_listens_is_told_every_second_that_the_member_is_there() {
     let mut server = server(Settings::default()).await;
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
     let url = format!("http://{}/patroni", server.address);
-    let mut kept = peers::kept::MonitoredPeer::new(client, &url);
+    let mut kept = peers::persistent::MonitoredPeer::new(client, &url);
     assert!(kept.answers().await && kept.beats().await);
     let began = clock::now();
     for _ in 0..2 {

@@ -10,15 +10,15 @@ use crate::config::restore::Restore;
 
 /// The directory beside the data directory in which this member keeps its files for pgBackRest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Home(PathBuf);
+pub struct WorkDirectory(PathBuf);
 
-impl Home {
+impl WorkDirectory {
     /// Returns `<data_dir>.pgbackrest`.
     #[must_use]
-    pub fn of(data_dir: &Path) -> Home {
+    pub fn of(data_dir: &Path) -> WorkDirectory {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
         name.push(".pgbackrest");
-        Home(crate::config::parent_of(data_dir).join(name))
+        WorkDirectory(crate::config::parent_of(data_dir).join(name))
     }
 
     #[must_use]
@@ -69,12 +69,12 @@ pub fn source_configuration(restore: &Restore, data_dir: &Path) -> String {
 }
 
 fn file(from: &Repository, stanza: &Stanza, data_dir: &Path, more: &[&str]) -> String {
-    let home = Home::of(data_dir);
+    let work_dir = WorkDirectory::of(data_dir);
     let mut lines = vec!["[global]".to_owned()];
     let mut set = |name: &str, value: &str| lines.push(format!("{name}={value}"));
     repository(from, &mut set);
-    set("lock-path", &text(&home.dir().join("lock")));
-    set("spool-path", &text(&home.dir().join("spool")));
+    set("lock-path", &text(&work_dir.dir().join("lock")));
+    set("spool-path", &text(&work_dir.dir().join("spool")));
     // pgBackRest's messages go to the log of the process that runs it.
     set("log-level-file", "off");
     // From 2.51 on, pgBackRest writes nothing to standard error by default, but that is the only record of a failure.
@@ -181,7 +181,7 @@ impl Address {
     #[must_use]
     pub fn of(backup: &Backup, data_dir: &Path) -> Address {
         Address {
-            configuration: Home::of(data_dir).configuration(),
+            configuration: WorkDirectory::of(data_dir).configuration(),
             stanza: backup.stanza.clone(),
         }
     }
@@ -190,7 +190,7 @@ impl Address {
     #[must_use]
     pub fn of_source(restore: &Restore, data_dir: &Path) -> Address {
         Address {
-            configuration: Home::of(data_dir).source(),
+            configuration: WorkDirectory::of(data_dir).source(),
             stanza: restore.stanza.clone(),
         }
     }

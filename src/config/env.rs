@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::store_table::STORE_SECTIONS;
 use super::variables::{self, Kind, PARAMETER_PREFIX, Variable};
-use super::{Fault, foreign, names, text, value, yaml};
+use super::{Fault, names, other_images, text, value, yaml};
 
 /// The configuration's access to variables, files and facts about the host. Tests use [`FakeEnvironment`].
 pub trait Environment {
@@ -355,7 +355,7 @@ pub(crate) struct ParsedEnvironment {
 pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> ParsedEnvironment {
     let mut given = environment.variables();
     let mut reading = ParsedEnvironment {
-        foreign: foreign::find(&given),
+        foreign: other_images::find(&given),
         ..ParsedEnvironment::default()
     };
     given.retain(|name, text| is_setting(name, text));

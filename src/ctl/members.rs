@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use crate::clock;
 use crate::cluster::{Cluster, Initialize, PendingChange};
 use crate::printable::on_terminal;
-use crate::topology::{self, Distance, Row};
+use crate::topology::{self, PositionAndLag, Row};
 use crate::types::MemberName;
 
 use super::table::{self, Column, Format, column, numbers};
@@ -310,10 +310,10 @@ fn lag_cells(row: &Row) -> [Value; 4] {
             replay = lag.any
         }
     }
-    let lsn = |distance: Distance| {
+    let lsn = |distance: PositionAndLag| {
         distance.map_or_else(|| "unknown".into(), |(lsn, _)| Value::from(lsn.to_string()))
     };
-    let megabytes = |distance: Distance| {
+    let megabytes = |distance: PositionAndLag| {
         distance.map_or_else(
             || "".into(),
             |(_, bytes)| Value::from(round_to_megabytes(bytes)),

@@ -51,9 +51,9 @@ pub(super) fn numbers(heading: &'static str) -> Column {
 }
 
 /// The colour of a cell (parameters of SGR) by its heading and text.
-pub(super) type Paint = fn(&str, &str) -> Option<&'static str>;
+pub(super) type CellColour = fn(&str, &str) -> Option<&'static str>;
 
-pub(super) const PLAIN: Paint = |_, _| None;
+pub(super) const PLAIN: CellColour = |_, _| None;
 
 /// Text of a value in tsv and in a box.
 pub(super) fn plain(value: &Value) -> String {
@@ -116,7 +116,7 @@ pub(super) fn boxed(
     columns: &[Column],
     rows: &[Vec<String>],
     title: Option<&str>,
-    paint: Paint,
+    paint: CellColour,
 ) -> String {
     let columns: Vec<Column> = columns
         .iter()
@@ -181,7 +181,13 @@ fn cell(text: &str) -> String {
     on_terminal(text).replace('\t', "\\t")
 }
 
-fn push_row(out: &mut String, columns: &[Column], widths: &[usize], row: &[String], paint: Paint) {
+fn push_row(
+    out: &mut String,
+    columns: &[Column],
+    widths: &[usize],
+    row: &[String],
+    paint: CellColour,
+) {
     let lines = row
         .iter()
         .map(|cell| cell.split('\n').count())

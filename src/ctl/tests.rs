@@ -12,9 +12,9 @@ use crate::types::{Lsn, MemberName, Revision, WallTime};
 
 /// Collects output.
 #[derive(Clone, Default)]
-struct Paper(Arc<Mutex<Vec<u8>>>);
+struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Paper {
+impl Write for CapturedOutput {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -25,7 +25,7 @@ impl Write for Paper {
     }
 }
 
-impl Paper {
+impl CapturedOutput {
     fn text(&self) -> String {
         String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
     }
@@ -51,7 +51,7 @@ async fn run_in(
     line: &str,
     input: &str,
 ) -> Ran {
-    let (out, err) = (Paper::default(), Paper::default());
+    let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
     let code = run_on(variables, store, line, input, (&out, &err), false).await;
     Ran {
         code,
@@ -66,7 +66,7 @@ async fn run_on(
     store: &Arc<FixedStore>,
     line: &str,
     input: &str,
-    (out, err): (&Paper, &Paper),
+    (out, err): (&CapturedOutput, &CapturedOutput),
     on_terminal: bool,
 ) -> u8 {
     let arguments: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
@@ -426,7 +426,7 @@ async fn on_a_terminal_the_pager_shows_what_changes() {
         ("NO_COLOR", "1"),
         ("PAGER", &pager),
     ];
-    let (store, out) = (FixedStore::new(plain()), Paper::default());
+    let (store, out) = (FixedStore::new(plain()), CapturedOutput::default());
     let line = "edit-config -s ttl=20";
     let code = run_on(&variables, &store, line, "n\n", (&out, &out), true).await;
     assert_eq!(
@@ -1068,10 +1068,10 @@ async fn wait_for_members(command: &str, is_paused: bool, is_alive: bool) -> (u8
         member.pause = is_paused != (member.name.as_str() == "pg-a");
     }
     let store = FixedStore::new(data);
-    let (out, err) = (Paper::default(), Paper::default());
+    let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
     let line = format!("--strict-exit {command} --wait");
-    let paper = (&out, &err);
-    let waiting = run_on(&VARIABLES, &store, &line, "", paper, false);
+    let outputs = (&out, &err);
+    let waiting = run_on(&VARIABLES, &store, &line, "", outputs, false);
     let writing = async {
         while !out.text().contains("waiting until") {
             tokio::task::yield_now().await;
@@ -1134,7 +1134,7 @@ async fn only_commands_that_talk_to_members_need_certificates() {
 
 #[tokio::test]
 async fn a_member_that_goes_away_while_it_is_rebuilt_is_not_waited_for_without_end() {
-    let (out, environment) = (Paper::default(), FakeEnvironment::default());
+    let (out, environment) = (CapturedOutput::default(), FakeEnvironment::default());
     let open = |_: Config, _: Identity| -> BoxFuture<'static, anyhow::Result<Store>> {
         Box::pin(async { anyhow::bail!("nobody needs the store") })
     };
@@ -1261,7 +1261,7 @@ async fn a_terminal_gets_colours_unless_it_wants_none() {
     ] {
         let mut variables = VARIABLES.to_vec();
         variables.extend(extra);
-        let (out, err) = (Paper::default(), Paper::default());
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
         run_on(&variables, &store, "list", "", (&out, &err), on_terminal).await;
         let text = out.text();
         assert_eq!(text.contains("\x1b["), coloured, "{extra:?}: {text}");
@@ -1282,9 +1282,9 @@ async fn a_terminal_gets_colours_unless_it_wants_none() {
 async fn a_watch_is_written_in_place_on_a_terminal_and_appended_elsewhere() {
     for on_terminal in [true, false] {
         let store = FixedStore::new(plain());
-        let (out, err) = (Paper::default(), Paper::default());
-        let paper = (&out, &err);
-        let watching = run_on(&VARIABLES, &store, "list -w 0.01", "", paper, on_terminal);
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
+        let outputs = (&out, &err);
+        let watching = run_on(&VARIABLES, &store, "list -w 0.01", "", outputs, on_terminal);
         let seen = async {
             let until = |what: &'static str| {
                 let out = out.clone();

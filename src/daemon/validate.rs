@@ -13,7 +13,7 @@ use crate::agent::instance::effective::Effective;
 use crate::config::{Config, DcsSection, Dynamic, Environment, HostPort, Loaded, env, value, yaml};
 use crate::dcs::{self, Identity};
 use crate::postgres::directory::{self, Contents, DirectoryError};
-use crate::postgres::{Settings, files::inquire, majors};
+use crate::postgres::{Settings, files::introspect, majors};
 use crate::types::PgVersion;
 use crate::{api, causes, obstacle, telemetry};
 
@@ -58,7 +58,7 @@ impl Probes for SystemProbes {
 
     fn programs(&self, settings: &Settings) -> Result<PgVersion, String> {
         in_runtime(async {
-            let configured = inquire::usable_programs(settings).await?;
+            let configured = introspect::usable_programs(settings).await?;
             let made_by = directory::major_version(&settings.data_dir);
             let others = made_by.filter(|major| *major != configured.first_of_major());
             Ok(match others {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
-use super::{keys, news};
+use super::{keys, wakeup};
 use crate::clock;
 use crate::cluster::Cluster;
 use crate::cluster::wire::{self, Entry};
@@ -171,9 +171,9 @@ impl KeyCache {
             return;
         }
         let names: BTreeSet<&String> = fresh.keys().chain(state.keys.keys()).collect();
-        let news = names
+        let wakes = names
             .into_iter()
-            .any(|key| self.is_news(&state, key, fresh.get(key)));
+            .any(|key| self.should_wake(&state, key, fresh.get(key)));
         let newest = fresh.values().map(|stored| stored.revision).max();
         if state.misses(newest) {
             self.watch_stalled.notify_one();
@@ -185,7 +185,7 @@ impl KeyCache {
             state.confirm(index, begun.at);
         }
         drop(state);
-        if news {
+        if wakes {
             self.announce();
         }
     }
@@ -219,7 +219,7 @@ impl KeyCache {
         changes: impl IntoIterator<Item = (String, u64, Option<Stored>)>,
     ) {
         let mut state = self.state();
-        let (known, mut news) = (state.index, false);
+        let (known, mut wakes) = (state.index, false);
         for (key, index, stored) in changes {
             state.told = state.told.max(Some(index));
             // A full read may already have delivered a change that the watch reports only later.
@@ -234,7 +234,7 @@ impl KeyCache {
                 }
                 None => {}
             }
-            news |= self.is_news(&state, &key, stored.as_ref());
+            wakes |= self.should_wake(&state, &key, stored.as_ref());
             match stored {
                 Some(stored) => state.keys.insert(key, stored),
                 None => state.keys.remove(&key),
@@ -244,7 +244,7 @@ impl KeyCache {
             state.confirm(index, asked);
         }
         drop(state);
-        if news {
+        if wakes {
             self.announce();
         }
     }
@@ -258,13 +258,13 @@ impl KeyCache {
         }
         state.wanted = index;
         state.own.insert(relative.to_owned(), index);
-        let news = self.is_news(&state, relative, stored.as_ref());
+        let wakes = self.should_wake(&state, relative, stored.as_ref());
         match stored {
             Some(stored) => state.keys.insert(relative.to_owned(), stored),
             None => state.keys.remove(relative),
         };
         drop(state);
-        if news {
+        if wakes {
             self.announce();
         }
     }
@@ -301,13 +301,13 @@ impl KeyCache {
         state.confirmed = alive.then(clock::now);
     }
 
-    fn is_news(&self, state: &State, key: &str, new: Option<&Stored>) -> bool {
+    fn should_wake(&self, state: &State, key: &str, new: Option<&Stored>) -> bool {
         let value = |stored: Option<&Stored>| stored.map(|stored| stored.value.clone());
         let leader = value(state.keys.get(keys::LEADER));
         let me = self.me.as_ref();
         let i_lead = me.is_some_and(|me| leader.as_deref() == Some(me.as_str()));
         let (old, new) = (value(state.keys.get(key)), value(new));
-        news::is_news(me, i_lead, key, old.as_deref(), new.as_deref())
+        wakeup::should_wake(me, i_lead, key, old.as_deref(), new.as_deref())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -10,9 +10,9 @@
 
 mod client;
 mod disk;
+mod election_timeout;
 mod messages;
 mod node;
-mod pace;
 mod peer;
 mod state;
 #[cfg(test)]

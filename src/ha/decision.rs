@@ -32,13 +32,13 @@ pub enum Step {
     /// [`Peer`]: super::observation::Peer
     AskPeers {
         /// The members to ask, with their addresses and timeouts.
-        whom: Vec<PeerTarget>,
+        targets: Vec<PeerTarget>,
     },
     /// In failsafe mode, ask these members whether this leader may continue. They are asked in parallel, together with the store if that is not
     /// answering. If all of them agree, the lease lasts another `ttl` from the moment of asking.
     AskFailsafe {
         /// All other members of the topology. An empty list counts as agreement.
-        whom: Vec<PeerTarget>,
+        targets: Vec<PeerTarget>,
     },
     /// Release every member that was asked from its failsafe promise, because this member takes no more writes. This also ends this member's lease,
     /// if it still has one.

@@ -50,7 +50,7 @@ pub(super) fn give_up(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         None => {}
     }
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-        Err(whom) => Some((Step::AskPeers { whom }, Why::AskingCandidates)),
+        Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) if able.is_empty() => PASS,
         Ok(_) => Some((Step::Kill, Why::KilledForDisk { after })),
     }

@@ -117,12 +117,12 @@ pub(super) fn ask(turn: &mut Turn<'_>) -> Choice {
         return PASS;
     }
     note_doubt(turn);
-    let whom = members_to_ping(turn)?;
+    let targets = members_to_ping(turn)?;
     // A snapshot from a watch may be old. A fresh read shows at once whether the store accepts this member at all.
     if turn.obs.tried.rejected && !turn.obs.tried.reloaded {
         return Some((Step::RereadStore, Why::RenewalRejected));
     }
-    Some((Step::AskFailsafe { whom }, Why::AskingFailsafe))
+    Some((Step::AskFailsafe { targets }, Why::AskingFailsafe))
 }
 
 /// Releases the members from their promises once this member takes no writes and will take none without the key. Until they are released, none of
@@ -164,15 +164,15 @@ fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
     }
     let topology = obs.last_known()?.failsafe.as_ref()?;
     topology.get(&obs.me)?;
-    let mut whom: Topology = turn
+    let mut targets: Topology = turn
         .memory
         .current_lease
         .failsafe_doubt
         .iter()
         .map(|(name, (api_url, _))| (name.clone(), api_url.clone()))
         .collect();
-    whom.extend(topology.clone());
-    whom.remove(&obs.me);
+    targets.extend(topology.clone());
+    targets.remove(&obs.me);
     let isolated_in = if turn.memory.failsafe.uses_full_timeout && isolation::hears_a_member(turn) {
         None
     } else {
@@ -186,7 +186,7 @@ fn members_to_ping(turn: &Turn<'_>) -> Option<Vec<PeerTarget>> {
         api_url,
         time_limit,
     };
-    Some(whom.into_iter().map(asked).collect())
+    Some(targets.into_iter().map(asked).collect())
 }
 
 /// The reason that a leader in failsafe mode reports while the store does not answer.

@@ -17,7 +17,7 @@ const RETRY_DELAY_MILLIS: u64 = 1000;
 pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     let mine = cluster.is_led_by(&obs.me);
-    note_namesake(turn, mine, cluster);
+    note_duplicate(turn, mine, cluster);
     let Some(lease) = &obs.lease else {
         let lost = obs.tried.renew == Some(Outcome::Refused)
             || obs.tried.release.is_some()
@@ -26,7 +26,7 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             && !lost
             && obs.tried.acquire.is_none()
             && !obs.stopping
-            && !turn.memory.key_held_by_namesake
+            && !turn.memory.key_held_by_duplicate
             && failsafe::promise(turn).is_none();
         return adopt.then_some((Step::Adopt, Why::KeyIsMine));
     };
@@ -63,13 +63,13 @@ pub(super) fn hold(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
 /// A pod that was deleted by force may keep running as the primary while a new pod has its name. The new pod has no data and no member document
 /// yet. If it adopted the key, it could only release it, and another member would lead beside the old primary. So the key is left to expire, by
 /// which time the old primary has stopped.
-fn note_namesake(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
+fn note_duplicate(turn: &mut Turn<'_>, mine: bool, cluster: &Cluster) {
     let obs = turn.obs;
     let is_new = obs.lease.is_none()
         && matches!(obs.postgres.directory, Directory::Empty)
         && !cluster.members.contains_key(&obs.me);
-    let known = turn.memory.key_held_by_namesake;
-    turn.memory.key_held_by_namesake = mine && (known || is_new);
+    let known = turn.memory.key_held_by_duplicate;
+    turn.memory.key_held_by_duplicate = mine && (known || is_new);
 }
 
 fn unanswered(turn: &mut Turn<'_>) -> Choice {

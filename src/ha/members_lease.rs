@@ -227,9 +227,9 @@ pub(super) fn watch(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         FAST_POLL_MILLIS
     });
     let leader = tenure.leader.clone();
-    let whom = others(turn, cluster, tenure)?;
-    let Some(answers) = turn.answers(&whom) else {
-        let ask = (Step::AskPeers { whom }, Why::SuspectingLeader { leader });
+    let targets = others(turn, cluster, tenure)?;
+    let Some(answers) = turn.answers(&targets) else {
+        let ask = (Step::AskPeers { targets }, Why::SuspectingLeader { leader });
         return obs.peers.is_none().then_some(ask);
     };
     let theirs = answers.iter().filter_map(|(_, answer)| answer.grant);

@@ -46,7 +46,7 @@ pub struct Memory {
     /// The origin of the WAL that this standby has received since it was started or given another upstream.
     pub(super) received: Option<Received>,
     /// The leader key has this member's name but belongs to another process: this agent started without data and without a member document.
-    pub(super) key_held_by_namesake: bool,
+    pub(super) key_held_by_duplicate: bool,
 }
 
 /// The earliest times at which steps that have failed are tried again.

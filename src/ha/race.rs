@@ -99,9 +99,9 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
     }
-    let whom = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
-    let Some(answers) = turn.answers(&whom) else {
-        return Some((Step::AskPeers { whom }, Why::AskingPeers));
+    let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
+    let Some(answers) = turn.answers(&targets) else {
+        return Some((Step::AskPeers { targets }, Why::AskingPeers));
     };
     if primary_alive(&answers).is_some() {
         return PASS;
@@ -202,9 +202,9 @@ pub(super) fn as_standby_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choic
     if !receives || is_foreign || has_tried || obs.tags.never_leads() {
         return PASS;
     }
-    let whom = members_to_ask(turn, cluster, None);
-    let Some(answers) = turn.answers(&whom) else {
-        return Some((Step::AskPeers { whom }, Why::AskingPeers));
+    let targets = members_to_ask(turn, cluster, None);
+    let Some(answers) = turn.answers(&targets) else {
+        return Some((Step::AskPeers { targets }, Why::AskingPeers));
     };
     if let Some(why) = primary_alive(&answers) {
         return Some((Step::Rest, why));
@@ -272,9 +272,9 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 /// Lets the named candidate take the key. It asks the others first only if a leader may be continuing in failsafe mode without its promise.
 pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if failsafe::must_ask(turn, cluster) {
-        let whom = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
-        let Some(answers) = turn.answers(&whom) else {
-            return (Step::AskPeers { whom }, Why::AskingPeers);
+        let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
+        let Some(answers) = turn.answers(&targets) else {
+            return (Step::AskPeers { targets }, Why::AskingPeers);
         };
         if let Some(why) = primary_alive(&answers) {
             return (Step::Rest, why);
@@ -305,9 +305,9 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 /// Asks the other members for their positions, and tries for the key if nothing speaks against this member.
 fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let request = election::request_in_force(turn, cluster);
-    let whom = members_to_ask(turn, cluster, request);
-    let Some(answers) = turn.answers(&whom) else {
-        return (Step::AskPeers { whom }, Why::AskingPeers);
+    let targets = members_to_ask(turn, cluster, request);
+    let Some(answers) = turn.answers(&targets) else {
+        return (Step::AskPeers { targets }, Why::AskingPeers);
     };
     if let Some(request) = request
         && let Some(choice) = manual(turn, request, &answers)
@@ -409,7 +409,7 @@ pub(super) fn members_to_ask(
     cluster: &Cluster,
     request: Option<&FailoverRequest>,
 ) -> Vec<PeerTarget> {
-    let mut whom: Vec<PeerTarget> = Vec::new();
+    let mut targets: Vec<PeerTarget> = Vec::new();
     let electorate = election::electorate(turn, cluster);
     let is_dead = |member: &Member| turn.dead.as_ref() == Some(&member.name);
     let absent = turn
@@ -432,7 +432,7 @@ pub(super) fn members_to_ask(
         let votes = electorate.is_some_and(|electorate| electorate.includes(&member.name));
         if !member.tags.never_leads() || led || candidate || votes {
             let asked = turn.asked(member, alive);
-            whom.extend(asked.map(|asked| PeerTarget {
+            targets.extend(asked.map(|asked| PeerTarget {
                 // The last leader's key is gone, so it is most likely dead or frozen, although its member key may live a moment longer.
                 time_limit: if led {
                     asked.time_limit.min(LAST_LEADER_TIMEOUT)
@@ -443,15 +443,15 @@ pub(super) fn members_to_ask(
             }));
         }
     }
-    let more = failsafe::additional_peers(turn, cluster, &whom);
-    whom.extend(more);
+    let more = failsafe::additional_peers(turn, cluster, &targets);
+    targets.extend(more);
     if let Some(dead) = &turn.dead {
-        whom.retain(|asked| asked.name != *dead);
-        for asked in &mut whom {
+        targets.retain(|asked| asked.name != *dead);
+        for asked in &mut targets {
             asked.time_limit = asked.time_limit.min(death::RESPONSE_TIMEOUT);
         }
     }
-    whom
+    targets
 }
 
 /// Holds this member back for a requested switchover or failover while the key is free (spec/ha.md §6.5).

@@ -109,7 +109,7 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Rest, Why::NoAnswer);
     }
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-        Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
+        Err(targets) => (Step::AskPeers { targets }, Why::AskingCandidates),
         Ok(able) => {
             turn.memory.health.silent_since = None;
             turn.memory.stepping_down = !able.is_empty();
@@ -143,7 +143,7 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
 
 fn too_slow(turn: &mut Turn<'_>, cluster: &Cluster, took: Duration) -> (Step, Why) {
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-        Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
+        Err(targets) => (Step::AskPeers { targets }, Why::AskingCandidates),
         Ok(able) if able.is_empty() => (Step::Rest, Why::StartSlowNobodyElse),
         Ok(_) => {
             turn.memory.stepping_down = true;
@@ -165,7 +165,7 @@ pub(super) fn recovering(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) 
         return PASS;
     }
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-        Err(whom) => Some((Step::AskPeers { whom }, Why::AskingCandidates)),
+        Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) if able.is_empty() => PASS,
         Ok(_) => {
             turn.memory.stepping_down = true;
@@ -181,7 +181,7 @@ pub(super) fn start_failed(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         Process::Starting { .. } => Some(too_slow(turn, cluster, turn.start_limit())),
         Process::Down { .. } => Some(
             match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-                Err(whom) => (Step::AskPeers { whom }, Why::AskingCandidates),
+                Err(targets) => (Step::AskPeers { targets }, Why::AskingCandidates),
                 Ok(able) if able.is_empty() => {
                     turn.wake_in(RETRY_DELAY_MILLIS);
                     (Step::Rest, Why::StartFailedNobodyElse)
@@ -214,7 +214,7 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
     if turn.is_primary_in_place() {
         if turn.obs.settings.primary_start_timeout.is_zero() && crashed {
             match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-                Err(whom) => return (Step::AskPeers { whom }, Why::AskingCandidates),
+                Err(targets) => return (Step::AskPeers { targets }, Why::AskingCandidates),
                 Ok(able) if !able.is_empty() => {
                     return (Step::Release { publish: None }, Why::GivingUpLock);
                 }

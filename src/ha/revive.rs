@@ -133,9 +133,9 @@ fn as_primary(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if mine < cluster.timeline() {
         return rejoin::start_without_upstream(turn);
     }
-    let whom = race::members_to_ask(turn, cluster, None);
-    let Some(answers) = turn.answers(&whom) else {
-        return (Step::AskPeers { whom }, Why::AskingPeers);
+    let targets = race::members_to_ask(turn, cluster, None);
+    let Some(answers) = turn.answers(&targets) else {
+        return (Step::AskPeers { targets }, Why::AskingPeers);
     };
     if let Some(why) = race::primary_alive(&answers) {
         return (Step::Rest, why);

@@ -93,7 +93,7 @@ pub(super) fn switch_over_if_impaired(turn: &mut Turn<'_>, cluster: &Cluster) ->
     }
     let because = impairment.because.clone();
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
-        Err(whom) => Some((Step::AskPeers { whom }, Why::AskingCandidates)),
+        Err(targets) => Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => {
             let choice = switchover::begin(turn, able, Why::SteppingDown { because });
             let pause = match choice {

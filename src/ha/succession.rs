@@ -67,13 +67,13 @@ pub(super) fn compare(turn: &mut Turn<'_>, leader: &Member, upstream: &Upstream)
         turn.wake_in(POLL_INTERVAL_MILLIS);
         return PASS;
     }
-    let whom = vec![PeerTarget {
+    let targets = vec![PeerTarget {
         time_limit: RESPONSE_TIMEOUT,
         ..turn.asked(leader, true)?
     }];
-    let Some(answers) = turn.answers(&whom) else {
+    let Some(answers) = turn.answers(&targets) else {
         let leader = leader.name.clone();
-        return Some((Step::AskPeers { whom }, Why::AskingNextLeader { leader }));
+        return Some((Step::AskPeers { targets }, Why::AskingNextLeader { leader }));
     };
     let mine = (turn.my_timeline(), turn.my_lsn());
     let continues = |answer: &PeerAnswer| {

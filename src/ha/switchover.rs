@@ -56,9 +56,9 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.obs.failsafe.bound_until.is_some() {
         return PASS;
     }
-    let whom = turn.candidates(cluster, request.candidate.as_ref());
-    let able = match turn.able_to_lead(cluster, whom, None) {
-        Err(whom) => return Some((Step::AskPeers { whom }, Why::AskingCandidates)),
+    let targets = turn.candidates(cluster, request.candidate.as_ref());
+    let able = match turn.able_to_lead(cluster, targets, None) {
+        Err(targets) => return Some((Step::AskPeers { targets }, Why::AskingCandidates)),
         Ok(able) => able,
     };
     let why = Why::SwitchingOver {
@@ -326,11 +326,11 @@ fn after_unclean_stop(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .failover
         .as_ref()
         .and_then(|request| request.candidate.as_ref());
-    let whom = turn.candidates(cluster, named);
-    match turn.able_to_lead(cluster, whom, None) {
-        Err(whom) => {
+    let targets = turn.candidates(cluster, named);
+    match turn.able_to_lead(cluster, targets, None) {
+        Err(targets) => {
             turn.memory.switchover.stopped_leader = true;
-            Some((Step::AskPeers { whom }, Why::AskingCandidates))
+            Some((Step::AskPeers { targets }, Why::AskingCandidates))
         }
         Ok(able) if able.is_empty() => PASS,
         Ok(_) => Some((Step::Release { publish: None }, Why::GivingUpLock)),
@@ -345,12 +345,12 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
         false => cluster.failover.as_ref(),
     };
     let named = request.and_then(|request| request.candidate.as_ref());
-    let whom = turn.candidates(cluster, named);
-    let able = match turn.able_to_lead(cluster, whom.clone(), Some(at)) {
-        Err(whom) => return Some((Step::AskPeers { whom }, Why::VerifyingCandidates { at })),
+    let targets = turn.candidates(cluster, named);
+    let able = match turn.able_to_lead(cluster, targets.clone(), Some(at)) {
+        Err(targets) => return Some((Step::AskPeers { targets }, Why::VerifyingCandidates { at })),
         Ok(able) => able,
     };
-    let all = turn.able_to_lead(cluster, whom, Some(Lsn::ZERO));
+    let all = turn.able_to_lead(cluster, targets, Some(Lsn::ZERO));
     // A member's timeline is best known while it streams, so what was known when the switchover began counts.
     let mine = turn.memory.history.was_primary_on;
     let successors = &turn.memory.successors.names;

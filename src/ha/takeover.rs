@@ -225,10 +225,10 @@ pub(super) fn try_take_over(turn: &mut Turn<'_>, cluster: &Cluster, leader: &Lea
         return PASS;
     }
     schedule_recheck(turn);
-    let whom = peers_except_leader(turn, cluster, from);
-    let Some(answers) = turn.answers(&whom) else {
+    let targets = peers_except_leader(turn, cluster, from);
+    let Some(answers) = turn.answers(&targets) else {
         let leader = from.clone();
-        return Some((Step::AskPeers { whom }, Why::SuspectingLeader { leader }));
+        return Some((Step::AskPeers { targets }, Why::SuspectingLeader { leader }));
     };
     // A member with a bad network link must not depose a healthy leader, whether or not it can reach the other members.
     let by = answers.iter().find(|(_, answer)| hears(answer, from));

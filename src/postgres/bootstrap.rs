@@ -15,7 +15,7 @@ use tokio_postgres::Client;
 
 use super::client::{secrets_for_tool, service_for_tool};
 use super::files::conninfo::{Conninfo, Upstream};
-use super::files::inquire;
+use super::files::introspect;
 use super::sql::{SqlError, operating_system_user};
 use crate::config::Secret;
 use crate::config::env::inherited;
@@ -90,7 +90,7 @@ pub async fn initdb(
     arguments.extend(words.iter().cloned());
     prepare(settings)?;
     // If the version cannot be determined, initdb itself will report the problem.
-    let version = inquire::programs_version(settings).await.ok().flatten();
+    let version = introspect::programs_version(settings).await.ok().flatten();
     let inputs = InitdbInputs {
         superuser: &settings.superuser,
         checksums: section.get("data-checksums").and_then(Value::as_bool),

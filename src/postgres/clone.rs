@@ -17,7 +17,7 @@ use super::sql::Target;
 use super::{Settings, control};
 use crate::config::Secret;
 use crate::config::value::{is_truthy, text};
-use crate::postgres::directory::landing::CloneLocations;
+use crate::postgres::directory::clone_locations::CloneLocations;
 use crate::postgres::directory::{
     self, Contents, DirectoryError, FillMethod, IncompleteGuard, Removal,
 };
@@ -25,7 +25,7 @@ use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem}
 use crate::postgres::files::write::{FileError, write_passwords};
 use crate::postgres::process::binaries::{CANCEL_GRACE, KillOnDrop, ToolError};
 use crate::postgres::process::hooks;
-use crate::postgres::process::output::Kept;
+use crate::postgres::process::output::BoundedOutput;
 use crate::types::{PgVersion, SystemId};
 
 /// The delay between two attempts of pg_basebackup.
@@ -396,8 +396,9 @@ async fn base_backup(
     };
     let failed = |error: FileError| Failure::Failed(error.to_string());
     let may_delete = request.replace == Some(Removal::Reinitialise);
-    let landing = CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete);
-    let landing = landing
+    let locations =
+        CloneLocations::prepare(options, source.sql.as_ref(), source.version, may_delete);
+    let locations = locations
         .await
         .map_err(|error| Failure::Failed(error.to_string()))?;
     let mut attempt = 1;
@@ -406,25 +407,25 @@ async fn base_backup(
         let copied = base_backup_once(
             settings,
             source,
-            &landing.options,
+            &locations.options,
             request.progress,
             &mut cancelled,
         );
         let is_full = match copied.await {
-            Ok(()) => return landing.settle(&settings.data_dir).map_err(failed),
+            Ok(()) => return locations.settle(&settings.data_dir).map_err(failed),
             Err(Failure::Failed(text)) if attempt < MAX_ATTEMPTS => {
                 tracing::error!("pg_basebackup failed, one more attempt follows: {text}");
                 text.contains(NO_SPACE)
             }
             Err(failure) => {
-                landing.clear().map_err(failed)?;
+                locations.clear().map_err(failed)?;
                 return Err(failure);
             }
         };
         attempt += 1;
         // The directory was empty before the attempt, so everything in it is ours.
         directory::remove(&settings.data_dir, Removal::OwnUnfinished).map_err(failed)?;
-        landing.clear().map_err(failed)?;
+        locations.clear().map_err(failed)?;
         if is_full && directory::remove_diverged(&settings.data_dir).map_err(failed)? {
             tracing::warn!("the diverged data directory that was kept has made room for the copy");
             continue;
@@ -480,7 +481,7 @@ async fn base_backup_once(
     let mut child = command.spawn().map_err(failed)?;
     let mut kill_guard = KillOnDrop::of(&child);
     let stderr = child.stderr.take();
-    let mut messages = Kept::new(Kept::MAX_MESSAGE_BYTES);
+    let mut messages = BoundedOutput::new(BoundedOutput::MAX_MESSAGE_BYTES);
     let ended = {
         let run = async {
             if let Some(stderr) = stderr {
@@ -524,14 +525,14 @@ async fn follow_messages(
     mut stderr: tokio::process::ChildStderr,
     settings: &Settings,
     progress: &Progress,
-    messages: &mut Kept,
+    messages: &mut BoundedOutput,
 ) {
     let mut buffer = [0_u8; 4096];
     let mut line = Vec::new();
     let mut marked = false;
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
         for byte in &buffer[..count] {
-            if !matches!(byte, b'\r' | b'\n') && line.len() < Kept::MAX_MESSAGE_BYTES {
+            if !matches!(byte, b'\r' | b'\n') && line.len() < BoundedOutput::MAX_MESSAGE_BYTES {
                 line.push(*byte);
                 continue;
             }

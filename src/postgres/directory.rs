@@ -2,10 +2,10 @@
 //!
 //! Data is deleted only by [`remove`], which takes the reason (safety rule S4).
 
+pub(in crate::postgres) mod clone_locations;
 pub mod cut;
 pub mod exchange;
 pub mod former_primary;
-pub(in crate::postgres) mod landing;
 pub mod lock;
 pub mod outside;
 pub mod promotion;

@@ -46,7 +46,7 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
         };
         let began = clock::now();
         loop {
-            let whom = match clock::now().since(began) < considerate {
+            let filter = match clock::now().since(began) < considerate {
                 true => SessionFilter::Resting(rest),
                 false => SessionFilter::Unbound,
             };
@@ -54,7 +54,7 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
             // A client that does nothing but check its connection must not hold the stop up.
             let spares_checked =
                 clock::now().since(began) < (HEALTH_CHECK_GRACE * 2).min(limit / 2);
-            if is_over || look(&session, whom, spares_checked).await? == 0 {
+            if is_over || look(&session, filter, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
                 let left = look(&session, SessionFilter::Everybody, spares_checked).await?;
                 if is_over || left == 0 {
@@ -83,10 +83,10 @@ enum SessionFilter {
 /// Ends idle sessions. Returns how many sessions are in a transaction, run a statement, or have not been idle for long enough.
 async fn look(
     session: &Session,
-    whom: SessionFilter,
+    filter: SessionFilter,
     spares_checked: bool,
 ) -> Result<usize, SqlError> {
-    let rows = session.simple(&statement(whom, spares_checked)).await?;
+    let rows = session.simple(&statement(filter, spares_checked)).await?;
     let is_busy = |row: &&Vec<Option<String>>| row.first() == Some(&Some("busy".to_owned()));
     Ok(rows.iter().filter(is_busy).count())
 }
@@ -97,7 +97,7 @@ async fn look(
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
 /// while the sessions before it are being ended.
-fn statement(whom: SessionFilter, spares_checked: bool) -> String {
+fn statement(filter: SessionFilter, spares_checked: bool) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
     let recent = |rest: Duration| {
         format!(
@@ -105,7 +105,7 @@ fn statement(whom: SessionFilter, spares_checked: bool) -> String {
             rest.as_millis()
         )
     };
-    let (is_busy, is_bound) = match whom {
+    let (is_busy, is_bound) = match filter {
         SessionFilter::Resting(rest) => (recent(rest), bound),
         SessionFilter::Unbound => ("false".to_owned(), bound),
         SessionFilter::Everybody => ("false".to_owned(), "false"),

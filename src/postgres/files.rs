@@ -1,16 +1,16 @@
 //! The settings that a server runs with, and the files that hold them.
 
-pub mod added;
+pub mod atomic_write;
 pub mod changes;
 pub mod conninfo;
-pub mod inquire;
+pub mod introspect;
 pub mod locales;
 pub mod newer_history;
 pub mod options;
 pub mod params;
-pub mod place;
 pub mod quantity;
 pub mod render;
+pub mod user_edits;
+pub mod validate;
 pub mod version_rules;
-pub mod vet;
 pub mod write;

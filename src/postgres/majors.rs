@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::env;
 use crate::postgres::Settings;
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::types::PgVersion;
 
 /// The binary directory of each installed major version, keyed by that major's first release. If a major is installed more than once, the configured
@@ -18,7 +18,7 @@ pub async fn all(settings: &Settings) -> BTreeMap<PgVersion, PathBuf> {
             bin_dir: Some(place.clone()),
             ..settings.clone()
         };
-        if let Ok(Some(version)) = inquire::programs_version(&there).await {
+        if let Ok(Some(version)) = introspect::programs_version(&there).await {
             found.entry(version.first_of_major()).or_insert(place);
         }
     }

@@ -4,10 +4,10 @@
 //! There are two phases. Everything that can be checked in advance is checked while clients are served ([`Preparation`]). With the server stopped,
 //! only the links are made ([`Prepared::link`]). The upgrade can be reverted until a server has been started on the new directory ([`marks`]).
 
-pub mod carry;
 pub mod marks;
 mod rehearsal;
 mod sorting;
+pub mod user_files;
 
 use std::fs;
 use std::io;
@@ -25,7 +25,7 @@ use crate::postgres::collations::StaleObjects;
 use crate::postgres::control::{self, ControlData, ControlError};
 use crate::postgres::directory::exchange::{ExchangeError, Replacement};
 use crate::postgres::directory::{Removal, remove, with_suffix};
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::postgres::files::params::Parameters;
 use crate::postgres::files::render;
 use crate::postgres::files::write::FileError;
@@ -321,10 +321,10 @@ impl Preparation {
         let trial = work.join("configuration");
         fs::create_dir(&trial).map_err(FileError::wrap("create", &trial))?;
         let new = self.new_settings(trial.clone());
-        let known = inquire::known_names(&new).await?;
+        let known = introspect::known_names(&new).await?;
         let old = &self.settings;
-        let gone = carry::carry(&old.data_dir, &trial, &old.config_base_name, &known)?;
-        let tried = inquire::value_by_files(&new, "port").await;
+        let gone = user_files::copy(&old.data_dir, &trial, &old.config_base_name, &known)?;
+        let tried = introspect::value_by_files(&new, "port").await;
         fs::remove_dir_all(&trial).map_err(FileError::wrap("remove", &trial))?;
         match tried {
             Ok(_) => Ok(gone),
@@ -404,10 +404,10 @@ impl Prepared {
             bin_dir: Some(self.new_programs.clone()),
             ..settings.clone()
         };
-        let known = inquire::known_names(&new).await?;
+        let known = introspect::known_names(&new).await?;
         let place = Replacement::Upgrade.staging_path(&settings.data_dir);
         let base = &settings.config_base_name;
-        Ok(carry::carry(&settings.data_dir, &place, base, &known)?)
+        Ok(user_files::copy(&settings.data_dir, &place, base, &known)?)
     }
 
     /// Rebuilds the indexes that the new binaries sort differently. Call it once the new directory is in place and before a server is started there.

@@ -144,8 +144,8 @@ impl Follower {
                         }
                     }
                     Some(ForwarderRequest::EndIdle(member, sessions)) => {
-                        if let Some((url, sought)) = routing.api_endpoint(&member) {
-                            tokio::spawn(end_idle(self.client.only(sought), url, sessions));
+                        if let Some((url, expected)) = routing.api_endpoint(&member) {
+                            tokio::spawn(end_idle(self.client.only(expected), url, sessions));
                         }
                     }
                 }

@@ -3,9 +3,9 @@
 //! It uses one edge-triggered epoll set. Each descriptor is registered once, and a query and its answer cost one read and one write each. The
 //! connection limit bounds the memory, because at most one buffer is kept for a slow reader.
 
+mod accept;
 mod closing;
-mod entrance;
-mod rounds;
+mod periodic_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read as _};
@@ -23,12 +23,12 @@ use crate::clock;
 use crate::types::{MemberName, Moment};
 
 use super::cancel::CancelRequests;
-use super::figures::{CloseReason, LiveCounters, add, take};
+use super::counters::{CloseReason, LiveCounters, add, take};
 use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::routing::{Backend, Port, Routes};
 use super::session::{End, ForwardOutcome, Session, Stage};
 use super::table::{Key, Table};
-use rounds::ROUND_TIMER_KEY;
+use periodic_checks::ROUND_TIMER_KEY;
 
 /// The size of one read, and so the most that is kept for a slow reader.
 const BUFFER_SIZE: usize = 64 << 10;
@@ -556,7 +556,7 @@ impl Forwarder {
             self.handle_connect_failure(key);
             return false;
         }
-        if matches!(session.protocol, ProtocolState::Clear(_))
+        if matches!(session.protocol, ProtocolState::Plaintext(_))
             && protocol::is_temporary_refusal(answer)
         {
             self.handle_connect_failure(key);

@@ -100,14 +100,14 @@ pub(super) enum ProtocolState {
     /// The server will answer with one byte whether it encrypts.
     Asked,
     /// The connection is not encrypted.
-    Clear(Clear),
+    Plaintext(PlaintextSession),
     /// Encrypted, or not understood.
     Opaque,
 }
 
 /// The state of an unencrypted session: the current message in each direction, and the server's outstanding work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Clear {
+pub(super) struct PlaintextSession {
     client: Message,
     server: Message,
     /// The number of requests that still await a ReadyForQuery. It may be too high, because the server ignores some during a `COPY`.
@@ -135,11 +135,11 @@ impl ProtocolState {
                     Opening::AsksTls | Opening::AsksGssapi if bytes.len() == 8 => {
                         ProtocolState::Asked
                     }
-                    Opening::Startup => ProtocolState::Clear(Clear::default()),
+                    Opening::Startup => ProtocolState::Plaintext(PlaintextSession::default()),
                     _ => ProtocolState::Opaque,
                 };
             }
-            ProtocolState::Clear(Clear {
+            ProtocolState::Plaintext(PlaintextSession {
                 client,
                 owed,
                 awaits_sync,
@@ -161,7 +161,7 @@ impl ProtocolState {
     /// Updates the state with bytes from the server.
     pub(super) fn on_server_bytes(&mut self, bytes: &[u8]) {
         match self {
-            ProtocolState::Clear(Clear {
+            ProtocolState::Plaintext(PlaintextSession {
                 server,
                 owed,
                 status,
@@ -185,26 +185,26 @@ impl ProtocolState {
 
     /// Whether the router can insert its own message: the session is unencrypted, and the server is between two messages.
     pub(super) fn can_insert_message(&self) -> bool {
-        matches!(self, ProtocolState::Clear(clear) if clear.server.seen == 0)
+        matches!(self, ProtocolState::Plaintext(session) if session.server.seen == 0)
     }
 
     /// Whether the session is unencrypted, so that its messages can be followed.
     pub(super) fn is_in_clear(&self) -> bool {
-        matches!(self, ProtocolState::Clear(_))
+        matches!(self, ProtocolState::Plaintext(_))
     }
 
     /// Whether the server has sent its first ReadyForQuery.
     pub(super) fn has_begun(&self) -> bool {
-        matches!(self, ProtocolState::Clear(clear) if clear.status != 0)
+        matches!(self, ProtocolState::Plaintext(session) if session.status != 0)
     }
 
     /// Whether the session is known to be idle and outside a transaction.
     pub(super) fn is_idle(&self) -> bool {
-        let ProtocolState::Clear(clear) = self else {
+        let ProtocolState::Plaintext(session) = self else {
             return false;
         };
-        let is_whole = clear.client.seen == 0 && clear.server.seen == 0;
-        is_whole && clear.owed == 0 && !clear.awaits_sync && clear.status == b'I'
+        let is_whole = session.client.seen == 0 && session.server.seen == 0;
+        is_whole && session.owed == 0 && !session.awaits_sync && session.status == b'I'
     }
 }
 

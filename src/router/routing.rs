@@ -258,8 +258,8 @@ impl RoutingState {
             })
         });
         // A report without system identifiers does not erase the known ones.
-        let is_news = |it: &&ClusterIdentity| it.system_ids.is_some() || !it.agrees(&self.ours);
-        if let Some(chosen) = chosen.filter(is_news).cloned() {
+        let is_new = |it: &&ClusterIdentity| it.system_ids.is_some() || !it.agrees(&self.ours);
+        if let Some(chosen) = chosen.filter(is_new).cloned() {
             self.ours = chosen;
         }
     }
@@ -291,7 +291,7 @@ impl RoutingState {
     }
 
     /// The identity with which the member `name` must introduce itself.
-    fn sought(&self, name: &MemberName) -> ExpectedIdentity {
+    fn expected_identity(&self, name: &MemberName) -> ExpectedIdentity {
         ExpectedIdentity {
             scope: self.ours.scope.clone(),
             name: name.clone(),
@@ -303,7 +303,7 @@ impl RoutingState {
     pub(super) fn api_endpoint(&self, name: &MemberName) -> Option<(String, ExpectedIdentity)> {
         let members = &self.latest()?.members;
         let member = members.iter().find(|member| member.name == *name)?;
-        Some((member.api_url.clone()?, self.sought(name)))
+        Some((member.api_url.clone()?, self.expected_identity(name)))
     }
 
     /// Describes who answers at this member's URL, if it is not the member itself.
@@ -312,7 +312,7 @@ impl RoutingState {
         if self.self_reported_availability(&member.name).is_some() {
             return None;
         }
-        let sought = self.sought(&member.name);
+        let expected = self.expected_identity(&member.name);
         let received = self
             .reports
             .get(url)
@@ -332,9 +332,11 @@ impl RoutingState {
                 };
                 let is_foreign = !cluster_id.agrees(&self.ours);
                 let unnamed = || "a member of another cluster has this address".to_owned();
-                sought.other(&reported).or_else(|| is_foreign.then(unnamed))
+                expected
+                    .other(&reported)
+                    .or_else(|| is_foreign.then(unnamed))
             }
-            None => sought.other(self.owners.get(url)?),
+            None => expected.other(self.owners.get(url)?),
         }
     }
 

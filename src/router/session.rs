@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use crate::clock;
 use crate::types::{MemberName, Moment};
 
-use super::figures::CloseReason;
+use super::counters::CloseReason;
 use super::protocol::{self, Opening, ProtocolState, Refusal};
 use super::routing::Port;
 

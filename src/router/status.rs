@@ -23,7 +23,7 @@ use tokio::task::AbortHandle;
 use crate::page;
 use crate::peers::Client;
 
-use super::figures::LiveCounters;
+use super::counters::LiveCounters;
 
 /// The limit on connections, including open pages. One more replaces the oldest.
 const MAX_CONNECTIONS: usize = 16;

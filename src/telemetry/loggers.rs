@@ -20,7 +20,7 @@ const RELEASED_NAMES: &[(&str, &str)] = &[
     ("agent::leftover", "agent::leadership::leftover"),
     ("agent::lineage", "agent::instance::lineage"),
     ("agent::live", "agent::tasks::live"),
-    ("agent::namesake", "agent::leadership::namesake"),
+    ("agent::namesake", "agent::leadership::duplicate_name"),
     ("agent::own_slot", "agent::instance::own_slot"),
     ("agent::plan", "agent::instance::plan"),
     ("agent::programs", "agent::instance::programs"),
@@ -31,11 +31,16 @@ const RELEASED_NAMES: &[(&str, &str)] = &[
     ("agent::serving", "agent::instance::serving"),
     ("agent::slots", "agent::instance::slots"),
     ("agent::upgrade", "agent::tasks::upgrade"),
-    ("agent::vet", "agent::instance::vet"),
+    ("agent::vet", "agent::instance::validate"),
     ("agent::watchdog", "agent::leadership::watchdog"),
     ("agent::work", "agent::jobs"),
     ("api::door", "api::listen_socket"),
     ("api::lobby", "api::pending"),
+    (
+        "postgres::directory::landing",
+        "postgres::directory::clone_locations",
+    ),
+    ("postgres::files::inquire", "postgres::files::introspect"),
     ("router::picture", "router::routing"),
 ];
 

@@ -67,23 +67,23 @@ pub(super) enum Command {
 #[derive(Debug, Subcommand)]
 pub(super) enum Request {
     /// Kill every process of a member, as when its container dies.
-    Kill(Victim),
+    Kill(FaultTarget),
     /// Freeze every process of a member, as when its machine stalls.
-    Pause(Victim),
+    Pause(FaultTarget),
     /// Cut a member off from the other members and from clients.
-    Cut(Victim),
+    Cut(FaultTarget),
     /// Delay everything that a member sends and receives.
     Slow {
         #[command(flatten)]
-        victim: Victim,
+        target: FaultTarget,
         /// The delay in each direction [default: 100ms].
         #[arg(long, value_parser = duration, value_name = "TIME")]
         by: Option<Duration>,
     },
     /// Make every write of a member fail, as on a full disk.
-    Fill(Victim),
+    Fill(FaultTarget),
     /// Restart a member's PostgreSQL; with --for, shut the member down for that long.
-    Restart(Victim),
+    Restart(FaultTarget),
     /// Make another member the leader, as for maintenance.
     Switchover {
         /// The next leader; `leader` leaves the choice to the cluster.
@@ -97,7 +97,7 @@ pub(super) enum Request {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Victim {
+pub(super) struct FaultTarget {
     /// `leader`, `replica`, or a name such as `member2`.
     #[arg(default_value = "leader")]
     pub(super) member: Target,

@@ -10,19 +10,19 @@ use tokio::net::TcpStream;
 use crate::config::HostPort;
 use crate::peers::{Client, ClientSettings};
 
-use super::arguments::{Request, Victim};
+use super::arguments::{FaultTarget, Request};
 use super::control::TIMEOUT;
 use super::variables::from_here;
 
 /// Sends the request and returns the text to print.
 pub(super) async fn ask(control: &HostPort, request: &Request) -> anyhow::Result<String> {
     let (method, path) = match request {
-        Request::Kill(victim) => inject("kill", victim, None),
-        Request::Pause(victim) => inject("pause", victim, None),
-        Request::Cut(victim) => inject("cut", victim, None),
-        Request::Slow { victim, by } => inject("slow", victim, *by),
-        Request::Fill(victim) => inject("fill", victim, None),
-        Request::Restart(victim) => inject("restart", victim, None),
+        Request::Kill(target) => inject("kill", target, None),
+        Request::Pause(target) => inject("pause", target, None),
+        Request::Cut(target) => inject("cut", target, None),
+        Request::Slow { target, by } => inject("slow", target, *by),
+        Request::Fill(target) => inject("fill", target, None),
+        Request::Restart(target) => inject("restart", target, None),
         Request::Switchover { member } => (Method::POST, format!("faults/switchover/{member}")),
         Request::Heal => (Method::POST, "faults/heal".to_owned()),
         Request::Status => (Method::GET, "faults".to_owned()),
@@ -58,11 +58,11 @@ async fn await_listener(address: &HostPort) {
     let _ = tokio::time::timeout(Duration::from_secs(5), listens).await;
 }
 
-fn inject(name: &str, victim: &Victim, delay: Option<Duration>) -> (Method, String) {
-    let query: Vec<String> = [("for", victim.length), ("by", delay)]
+fn inject(name: &str, target: &FaultTarget, delay: Option<Duration>) -> (Method, String) {
+    let query: Vec<String> = [("for", target.length), ("by", delay)]
         .into_iter()
         .filter_map(|(key, time)| Some(format!("{key}={}ms", time?.as_millis())))
         .collect();
-    let path = format!("faults/{name}/{}?{}", victim.member, query.join("&"));
+    let path = format!("faults/{name}/{}?{}", target.member, query.join("&"));
     (Method::POST, path)
 }

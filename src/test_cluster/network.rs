@@ -19,7 +19,7 @@ use crate::init::ProcessId;
 
 use super::directory::{Layout, Service};
 use super::fault::Member;
-use super::ports::{self, Ends};
+use super::ports::{self, Endpoints};
 use super::process;
 
 /// The address from which members see all clients come. PostgreSQL may trust 127.0.0.1, and clients of the router must give their password.
@@ -43,7 +43,7 @@ struct State {
     impaired: BTreeMap<Member, (Link, ProcessId)>,
     /// The members that were killed. Their ports refuse connections, which is how the others distinguish a dead member from a silent one.
     dead: BTreeSet<Member>,
-    connections: BTreeMap<Ends, Caller>,
+    connections: BTreeMap<Endpoints, Caller>,
 }
 
 /// The origin of a connection. It is looked up only while a link is impaired, because the lookup takes milliseconds.
@@ -58,7 +58,7 @@ enum Caller {
 
 impl State {
     /// The worse of the links at the two ends of a connection. A member always reaches itself.
-    fn link(&self, ends: Ends, callee: Member) -> Option<Link> {
+    fn link(&self, ends: Endpoints, callee: Member) -> Option<Link> {
         let caller = match self.connections.get(&ends)? {
             Caller::Pending => return Some(Link::Cut),
             Caller::Member(member) => Some(*member),
@@ -116,7 +116,7 @@ impl Network {
         let has_work = |state: &State| state.connections.values().any(|it| *it == Caller::Pending);
         while let Ok(before) = changes.wait_for(has_work).await.map(|state| state.clone()) {
             let impaired = before.impaired.clone();
-            let look = move || -> BTreeMap<Ends, Caller> {
+            let look = move || -> BTreeMap<Endpoints, Caller> {
                 let held = |(member, (_, root))| {
                     let ends = ports::held_by(&process::tree(root)).into_iter();
                     ends.map(move |ends| (ends, Caller::Member(member)))
@@ -166,7 +166,7 @@ impl Network {
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            let ends = Ends {
+            let ends = Endpoints {
                 from: address.port(),
                 to: service.advertised,
             };
@@ -203,7 +203,7 @@ fn listen(service: Service) -> io::Result<TcpListener> {
 
 struct Connection {
     network: Network,
-    ends: Ends,
+    ends: Endpoints,
     callee: Member,
 }
 
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_link_counts_in_both_directions_and_for_nobody_else() {
-        let ends = Ends { from: 1, to: 2 };
+        let ends = Endpoints { from: 1, to: 2 };
         let root = ProcessId { pid: 1, start: 0 };
         let slow = Link::Slow(Duration::from_secs(1));
         let link = |caller: Option<usize>, callee| {

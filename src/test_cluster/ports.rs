@@ -31,13 +31,13 @@ impl Reservation {
 
 /// A connection on the loopback address, as the side that opened it sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ends {
+pub(super) struct Endpoints {
     pub(super) from: u16,
     pub(super) to: u16,
 }
 
 /// The IPv4 connections that these processes hold.
-pub(super) fn held_by(processes: &[ProcessId]) -> BTreeSet<Ends> {
+pub(super) fn held_by(processes: &[ProcessId]) -> BTreeSet<Endpoints> {
     let descriptors = processes
         .iter()
         .filter_map(|process| fs::read_dir(format!("/proc/{}/fd", process.pid)).ok())
@@ -52,7 +52,7 @@ pub(super) fn held_by(processes: &[ProcessId]) -> BTreeSet<Ends> {
     let row = |line: &str| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         inodes.get(*columns.get(9)?)?;
-        Some(Ends {
+        Some(Endpoints {
             from: port(columns[1])?,
             to: port(columns[2])?,
         })

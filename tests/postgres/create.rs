@@ -13,7 +13,7 @@ use howdah::postgres::control;
 use howdah::postgres::directory::{self, Contents, Removal};
 use howdah::postgres::files::changes;
 use howdah::postgres::files::conninfo::{Conninfo, PrimaryConninfo, Upstream, primary_conninfo};
-use howdah::postgres::files::inquire;
+use howdah::postgres::files::introspect;
 use howdah::postgres::files::params::{
     self, FollowInputs, Parameters, ServerInputs, SynchronousNames, follow_settings,
     server_settings,
@@ -437,12 +437,15 @@ async fn a_changed_setting_is_reloaded_or_waits_for_a_restart() {
     let (node, postmaster) = primary().await;
     let settings = &node.settings;
     let client = client(&node).await;
-    let programs = inquire::programs_version(settings).await.unwrap().unwrap();
+    let programs = introspect::programs_version(settings)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(
         value(&client, "SHOW server_version_num").await,
         programs.0.to_string()
     );
-    let known = inquire::known_names(settings).await.unwrap();
+    let known = introspect::known_names(settings).await.unwrap();
     assert!(known.contains("shared_buffers") && known.contains("datestyle") && known.len() > 200);
 
     let previous: Parameters = [("work_mem", "4MB"), ("wal_buffers", "-1")]
@@ -456,7 +459,7 @@ async fn a_changed_setting_is_reloaded_or_waits_for_a_restart() {
     ]
     .into_iter()
     .collect();
-    let rows = inquire::rows(
+    let rows = introspect::rows(
         &client,
         &["Work_Mem", "wal_buffers", "shared_buffers", "nonsense"],
     )
@@ -489,7 +492,9 @@ async fn a_changed_setting_is_reloaded_or_waits_for_a_restart() {
         value(&client, "SHOW work_mem").await == "8MB"
     })
     .await;
-    let pending = inquire::pending_restart(&client, settings).await.unwrap();
+    let pending = introspect::pending_restart(&client, settings)
+        .await
+        .unwrap();
     assert_eq!(pending, comparison.pending);
     halt(&node, &postmaster).await;
 }

@@ -8,7 +8,7 @@ use howdah::postgres::control::{self, ControlState};
 use howdah::postgres::directory::roles;
 use howdah::postgres::files::conninfo::Upstream;
 use howdah::postgres::files::params::Parameters;
-use howdah::postgres::files::vet;
+use howdah::postgres::files::validate;
 use howdah::postgres::observe::{Observer, SampleOptions};
 use howdah::postgres::process::single_user;
 use howdah::postgres::process::{Process, reload};
@@ -673,7 +673,9 @@ async fn the_program_says_which_settings_it_refuses_without_a_server() {
     let nowhere = Cluster::create();
     let refused = async |settings: &[(&str, &str)]| {
         let settings: Parameters = settings.iter().copied().collect();
-        vet::refused(&nowhere.settings, &settings).await.unwrap()
+        validate::refused(&nowhere.settings, &settings)
+            .await
+            .unwrap()
     };
     let good = [
         ("work_mem", "64MB"),

@@ -518,9 +518,10 @@ impl Model {
         };
         match step {
             Step::Rest | Step::Exit { .. } => return false,
-            Step::AskPeers { whom } => {
+            Step::AskPeers { targets } => {
                 obs.peers = Some(
-                    whom.into_iter()
+                    targets
+                        .into_iter()
                         .map(|asked| Peer {
                             answer: index(&asked.name).and_then(|peer| self.answer(peer)),
                             name: asked.name,

@@ -343,9 +343,9 @@ pub(crate) fn ignores_the_pause(obs: &Observation, memory: &Memory) -> Decision 
 /// Asks only a majority of the members for a failsafe promise, instead of all.
 pub(crate) fn asks_a_majority(obs: &Observation, memory: &Memory) -> Decision {
     let mut decision = decide(obs, memory);
-    if let Step::AskFailsafe { whom } = &mut decision.step {
-        let all = whom.len() + 1;
-        whom.truncate(all / 2);
+    if let Step::AskFailsafe { targets } = &mut decision.step {
+        let all = targets.len() + 1;
+        targets.truncate(all / 2);
     }
     decision
 }

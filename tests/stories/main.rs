@@ -115,12 +115,12 @@ fn answer(decision: &Decision) -> String {
 
 /// Formats a step, with members shortened to their names.
 fn step(step: &Step) -> String {
-    if let Step::AskPeers { whom } | Step::AskFailsafe { whom } = step {
+    if let Step::AskPeers { targets } | Step::AskFailsafe { targets } = step {
         let verb = match step {
             Step::AskPeers { .. } => "AskPeers",
             _ => "AskFailsafe",
         };
-        let names: Vec<String> = whom
+        let names: Vec<String> = targets
             .iter()
             .map(|asked| format!("{}:{}ms", asked.name, asked.time_limit.as_millis()))
             .collect();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::cluster::Initialize;
 use crate::ha::observation::{Observation, StoreView};
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::postgres::majors;
 use crate::postgres::upgrade::marks;
 use crate::postgres::{Settings, directory};
@@ -16,7 +16,7 @@ use crate::agent::{Agent, FILE_IO_TIMEOUT};
 /// binaries match.
 pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
     let made_by = directory::major_version(&settings.data_dir)?;
-    let configured = inquire::programs_version(settings).await.ok().flatten();
+    let configured = introspect::programs_version(settings).await.ok().flatten();
     if configured.map(PgVersion::first_of_major) == Some(made_by) {
         return None;
     }
@@ -60,8 +60,8 @@ impl Agent {
         self.loaded.config.postgresql.programs = Some(programs);
         self.apply_configuration();
         let settings = self.instance.plan().effective.settings.clone();
-        let version = inquire::programs_version(&settings).await.ok().flatten();
-        let known = inquire::known_names(&settings).await.ok();
+        let version = introspect::programs_version(&settings).await.ok().flatten();
+        let known = introspect::known_names(&settings).await.ok();
         self.instance.set_binaries(version.unwrap_or(major), known);
     }
 

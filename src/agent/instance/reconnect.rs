@@ -17,8 +17,8 @@ use crate::postgres::promote::{receivers, wake_startup};
 use crate::postgres::ready::{Address, Ping, ping_for_replication};
 use crate::types::MemberName;
 
-use super::forgotten::{ReceiverSide, SilentConnection};
 use super::plan::address_of;
+use super::silent_connection::{ReceiverSide, SilentConnection};
 use crate::agent::Agent;
 
 /// The shortest pause between pings of the upstream.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::agent::instance::plan::{Restored, StartAs};
 use crate::agent::instance::server_files::ServerFiles;
 use crate::agent::job::Ended;
-use crate::agent::tasks::backups::reached;
+use crate::agent::tasks::backups::end_of_archive;
 use crate::backup::timelines::NewestSegment;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;
@@ -317,9 +317,11 @@ impl JobContext {
             self.end_of_recovery().await?;
             match (origin, restore_command_without_target(section)) {
                 (DataOrigin::Backup { end: Some(end), .. }, _) => {
-                    reached::check(settings, end).await?;
+                    end_of_archive::check(settings, end).await?;
                 }
-                (DataOrigin::Method, Some(command)) => reached::probe(settings, command).await?,
+                (DataOrigin::Method, Some(command)) => {
+                    end_of_archive::probe(settings, command).await?
+                }
                 (DataOrigin::Backup { end: None, .. }, _) | (DataOrigin::Method, None) => {}
             }
             // Disable subscriptions and scheduled jobs before the hook, which may enable them.

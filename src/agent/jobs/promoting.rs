@@ -8,7 +8,7 @@ use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::StartAs;
 use crate::agent::job::{Ended, Reporter};
 use crate::backup::options::is_fetch;
-use crate::citus::agenda::Phase;
+use crate::citus::event_queue::Phase;
 use crate::clock;
 use crate::ha::observation::{Divergence, JobEnd, Upstream};
 use crate::postgres::conflicts;

@@ -12,7 +12,7 @@ use crate::agent::settings::DYNAMIC_CACHE_FILE;
 use crate::agent::tasks::backups::program;
 use crate::agent::tasks::backups::source::{self, Found};
 use crate::backup::inventory::BackupInfo;
-use crate::backup::options::{Address, Home};
+use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::restoring;
 use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
@@ -198,7 +198,7 @@ impl UnreachedTarget {
     /// `backup` is the backup from which the restore starts. It is part of the key, because once it has expired another one may reach the target.
     fn of(restore: &Restore, data_dir: &Path, backup: &BackupInfo) -> UnreachedTarget {
         UnreachedTarget {
-            path: Home::of(data_dir).dir().join("restore.failed"),
+            path: WorkDirectory::of(data_dir).dir().join("restore.failed"),
             requested: format!(
                 "{} of {} in {}, timeline {}, backup {:?}, from {}",
                 restore.target,

@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow};
 
 use crate::agent::instance::plan::address_of;
 use crate::ha::observation::Upstream;
-use crate::postgres::files::inquire;
+use crate::postgres::files::introspect;
 use crate::postgres::majors;
 use crate::postgres::sql::{SqlError, Target};
 use crate::types::PgVersion;
@@ -56,7 +56,7 @@ impl JobContext {
         fitting.version = version.first_of_major();
         let plan = Arc::make_mut(&mut fitting.plan);
         plan.effective.settings.bin_dir = Some(programs);
-        let known = inquire::known_names(&plan.effective.settings).await;
+        let known = introspect::known_names(&plan.effective.settings).await;
         plan.known_names = Some(Arc::new(known.context("list the settings")?));
         Ok(fitting)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::citus::agenda::Phase;
+use crate::citus::event_queue::Phase;
 use crate::clock;
 use crate::ha::decision::{StopMode, StopPurpose};
 use crate::ha::observation::{JobEnd, ShutdownEnd};

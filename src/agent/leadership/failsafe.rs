@@ -370,21 +370,23 @@ impl Agent {
     /// Asks all members to agree, and retries a silent store meanwhile. If all agree, the lease holds for another `ttl` from when they were asked.
     pub(in crate::agent) async fn ask_failsafe(
         &mut self,
-        whom: &[PeerTarget],
+        targets: &[PeerTarget],
         obs: &mut Observation,
     ) {
         let sent = clock::now();
-        let attempt = whom.iter().map(|asked| asked.time_limit).max();
+        let attempt = targets.iter().map(|asked| asked.time_limit).max();
         let attempt = attempt.unwrap_or_default();
         let limit = self.budget(attempt * ATTEMPTS);
         let refused = matches!(obs.store, StoreView::Silent { refuses: true, .. });
         let body = self.failsafe_body(refused);
-        let named = whom.iter().map(|it| (it.name.clone(), it.api_url.clone()));
+        let named = targets
+            .iter()
+            .map(|it| (it.name.clone(), it.api_url.clone()));
         self.failsafe.agreement.asked.extend(named);
         let silent = matches!(obs.store, StoreView::Silent { .. });
         let store = Arc::clone(&self.store);
         let members = self.members();
-        let asking = Peers::agree(&members, whom, &body, limit, attempt);
+        let asking = Peers::agree(&members, targets, &body, limit, attempt);
         let round = self.await_within(limit * 2, asking);
         let answers = tokio::select! {
             biased;

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use crate::clock;
 use crate::cluster::Member;
 use crate::ha::observation::Silence;
-use crate::peers::kept::MonitoredPeer;
+use crate::peers::persistent::MonitoredPeer;
 use crate::peers::{Client, ExpectedIdentity, Members, address_of};
 
-use crate::agent::instance::forgotten::SilentConnection;
+use crate::agent::instance::silent_connection::SilentConnection;
 
 /// The interval between the leader's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(512);
@@ -43,7 +43,7 @@ impl MonitoredLeader {
     fn of(leader: &Member, members: &Members) -> Option<MonitoredLeader> {
         let server = leader.conn_url.as_deref().and_then(address_of);
         Some(MonitoredLeader {
-            member: members.sought(&leader.name),
+            member: members.expected_identity(&leader.name),
             api_url: leader.api_url.clone()?,
             server: server.map(|(host, port)| (host, port.unwrap_or(5432))),
         })
@@ -52,7 +52,7 @@ impl MonitoredLeader {
 
 /// The handle of the task that monitors the leader. Dropping it ends the task.
 pub(in crate::agent) struct LeaderMonitor {
-    whom: watch::Sender<Option<MonitoredLeader>>,
+    target: watch::Sender<Option<MonitoredLeader>>,
     silence: watch::Receiver<Option<Silence>>,
     forgotten: watch::Receiver<Option<SilentConnection>>,
 }
@@ -65,7 +65,7 @@ struct Findings {
 
 impl LeaderMonitor {
     pub(in crate::agent) fn new(client: Client) -> Self {
-        let (whom, watched) = watch::channel(None);
+        let (target, watched) = watch::channel(None);
         let (said, silence) = watch::channel(None);
         let (lost, forgotten) = watch::channel(None);
         let findings = Findings {
@@ -74,7 +74,7 @@ impl LeaderMonitor {
         };
         tokio::spawn(listen(client, watched, findings));
         LeaderMonitor {
-            whom,
+            target,
             silence,
             forgotten,
         }
@@ -87,10 +87,10 @@ impl LeaderMonitor {
 
     /// Sets the leader to monitor. With `None`, the task is idle.
     pub(in crate::agent) fn listen_to(&self, leader: Option<&Member>, members: &Members) {
-        let whom = leader.and_then(|leader| MonitoredLeader::of(leader, members));
-        self.whom.send_if_modified(|now| {
-            let changed = *now != whom;
-            *now = whom;
+        let target = leader.and_then(|leader| MonitoredLeader::of(leader, members));
+        self.target.send_if_modified(|now| {
+            let changed = *now != target;
+            *now = target;
             changed
         });
     }
@@ -110,19 +110,19 @@ impl LeaderMonitor {
 
 async fn listen(
     client: Client,
-    mut whom: watch::Receiver<Option<MonitoredLeader>>,
+    mut target: watch::Receiver<Option<MonitoredLeader>>,
     findings: Findings,
 ) {
     loop {
         findings
             .silence
             .send_if_modified(|silence| silence.take().is_some());
-        let leader = whom.borrow_and_update().clone();
+        let leader = target.borrow_and_update().clone();
         let changed = match leader {
-            None => whom.changed().await,
+            None => target.changed().await,
             Some(leader) => tokio::select! {
                 never = hear(&client, &leader, &findings) => match never {},
-                changed = whom.changed() => changed,
+                changed = target.changed() => changed,
             },
         };
         if changed.is_err() {

@@ -28,7 +28,7 @@ struct WatchedLeader {
 impl WatchedLeader {
     fn of(leader: &Leader, cluster: &Cluster, members: &Members) -> Option<WatchedLeader> {
         Some(WatchedLeader {
-            member: members.sought(&leader.name),
+            member: members.expected_identity(&leader.name),
             api_url: cluster.members.get(&leader.name)?.api_url.clone()?,
             session: leader.session.clone()?,
         })
@@ -48,16 +48,16 @@ struct Findings {
 
 /// The handle of the task that watches the leader's container. Dropping it ends the task.
 pub(in crate::agent) struct Lifeline {
-    whom: watch::Sender<Option<WatchedLeader>>,
+    target: watch::Sender<Option<WatchedLeader>>,
     findings: watch::Receiver<Findings>,
 }
 
 impl Lifeline {
     pub(in crate::agent) fn new(client: Client) -> Self {
-        let (whom, watched) = watch::channel(None);
+        let (target, watched) = watch::channel(None);
         let (told, findings) = watch::channel(Findings::default());
         tokio::spawn(listen(client, watched, told));
-        Lifeline { whom, findings }
+        Lifeline { target, findings }
     }
 
     /// Sets the leader whose container is watched. With `None`, the task is idle.
@@ -67,17 +67,17 @@ impl Lifeline {
         cluster: &Cluster,
         members: &Members,
     ) {
-        let whom = leader.and_then(|leader| WatchedLeader::of(leader, cluster, members));
-        self.whom.send_if_modified(|now| {
+        let target = leader.and_then(|leader| WatchedLeader::of(leader, cluster, members));
+        self.target.send_if_modified(|now| {
             // A pod that is deleted by force leaves the list of members before its container ends.
             let is_same = now.as_ref().zip(leader).is_some_and(|(watched, key)| {
                 watched.member.name == key.name && key.session.as_ref() == Some(&watched.session)
             });
-            if whom.is_none() && is_same {
+            if target.is_none() && is_same {
                 return false;
             }
-            let changed = *now != whom;
-            *now = whom;
+            let changed = *now != target;
+            *now = target;
             changed
         });
     }
@@ -89,14 +89,14 @@ impl Lifeline {
 
     /// Whether the end of the present leader's container would be noticed at once.
     pub(in crate::agent) fn is_held(&self) -> bool {
-        let wanted = self.whom.borrow();
+        let wanted = self.target.borrow();
         wanted.is_some() && self.findings.borrow().watched == *wanted
     }
 
     /// Why the present leader's container cannot be watched, once that has been tried.
     pub(in crate::agent) fn trouble(&self) -> Option<String> {
         let (leader, trouble) = self.findings.borrow().trouble.clone()?;
-        (*self.whom.borrow() == Some(leader) && !self.is_held()).then_some(trouble)
+        (*self.target.borrow() == Some(leader) && !self.is_held()).then_some(trouble)
     }
 
     /// Resolves when a leader's container has ended, or when watching it has begun or ceased.
@@ -109,13 +109,13 @@ impl Lifeline {
 
 async fn listen(
     client: Client,
-    mut whom: watch::Receiver<Option<WatchedLeader>>,
+    mut target: watch::Receiver<Option<WatchedLeader>>,
     findings: watch::Sender<Findings>,
 ) {
     loop {
-        let leader = whom.borrow_and_update().clone();
+        let leader = target.borrow_and_update().clone();
         let changed = match leader {
-            None => whom.changed().await,
+            None => target.changed().await,
             Some(leader) => tokio::select! {
                 () = await_container_exit(&client, &leader, &findings) => {
                     findings.send_replace(Findings {
@@ -127,9 +127,9 @@ async fn listen(
                             at: clock::now(),
                         }),
                     });
-                    whom.changed().await
+                    target.changed().await
                 }
-                changed = whom.changed() => changed,
+                changed = target.changed() => changed,
             },
         };
         if changed.is_err() {
@@ -195,7 +195,7 @@ mod tests {
         let client = Client::new(&ClientSettings::default()).unwrap();
         let members = Members::new(client, "demo", Vec::new());
         let lifeline = Lifeline {
-            whom: watch::channel(None).0,
+            target: watch::channel(None).0,
             findings: watch::channel(Findings::default()).1,
         };
         let name = MemberName::new("a").unwrap();
@@ -210,7 +210,7 @@ mod tests {
                 session: Some(session.to_owned()),
             });
             lifeline.watch(leader.as_ref(), cluster, &members);
-            lifeline.whom.borrow().clone().map(|it| it.session)
+            lifeline.target.borrow().clone().map(|it| it.session)
         };
 
         assert_eq!(watched_session(Some("1"), &listed).as_deref(), Some("1"));

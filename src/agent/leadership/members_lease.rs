@@ -38,21 +38,21 @@ pub(in crate::agent) struct MembersLease {
 struct Requests {
     edition: u64,
     timeout: Duration,
-    members: Vec<Addressee>,
+    members: Vec<GrantorAddress>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Addressee {
+struct GrantorAddress {
     name: MemberName,
     api_url: String,
     /// The agent process that must answer. Any other process at that address refuses.
     instance: String,
 }
 
-impl Addressee {
+impl GrantorAddress {
     /// Returns `None` for Patroni's members, which publish no instance.
-    fn of(member: &Member) -> Option<Addressee> {
-        Some(Addressee {
+    fn of(member: &Member) -> Option<GrantorAddress> {
+        Some(GrantorAddress {
             name: member.name.clone(),
             api_url: member.api_url.clone()?,
             instance: member.instance.clone()?,
@@ -142,7 +142,7 @@ impl MembersLease {
                 timeout: tenure.timeout,
                 members: ha::grantors(obs)
                     .into_iter()
-                    .filter_map(Addressee::of)
+                    .filter_map(GrantorAddress::of)
                     .collect(),
             });
         if *self.requests.borrow() != requests {
@@ -236,7 +236,7 @@ async fn renew_periodically(
     }
 }
 
-async fn ask(client: &Client, member: &Addressee, requests: &Requests, shared: &Shared) {
+async fn ask(client: &Client, member: &GrantorAddress, requests: &Requests, shared: &Shared) {
     let (sent, edition) = (clock::now(), requests.edition);
     let limit = (members_term(requests.timeout) / 2).min(Duration::from_secs(5));
     let asking = client.extend_lease(&member.api_url, &member.instance, edition, limit);

@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::peers::kept::MonitoredPeer;
+use crate::peers::persistent::MonitoredPeer;
 use crate::peers::{Client, ExpectedIdentity};
 use crate::types::Moment;
 
@@ -34,23 +34,23 @@ struct Round {
 
 /// The handle of the task that listens for the other members. Dropping it ends the task.
 pub(in crate::agent) struct PeerHeartbeat {
-    whom: watch::Sender<Vec<(ExpectedIdentity, String)>>,
+    targets: watch::Sender<Vec<(ExpectedIdentity, String)>>,
     round: watch::Receiver<Round>,
 }
 
 impl PeerHeartbeat {
     pub(in crate::agent) fn new(client: Client) -> Self {
-        let (whom, asked) = watch::channel(Vec::new());
+        let (targets, asked) = watch::channel(Vec::new());
         let (sender, round) = watch::channel(Round::default());
         tokio::spawn(listen(client, asked, sender));
-        PeerHeartbeat { whom, round }
+        PeerHeartbeat { targets, round }
     }
 
     /// Sets the members to listen to. With an empty list, the task is idle.
-    pub(in crate::agent) fn listen_to(&self, whom: Vec<(ExpectedIdentity, String)>) {
-        self.whom.send_if_modified(|now| {
-            let changed = *now != whom;
-            *now = whom;
+    pub(in crate::agent) fn listen_to(&self, targets: Vec<(ExpectedIdentity, String)>) {
+        self.targets.send_if_modified(|now| {
+            let changed = *now != targets;
+            *now = targets;
             changed
         });
     }
@@ -87,17 +87,17 @@ impl PeerHeartbeat {
 
 async fn listen(
     client: Client,
-    mut whom: watch::Receiver<Vec<(ExpectedIdentity, String)>>,
+    mut targets: watch::Receiver<Vec<(ExpectedIdentity, String)>>,
     round: watch::Sender<Round>,
 ) {
     let mut members: VecDeque<MonitoredPeer> = VecDeque::new();
     let mut beats = clock::beats();
     loop {
-        let Ok(others) = whom.has_changed() else {
+        let Ok(others) = targets.has_changed() else {
             return;
         };
         if others || members.is_empty() {
-            let now = whom.borrow_and_update().clone();
+            let now = targets.borrow_and_update().clone();
             members = now
                 .iter()
                 .map(|(member, api_url)| MonitoredPeer::new(client.only(member.clone()), api_url))
@@ -105,19 +105,19 @@ async fn listen(
         }
         if members.is_empty() {
             round.send_if_modified(|round| std::mem::take(&mut round.silent));
-            if whom.changed().await.is_err() {
+            if targets.changed().await.is_err() {
                 return;
             }
-            whom.mark_changed();
+            targets.mark_changed();
             continue;
         }
         members.rotate_left(1);
         let asked = clock::now();
         let answered = tokio::select! {
             answered = any_member_answers(members.make_contiguous()) => answered,
-            changed = whom.changed() => match changed {
+            changed = targets.changed() => match changed {
                 Ok(()) => {
-                    whom.mark_changed();
+                    targets.mark_changed();
                     continue;
                 }
                 Err(_) => return,
@@ -139,8 +139,8 @@ async fn listen(
         };
         tokio::select! {
             () = next => {}
-            changed = whom.changed() => match changed {
-                Ok(()) => whom.mark_changed(),
+            changed = targets.changed() => match changed {
+                Ok(()) => targets.mark_changed(),
                 Err(_) => return,
             },
         }

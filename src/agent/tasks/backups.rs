@@ -3,18 +3,18 @@
 //!
 //! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
-mod away;
 mod delegate;
+pub(in crate::agent) mod end_of_archive;
 mod histories;
 mod in_place;
-mod place;
 pub(in crate::agent) mod program;
-pub(in crate::agent) mod reached;
 mod scratch;
 pub(in crate::agent) mod source;
 mod standby;
+mod storage_check;
 mod tls_identity;
 mod trial;
+mod unmounted;
 mod waiting;
 
 use std::sync::Arc;
@@ -43,10 +43,10 @@ use crate::{causes, clock};
 
 use super::{Context, update_report};
 use crate::agent::log_dedup::LogDedup;
-use away::MissingRepositories;
 use delegate::Delegate;
 use histories::Histories;
 use program::ProgramError;
+use unmounted::MissingRepositories;
 
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
@@ -70,7 +70,7 @@ pub(in crate::agent) fn configure(config: &Config) {
         tracing::warn!("the key for backups by replicas is not removed: {error}");
     }
     if let Err(error) = written {
-        let path = options::Home::of(data_dir).configuration();
+        let path = options::WorkDirectory::of(data_dir).configuration();
         tracing::error!(
             "cannot write {}, so nothing is archived or backed up: {error}",
             path.display()
@@ -87,7 +87,7 @@ pub(in crate::agent) fn follow_archive(config: &mut Config) {
         return;
     };
     if let Err(error) = program::configure_source(restore, data_dir) {
-        let path = options::Home::of(data_dir).source();
+        let path = options::WorkDirectory::of(data_dir).source();
         tracing::error!(
             "cannot write {}, so no archive is followed: {error}",
             path.display()
@@ -117,7 +117,7 @@ pub(in crate::agent) fn start(
         ..
     } = context.clone();
     let (report, reports) = watch::channel(Arc::default());
-    let watching = place::watch(
+    let watching = storage_check::watch(
         backup_config.clone(),
         view.clone(),
         report.clone(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use crate::citus::agenda::{Event, EventQueue, Next, Phase};
+use crate::citus::event_queue::{Event, EventQueue, Next, Phase};
 use crate::citus::{self, Address, COORDINATOR, Change, Row};
 use crate::clock;
 use crate::cluster::Cluster;
@@ -71,7 +71,7 @@ impl Citus {
                 database: configured.database.clone(),
                 store: Arc::clone(store),
                 context,
-                agenda: EventQueue::default(),
+                event_queue: EventQueue::default(),
                 session: None,
                 last_problem: None,
             };
@@ -262,7 +262,7 @@ struct CoordinatorTask {
     database: String,
     store: Store,
     context: Context,
-    agenda: EventQueue<Option<oneshot::Sender<()>>>,
+    event_queue: EventQueue<Option<oneshot::Sender<()>>>,
     /// The session in which any open transaction runs.
     session: Option<Session>,
     /// The last error that was logged, so that it is not repeated.
@@ -275,9 +275,9 @@ impl CoordinatorTask {
         loop {
             let now = clock::now();
             if !self.is_on_duty(now) {
-                // Dropping the session ends an open transaction, and dropping the agenda releases the callers that wait.
+                // Dropping the session ends an open transaction, and dropping the queue releases the callers that wait.
                 self.session = None;
-                self.agenda = EventQueue::default();
+                self.event_queue = EventQueue::default();
                 settle_at = now;
                 tokio::select! {
                     event = events.recv() => if event.is_none() { return },
@@ -285,7 +285,7 @@ impl CoordinatorTask {
                 }
                 continue;
             }
-            let until = match self.agenda.next(now) {
+            let until = match self.event_queue.next(now) {
                 Next::RollBack => {
                     self.roll_back().await;
                     continue;
@@ -305,7 +305,7 @@ impl CoordinatorTask {
             };
             // Events take priority over the periodic comparison.
             if let Ok((event, ticket)) = events.try_recv() {
-                self.agenda.add(event, ticket, clock::now());
+                self.event_queue.add(event, ticket, clock::now());
                 continue;
             }
             if now >= settle_at {
@@ -317,7 +317,7 @@ impl CoordinatorTask {
             let wake = until.map_or(settle_at, |until| until.min(settle_at));
             tokio::select! {
                 event = events.recv() => match event {
-                    Some((event, ticket)) => self.agenda.add(event, ticket, clock::now()),
+                    Some((event, ticket)) => self.event_queue.add(event, ticket, clock::now()),
                     None => return,
                 },
                 changed = self.context.view.changed() => if changed.is_err() { return },
@@ -338,7 +338,7 @@ impl CoordinatorTask {
             Ok(()) => self.last_problem = None,
             Err(trouble) => {
                 self.session = None;
-                self.agenda.closed();
+                self.event_queue.closed();
                 let problem = format!("citus: {doing}: {trouble}");
                 if self.last_problem.as_ref() != Some(&problem) {
                     tracing::warn!("{problem}");
@@ -349,12 +349,12 @@ impl CoordinatorTask {
     }
 
     async fn roll_back(&mut self) {
-        if let Some(group) = self.agenda.open() {
+        if let Some(group) = self.event_queue.open() {
             tracing::warn!(
                 "citus: group {group} has no new primary in time; its traffic goes on to the old one"
             );
         }
-        self.agenda.closed();
+        self.event_queue.closed();
         let done = self
             .execute("ROLLBACK", clock::now() + REQUEST_TIMEOUT)
             .await;
@@ -374,10 +374,10 @@ impl CoordinatorTask {
                 event.group,
                 event.leader
             );
-            self.agenda.over(event.group);
+            self.event_queue.over(event.group);
             return Ok(());
         };
-        let was_open = self.agenda.open() == Some(event.group);
+        let was_open = self.event_queue.open() == Some(event.group);
         if !was_open {
             self.begin(until).await?;
         }
@@ -393,8 +393,8 @@ impl CoordinatorTask {
         match event.phase {
             Phase::AfterPromote => {
                 self.execute("COMMIT", until + REQUEST_TIMEOUT).await?;
-                self.agenda.closed();
-                self.agenda.over(event.group);
+                self.event_queue.closed();
+                self.event_queue.over(event.group);
                 tracing::info!("citus: {address} is the primary of group {}", event.group);
             }
             Phase::BeforeDemote | Phase::BeforePromote if was_open => {}
@@ -402,7 +402,7 @@ impl CoordinatorTask {
                 self.execute("ROLLBACK", until + REQUEST_TIMEOUT).await?;
             }
             Phase::BeforeDemote | Phase::BeforePromote => {
-                self.agenda.opened(event.group, until);
+                self.event_queue.opened(event.group, until);
                 tracing::info!(
                     "citus: traffic to group {} waits for its next primary",
                     event.group
@@ -424,7 +424,7 @@ impl CoordinatorTask {
             if !events.is_empty() {
                 break;
             }
-            if !self.agenda.may_settle(*group, clock::now()) {
+            if !self.event_queue.may_settle(*group, clock::now()) {
                 continue;
             }
             if let Err(error) = self.settle_group(*group, &wanted).await {

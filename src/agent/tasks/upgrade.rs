@@ -1,8 +1,8 @@
 //! The task that upgrades a running cluster to another major version. The leader runs all possible checks while clients are still served. The loop
 //! stops the server only if no check blocks the upgrade (`agent::jobs::upgrade`, `ha::upgrade`).
 
+mod checks;
 mod collations;
-mod examine;
 mod finish;
 mod rebuild;
 

@@ -204,7 +204,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     let mut server = server_with(small(), FixedStore::that(Answers::Never)).await;
     let url = format!("http://{}/patroni", server.address);
     let client = peers::Client::new(&peers::ClientSettings::default()).unwrap();
-    let mut listening = peers::kept::MonitoredPeer::new(client, &url);
+    let mut listening = peers::persistent::MonitoredPeer::new(client, &url);
     assert!(listening.answers().await && listening.beats().await);
     let mut crowd = crowd(&server, WAITS, 200).await;
     for path in ["/primary", "/patroni", "/metrics"] {

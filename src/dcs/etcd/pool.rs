@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::clock;
 use crate::config::Secret;
-use crate::dcs::etcd_hosts::place;
+use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::http::{Answer, Lines, NoAnswer, Request, Server};
@@ -136,7 +136,7 @@ impl Pool {
         for url in &pool.configured {
             lock(&pool.nodes).push(Arc::new(pool.node(url)?));
         }
-        let place = place::of(pool.me.as_ref(), &pool.configured);
+        let place = preferred::index(pool.me.as_ref(), &pool.configured);
         lock(&pool.nodes).rotate_left(place);
         Ok(pool)
     }
@@ -395,7 +395,7 @@ impl Pool {
         }
         found.sort_unstable_by(|one, other| one.url().cmp(other.url()));
         let urls: Vec<String> = found.iter().map(|node| node.url().to_owned()).collect();
-        let place = Arc::clone(&found[place::of(self.me.as_ref(), &urls)]);
+        let place = Arc::clone(&found[preferred::index(self.me.as_ref(), &urls)]);
         found.shuffle(&mut rand::rng());
         let mut nodes = lock(&self.nodes);
         // The node in use stays first and keeps its connections. The exception is when at most one node is configured, because then all members may

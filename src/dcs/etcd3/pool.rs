@@ -20,7 +20,7 @@ use tonic::codegen::http::Uri;
 use super::transport::{self, Timeouts};
 use crate::clock;
 use crate::config::Secret;
-use crate::dcs::etcd_hosts::place;
+use crate::dcs::etcd_hosts::preferred;
 use crate::dcs::etcd_hosts::schedule::Schedule;
 use crate::dcs::etcd_hosts::srv::{self, Srv};
 use crate::dcs::{DcsError, Timings};
@@ -195,7 +195,7 @@ impl Pool {
         };
         let nodes = Nodes {
             list,
-            current: place::of(me.as_ref(), &urls),
+            current: preferred::index(me.as_ref(), &urls),
             placed: false,
         };
         Pool {
@@ -493,7 +493,7 @@ impl Pool {
         }
         urls.sort_unstable();
         urls.dedup();
-        let place = urls[place::of(self.me.as_ref(), &urls)].clone();
+        let place = urls[preferred::index(self.me.as_ref(), &urls)].clone();
         urls.shuffle(&mut rand::rng());
         let mut nodes = lock(&self.nodes);
         let current = nodes.list.get(nodes.current).map(|node| node.url.clone());

@@ -292,7 +292,7 @@ mod tests {
 
     /// How a name server answers.
     #[derive(Clone, Copy)]
-    enum Manner {
+    enum Behaviour {
         Well,
         /// SERVFAIL.
         Failing,
@@ -325,7 +325,7 @@ mod tests {
         answer
     }
 
-    async fn server(manner: Manner, known: &'static str) -> SocketAddr {
+    async fn server(manner: Behaviour, known: &'static str) -> SocketAddr {
         const TARGETS: [(u16, &str); 2] = [(1, "far"), (2, "one")];
         // UDP and TCP need the same port, and a free UDP port may be in use for TCP.
         let (socket, listener) = loop {
@@ -352,13 +352,13 @@ mod tests {
                 let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
                 let question = &buffer[..length];
                 let answer = match manner {
-                    Manner::Well => answer(question, known, &TARGETS),
-                    Manner::Failing => {
+                    Behaviour::Well => answer(question, known, &TARGETS),
+                    Behaviour::Failing => {
                         let mut failure = question.to_vec();
                         (failure[2], failure[3]) = (0x81, 2);
                         failure
                     }
-                    Manner::Briefly => {
+                    Behaviour::Briefly => {
                         let mut beginning = answer(question, known, &TARGETS[..1]);
                         beginning[2] |= TRUNCATED;
                         beginning
@@ -382,7 +382,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_service_with_targets_wins() {
-        let address = server(Manner::Well, "_etcd-client-x._tcp.example.org").await;
+        let address = server(Behaviour::Well, "_etcd-client-x._tcp.example.org").await;
         assert_eq!(urls_from(&example(Some("x")), &[address]).await, BOTH);
         assert!(urls_from(&example(None), &[address]).await.is_empty());
     }
@@ -390,15 +390,15 @@ mod tests {
     #[tokio::test]
     async fn a_name_server_that_fails_is_no_answer() {
         let name = "_etcd._tcp.example.org";
-        let failing = server(Manner::Failing, name).await;
-        let good = server(Manner::Well, name).await;
+        let failing = server(Behaviour::Failing, name).await;
+        let good = server(Behaviour::Well, name).await;
         assert_eq!(urls_from(&example(None), &[failing, good]).await, BOTH);
         assert!(urls_from(&example(None), &[failing]).await.is_empty());
     }
 
     #[tokio::test]
     async fn an_answer_that_is_cut_short_is_asked_for_again() {
-        let address = server(Manner::Briefly, "_etcd._tcp.example.org").await;
+        let address = server(Behaviour::Briefly, "_etcd._tcp.example.org").await;
         assert_eq!(urls_from(&example(None), &[address]).await, BOTH);
     }
 

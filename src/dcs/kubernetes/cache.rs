@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::object::{Names, Object, Part, Record};
 use crate::clock;
 use crate::cluster::Cluster;
-use crate::dcs::news;
+use crate::dcs::wakeup;
 use crate::mutex::lock;
 use crate::types::{MemberName, Moment};
 
@@ -199,7 +199,7 @@ impl Cache {
         let after = self.assemble(&state);
         drop(state);
         let leads = self.me.as_ref().is_some_and(|me| before.is_led_by(me));
-        if news::should_wake_between(self.me.as_ref(), leads, &before, &after) {
+        if wakeup::should_wake_between(self.me.as_ref(), leads, &before, &after) {
             self.announce();
         }
     }
@@ -348,24 +348,24 @@ mod tests {
     fn positions_and_renewals_wake_nobody_and_a_new_leader_does() {
         let cache = cache();
         let mut changes = cache.changes();
-        let mut news = |annotations: serde_json::Value, version| {
+        let mut wakes = |annotations: serde_json::Value, version| {
             changes.borrow_and_update();
             let object = object("demo-leader", version, &annotations);
             cache.put(Kind::State, object, true);
             changes.has_changed().unwrap()
         };
-        assert!(news(
+        assert!(wakes(
             json!({ "leader": "a", "ttl": "30", "renewTime": "1" }),
             1
         ));
-        assert!(!news(
+        assert!(!wakes(
             json!({ "leader": "a", "ttl": "30", "renewTime": "2" }),
             2
         ));
-        assert!(news(
+        assert!(wakes(
             json!({ "leader": "b", "ttl": "30", "renewTime": "3" }),
             3
         ));
-        assert!(news(json!({ "ttl": "30" }), 4));
+        assert!(wakes(json!({ "ttl": "30" }), 4));
     }
 }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::pace::FlushLatency;
+use super::election_timeout::FlushLatency;
 use super::state::{Command, Outcome, Renewals, State};
 use crate::mutex::lock;
 use crate::types::Moment;
@@ -430,7 +430,9 @@ async fn write_log(
             Ok(file) => {
                 idle = Some(file);
                 let took = (shared.clock)().since(began);
-                shared.pace.send_modify(|pace| pace.note(took));
+                shared
+                    .flush_latency
+                    .send_modify(|latency| latency.note(took));
                 None
             }
             Err(error) => {
@@ -599,7 +601,7 @@ pub(crate) struct Shared {
     /// Index up to which the log is applied.
     pub(crate) index: watch::Sender<u64>,
     /// How long the recent flushes of the log took.
-    pub(crate) pace: watch::Sender<FlushLatency>,
+    pub(crate) flush_latency: watch::Sender<FlushLatency>,
     /// An artificial delay for each write to the log.
     #[cfg(test)]
     pub(crate) lag: Mutex<std::time::Duration>,
@@ -624,7 +626,7 @@ impl Shared {
             clock,
             changes: watch::Sender::new(0),
             index: watch::Sender::new(0),
-            pace: watch::Sender::default(),
+            flush_latency: watch::Sender::default(),
             #[cfg(test)]
             lag: Mutex::default(),
         })

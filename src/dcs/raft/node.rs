@@ -27,8 +27,8 @@ use tokio::time::{sleep, timeout};
 use self::network::Network;
 use super::Settings;
 use super::disk::{Directory, LogStore, Machine, NodeFile, NodeId, Shared, TypeConfig};
+use super::election_timeout::ElectionTimeout;
 use super::messages::{Numbered, Reply, Request, Stage, Status};
-use super::pace::ElectionTimeout;
 use super::peer::{Peer, PeerSettings, ProblemLog};
 use super::state::{Action, Command, Expirations, Outcome, Record, RequestId};
 use super::transport::{Connection, Credentials, Introduction};
@@ -299,7 +299,7 @@ impl Node {
 
     /// The election timeout that suits the disk's current speed.
     fn time_limit(&self) -> ElectionTimeout {
-        ElectionTimeout::with(&self.who.shared.pace.borrow(), self.usual())
+        ElectionTimeout::with(&self.who.shared.flush_latency.borrow(), self.usual())
     }
 
     /// The timeout of one attempt at a request. It is longer on a slow disk, where nothing commits sooner and each retry is one more entry to write.
@@ -314,12 +314,12 @@ impl Node {
         raft: &Raft<TypeConfig>,
         time_limit: ElectionTimeout,
     ) {
-        let mut pace = self.who.shared.pace.subscribe();
+        let mut latency = self.who.shared.flush_latency.subscribe();
         let mut metrics = raft.server_metrics();
         // Raft was started with elections disabled, so that it first listens for an existing leader.
         sleep(time_limit.min).await;
         loop {
-            let outdated = time_limit.is_outdated(&pace.borrow_and_update(), self.usual());
+            let outdated = time_limit.is_outdated(&latency.borrow_and_update(), self.usual());
             // If the timeout is too short, each tick begins an election whose flush lasts beyond the next tick. Raft would then not even report that
             // it has stopped leading.
             raft.runtime_config().elect(!outdated);
@@ -333,7 +333,7 @@ impl Node {
                 return;
             }
             let changed = tokio::select! {
-                changed = pace.changed() => changed,
+                changed = latency.changed() => changed,
                 changed = metrics.changed(), if outdated => changed,
             };
             if changed.is_err() {

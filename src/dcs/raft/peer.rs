@@ -122,7 +122,7 @@ impl ProblemLog {
 
     /// Warns if an authenticated peer supports only the first protocol. The warning is not repeated until the peer has been seen updated.
     pub(crate) fn met(&self, peer: &Introduction) {
-        if self.is_news(peer) {
+        if self.is_new(peer) {
             tracing::warn!(
                 "raft: {} is of an older version: until it is updated, whoever records what it says here can guess at a weak raft.password",
                 peer.address
@@ -130,7 +130,7 @@ impl ProblemLog {
         }
     }
 
-    fn is_news(&self, peer: &Introduction) -> bool {
+    fn is_new(&self, peer: &Introduction) -> bool {
         let mut outdated = lock(&self.outdated);
         if peer.is_outdated() {
             if outdated.len() >= 256 {
@@ -291,7 +291,7 @@ mod tests {
             ..Introduction::default()
         };
         let troubles = ProblemLog::default();
-        for (address, is_outdated, is_news) in [
+        for (address, is_outdated, is_new) in [
             ("a", true, true),
             ("a", true, false),
             ("b", true, true),
@@ -301,9 +301,9 @@ mod tests {
             ("client", false, false),
             ("client", true, false),
         ] {
-            assert_eq!(troubles.is_news(&peer(address, is_outdated)), is_news);
+            assert_eq!(troubles.is_new(&peer(address, is_outdated)), is_new);
         }
         // Without a secret there is nothing to guess.
-        assert!(!troubles.is_news(&Introduction::default()));
+        assert!(!troubles.is_new(&Introduction::default()));
     }
 }

@@ -172,11 +172,11 @@ impl Turn<'_> {
     pub(in crate::ha) fn able_to_lead(
         &self,
         cluster: &Cluster,
-        whom: Vec<PeerTarget>,
+        targets: Vec<PeerTarget>,
         at: Option<Lsn>,
     ) -> Result<Vec<(MemberName, PeerAnswer)>, Vec<PeerTarget>> {
-        let Some(answers) = self.answers(&whom) else {
-            return Err(whom);
+        let Some(answers) = self.answers(&targets) else {
+            return Err(targets);
         };
         let settings = &self.obs.settings;
         let needed = at.unwrap_or_else(|| {

@@ -54,17 +54,17 @@ impl Turn<'_> {
         answer.in_recovery && mine.is_some_and(|(mine, theirs)| mine != theirs)
     }
 
-    /// The answers of `whom`, if all of them were asked in this turn.
+    /// The answers of `targets`, if all of them were asked in this turn.
     pub(in crate::ha) fn answers(
         &self,
-        whom: &[PeerTarget],
+        targets: &[PeerTarget],
     ) -> Option<Vec<(MemberName, PeerAnswer)>> {
-        if whom.is_empty() {
+        if targets.is_empty() {
             return Some(Vec::new());
         }
         let peers = self.obs.peers.as_ref()?;
         let mut answers = Vec::new();
-        for asked in whom {
+        for asked in targets {
             let peer = peers.iter().find(|peer| peer.name == asked.name)?;
             if let Some(answer) = &peer.answer
                 && !self.has_other_system_id(answer)

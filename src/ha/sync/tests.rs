@@ -532,9 +532,10 @@ impl World {
             match decision.step {
                 Step::Rest => return false,
                 Step::Acquire => return true,
-                Step::AskPeers { whom } => {
+                Step::AskPeers { targets } => {
                     obs.peers = Some(
-                        whom.into_iter()
+                        targets
+                            .into_iter()
                             .map(|asked| {
                                 let answer = reachable
                                     .iter()
@@ -951,11 +952,12 @@ fn a_voter_that_never_leads_votes() {
     let members = &mut Arc::make_mut(cluster).members;
     members.get_mut(&name(2)).unwrap().tags = tags.clone();
     let asked = decide(&obs, &Memory::default());
-    let Step::AskPeers { whom } = &asked.step else {
+    let Step::AskPeers { targets } = &asked.step else {
         panic!("{asked:?}")
     };
     obs.peers = Some(
-        whom.iter()
+        targets
+            .iter()
             .map(|asked| Peer {
                 name: asked.name.clone(),
                 answer: (asked.name == name(2)).then(|| PeerAnswer {
@@ -968,7 +970,7 @@ fn a_voter_that_never_leads_votes() {
     );
     assert_eq!(decide(&obs, &asked.memory).step, Step::Acquire);
     obs.peers = None;
-    let peers = whom
+    let peers = targets
         .iter()
         .map(|asked| Peer::silent(asked.name.clone()))
         .collect();

@@ -10,16 +10,18 @@ use std::path::{Path, PathBuf};
 
 use crate::config::Secret;
 use crate::postgres::Settings;
-use crate::postgres::files::added;
+use crate::postgres::files::atomic_write::{
+    owner_to_give, place, place_over, remove_if_exists, replace,
+};
 use crate::postgres::files::changes::RequiredAction;
 use crate::postgres::files::newer_history;
 use crate::postgres::files::params::{Parameters, RecoverySettings, Signal};
-use crate::postgres::files::place::{owner_to_give, place, place_over, remove_if_exists, replace};
 use crate::postgres::files::render;
+use crate::postgres::files::user_edits;
 use crate::types::{PgVersion, Timeline};
 
-pub use crate::postgres::files::place::{FileError, ManagedFiles, file_mode};
-pub(in crate::postgres) use crate::postgres::files::place::{place_bytes, sync_directory};
+pub use crate::postgres::files::atomic_write::{FileError, ManagedFiles, file_mode};
+pub(in crate::postgres) use crate::postgres::files::atomic_write::{place_bytes, sync_directory};
 
 /// What to do about recovery files.
 #[derive(Debug, Clone, PartialEq)]
@@ -132,7 +134,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
         recovery,
     );
     text.push_str(&kept);
-    let text = added::sealed(&text, &include);
+    let text = user_edits::sealed(&text, &include);
     written.postgresql_conf = loop {
         match place_over(settings, &stands, &text)? {
             Some(changed) => break changed,
@@ -177,7 +179,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
 pub fn take_over(settings: &Settings, custom_conf: Option<&str>) -> Result<Vec<u8>, FileError> {
     loop {
         let found = fs::read(ManagedFiles::of(settings).postgresql_conf).unwrap_or_default();
-        let Some(text) = added::without(settings, custom_conf, &found)? else {
+        let Some(text) = user_edits::without(settings, custom_conf, &found)? else {
             return Ok(found);
         };
         if place_over(settings, &found, &text)?.is_some() {
@@ -189,7 +191,7 @@ pub fn take_over(settings: &Settings, custom_conf: Option<&str>) -> Result<Vec<u
 /// The recovery section of a generated postgresql.conf, verbatim. A standby keeps it as long as its upstream does not change.
 fn recovery_section(postgresql_conf: &Path) -> String {
     let text = fs::read_to_string(postgresql_conf).unwrap_or_default();
-    let text = added::generated(&text);
+    let text = user_edits::generated(&text);
     let start = text
         .find(render::RECOVERY_HEADING)
         .filter(|_| text.starts_with(render::HEADER));

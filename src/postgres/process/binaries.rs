@@ -15,7 +15,7 @@ pub use crate::config::env::ChildKind;
 use crate::config::env::inherited;
 
 use crate::postgres::Settings;
-use crate::postgres::process::output::{Kept, in_message};
+use crate::postgres::process::output::{BoundedOutput, in_message};
 use crate::postgres::process::{self, Process};
 
 /// How long a cancelled program may take to end by itself after SIGTERM (spec §15).
@@ -188,8 +188,11 @@ pub async fn run_until(
 
 async fn output_of(child: &mut Child) -> io::Result<ToolOutput> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (status, stdout, stderr) =
-        tokio::try_join!(child.wait(), Kept::read(stdout), Kept::read(stderr))?;
+    let (status, stdout, stderr) = tokio::try_join!(
+        child.wait(),
+        BoundedOutput::read(stdout),
+        BoundedOutput::read(stderr)
+    )?;
     let (left_out, stdout) = stdout.into_text();
     Ok(ToolOutput {
         status,

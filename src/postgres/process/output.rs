@@ -4,31 +4,31 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// The first and the last part of an output, each limited to the size given to `Kept::new`.
+/// The first and the last part of an output, each limited to the size given to `BoundedOutput::new`.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct Kept {
+pub(in crate::postgres) struct BoundedOutput {
     share: usize,
     first: Vec<u8>,
     last: Vec<u8>,
     left_out: usize,
 }
 
-impl Kept {
+impl BoundedOutput {
     /// The size of each part for output that the agent parses, such as lists of backups, roles and files.
     pub(in crate::postgres) const MAX_PARSED_BYTES: usize = 8 << 20;
     /// The size of each part for output that is shown to users.
     pub(in crate::postgres) const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
-    pub(in crate::postgres) fn new(share: usize) -> Kept {
-        Kept {
+    pub(in crate::postgres) fn new(share: usize) -> BoundedOutput {
+        BoundedOutput {
             share,
-            ..Kept::default()
+            ..BoundedOutput::default()
         }
     }
 
     /// Reads a stream to its end, however little is kept, because the program would otherwise block. If `from` is `None`, the result is empty.
-    pub(super) async fn read(from: Option<impl AsyncRead + Unpin>) -> io::Result<Kept> {
-        let mut kept = Kept::new(Kept::MAX_PARSED_BYTES);
+    pub(super) async fn read(from: Option<impl AsyncRead + Unpin>) -> io::Result<BoundedOutput> {
+        let mut kept = BoundedOutput::new(BoundedOutput::MAX_PARSED_BYTES);
         let Some(mut from) = from else {
             return Ok(kept);
         };
@@ -74,7 +74,7 @@ impl Kept {
 /// Trims and shortens a program's output for use in a message.
 #[must_use]
 pub fn in_message(output: &str) -> String {
-    let mut kept = Kept::new(Kept::MAX_MESSAGE_BYTES);
+    let mut kept = BoundedOutput::new(BoundedOutput::MAX_MESSAGE_BYTES);
     kept.push(output.trim().as_bytes());
     kept.into_text().1
 }
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn the_first_and_the_last_part_are_kept() {
         let kept = |text: &str, step: usize| {
-            let mut kept = Kept::new(4);
+            let mut kept = BoundedOutput::new(4);
             for part in text.as_bytes().chunks(step) {
                 kept.push(part);
             }

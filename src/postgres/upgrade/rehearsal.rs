@@ -26,7 +26,7 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const PORT: u16 = 50432;
 
 /// The result of restoring the schema with the new binaries.
-pub(super) struct Rehearsed {
+pub(super) struct RehearsalResult {
     /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
     /// The work needed for text that the new binaries sort differently, and the affected objects.
@@ -43,7 +43,7 @@ pub(super) async fn rehearse(
     empty: &Settings,
     work: &Path,
     version: PgVersion,
-) -> Result<Rehearsed, UpgradeError> {
+) -> Result<RehearsalResult, UpgradeError> {
     let rules = collations::rules(old).await?;
     let schema = work.join("schema.sql");
     let programs = Settings {
@@ -79,7 +79,7 @@ pub(super) async fn rehearse(
     let mut server = std::pin::pin!(binaries::run(command));
     let rehearsing = async {
         let printed = write(&inside, &schema, version).await?;
-        Ok::<_, UpgradeError>(Rehearsed {
+        Ok::<_, UpgradeError>(RehearsalResult {
             refused: refusals(&printed),
             sorting: sorting::predict(&inside, &rules).await?,
         })

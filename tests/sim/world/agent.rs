@@ -39,7 +39,7 @@ pub(super) enum AgentEvent {
     },
     PeersAt {
         id: u64,
-        whom: Vec<PeerTarget>,
+        targets: Vec<PeerTarget>,
         took: u64,
     },
     Peers {
@@ -49,7 +49,7 @@ pub(super) enum AgentEvent {
     /// The leader sends, or retries, a failsafe request to a member.
     Question {
         id: u64,
-        whom: MemberName,
+        peer: MemberName,
         attempt: u8,
     },
     /// A leader's failsafe request arrives.
@@ -65,7 +65,7 @@ pub(super) enum AgentEvent {
     /// A member's answer to a failsafe request arrives.
     Word {
         id: u64,
-        whom: MemberName,
+        peer: MemberName,
         yes: bool,
     },
     /// The leader retries the silent store during a failsafe round.
@@ -290,16 +290,16 @@ impl World {
                     self.names_seen(node, &wanted);
                 }
             }
-            AgentEvent::Question { id, whom, attempt } => {
+            AgentEvent::Question { id, peer, attempt } => {
                 if self.is_waiting(node, id) {
-                    self.question(node, id, &whom, attempt);
+                    self.question(node, id, &peer, attempt);
                 }
             }
             AgentEvent::Asked { request, id } => self.asked(node, request, id),
             AgentEvent::Released { by, leadership } => self.released(node, &by, leadership),
-            AgentEvent::Word { id, whom, yes } => {
+            AgentEvent::Word { id, peer, yes } => {
                 if self.is_waiting(node, id) {
-                    self.hear_word(node, &whom, yes);
+                    self.hear_word(node, &peer, yes);
                 }
             }
             AgentEvent::Probe { id } => {
@@ -309,7 +309,7 @@ impl World {
             }
             AgentEvent::Listen { round } => self.listen(node, round),
             AgentEvent::Silence { round } => self.silence(node, round),
-            AgentEvent::PeersAt { id, whom, took } => self.poll(node, id, &whom, took),
+            AgentEvent::PeersAt { id, targets, took } => self.poll(node, id, &targets, took),
             AgentEvent::Peers { id, peers } => {
                 if self.is_waiting(node, id)
                     && let Some(agent) = self.nodes[node].agent.as_mut()

@@ -101,10 +101,10 @@ impl World {
         })
     }
 
-    pub(super) fn ask_failsafe(&mut self, node: usize, whom: &[PeerTarget]) {
+    pub(super) fn ask_failsafe(&mut self, node: usize, targets: &[PeerTarget]) {
         self.order += 1;
         let id = self.order;
-        let time_limit = whom.iter().map(|asked| asked.time_limit).max();
+        let time_limit = targets.iter().map(|asked| asked.time_limit).max();
         let time_limit = time_limit.unwrap_or_default();
         let limit = self.budget(node, time_limit * ATTEMPTS);
         let attempt = u64::try_from(time_limit.min(limit / ATTEMPTS).as_millis())
@@ -115,7 +115,7 @@ impl World {
             return;
         };
         let leadership = *agent.agreement.leadership.get_or_insert(id);
-        let names = whom.iter().map(|asked| asked.name.clone());
+        let names = targets.iter().map(|asked| asked.name.clone());
         agent.agreement.asked.extend(names);
         agent.phase = Phase::Agreeing;
         agent.waiting = id;
@@ -131,7 +131,7 @@ impl World {
         agent.agreement.round = Some(Round {
             sent,
             attempt,
-            open: whom.iter().map(|asked| asked.name.clone()).collect(),
+            open: targets.iter().map(|asked| asked.name.clone()).collect(),
             yes: BTreeSet::new(),
             refused: false,
             probes,
@@ -142,35 +142,35 @@ impl World {
             self.agent_at(node, 1, AgentEvent::Probe { id });
         }
         self.expect_silence(node);
-        for asked in whom {
+        for asked in targets {
             self.question(node, id, &asked.name, 0);
         }
         self.round_goes_on(node);
     }
 
     /// Sends a failsafe request to one member. No answer after the last attempt counts as a refusal.
-    pub(super) fn question(&mut self, node: usize, id: u64, whom: &MemberName, attempt: u8) {
+    pub(super) fn question(&mut self, node: usize, id: u64, peer: &MemberName, attempt: u8) {
         let round = self.nodes[node]
             .agent
             .as_mut()
             .and_then(|agent| agent.agreement.round.as_mut());
-        let Some(round) = round.filter(|round| round.open.contains(whom)) else {
+        let Some(round) = round.filter(|round| round.open.contains(peer)) else {
             return;
         };
         if u32::from(attempt) == ATTEMPTS {
-            self.hear_word(node, whom, false);
+            self.hear_word(node, peer, false);
             return;
         }
         let time_limit = round.attempt;
         let (refused, leadership) = (round.refused_by_store, round.leadership);
         let again = AgentEvent::Question {
             id,
-            whom: whom.clone(),
+            peer: peer.clone(),
             attempt: attempt + 1,
         };
         self.agent_at(node, time_limit, again);
         let Some(member) = self
-            .index(whom)
+            .index(peer)
             .filter(|member| self.reaches(node, *member) && self.nodes[*member].agent.is_some())
         else {
             return;
@@ -209,8 +209,8 @@ impl World {
         if self.reaches(by, node)
             && let Some(delay) = self.between_agents()
         {
-            let whom = self.nodes[node].name.clone();
-            self.agent_at(by, delay, AgentEvent::Word { id, whom, yes });
+            let peer = self.nodes[node].name.clone();
+            self.agent_at(by, delay, AgentEvent::Word { id, peer, yes });
         }
     }
 
@@ -295,17 +295,17 @@ impl World {
     }
 
     /// Records a member's answer. The caller passes `yes = false` for a member that never answered.
-    pub(super) fn hear_word(&mut self, node: usize, whom: &MemberName, yes: bool) {
+    pub(super) fn hear_word(&mut self, node: usize, peer: &MemberName, yes: bool) {
         let round = self.nodes[node]
             .agent
             .as_mut()
             .and_then(|agent| agent.agreement.round.as_mut());
         if let Some(round) = round
-            && round.open.remove(whom)
+            && round.open.remove(peer)
         {
             round.refused |= !yes;
             if yes {
-                round.yes.insert(whom.clone());
+                round.yes.insert(peer.clone());
             }
             self.round_goes_on(node);
         }

@@ -13,7 +13,7 @@ use super::agent::AgentEvent;
 pub(super) struct MembersLease {
     holder: Holder,
     pub(super) grantor: Grantor,
-    whom: Vec<MemberName>,
+    targets: Vec<MemberName>,
     next_request: Moment,
     shown: HolderView,
 }
@@ -23,7 +23,7 @@ impl MembersLease {
         MembersLease {
             holder: Holder::default(),
             grantor: Grantor::new(now),
-            whom: Vec::new(),
+            targets: Vec::new(),
             next_request: now,
             shown: HolderView::default(),
         }
@@ -70,7 +70,7 @@ impl World {
         obs.holder = lease.holder.view(obs.now);
         obs.grant = lease.grantor.report(obs.now);
         let grantors = howdah::ha::grantors(obs).into_iter();
-        lease.whom = grantors.map(|member| member.name.clone()).collect();
+        lease.targets = grantors.map(|member| member.name.clone()).collect();
         self.update_holder(node, |_| {});
     }
 
@@ -111,7 +111,7 @@ impl World {
             let view = lease.holder.view(sent);
             let is_news = lease.shown != view;
             lease.shown = view;
-            for by in lease.whom.clone() {
+            for by in lease.targets.clone() {
                 if let Some(grant) = self.answer_request(node, &by, edition) {
                     let delay = self.rng.between(1, self.network.peer_delay.max(4));
                     let extension = Extension {

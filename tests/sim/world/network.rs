@@ -291,24 +291,24 @@ impl World {
         }
     }
 
-    pub(super) fn ask(&mut self, node: usize, whom: Vec<PeerTarget>) {
+    pub(super) fn ask(&mut self, node: usize, targets: Vec<PeerTarget>) {
         self.order += 1;
         let id = self.order;
         if let Some(agent) = self.nodes[node].agent.as_mut() {
             agent.phase = Phase::Asking;
             agent.waiting = id;
-            agent.asked = whom.iter().map(|asked| asked.name.clone()).collect();
+            agent.asked = targets.iter().map(|asked| asked.name.clone()).collect();
         }
         self.expect_silence(node);
         let took = self.rng.between(1, 8);
-        self.agent_at(node, took, AgentEvent::PeersAt { id, whom, took });
+        self.agent_at(node, took, AgentEvent::PeersAt { id, targets, took });
     }
 
     /// Collects the peers' answers at the moment the requests reach them.
-    pub(super) fn poll(&mut self, node: usize, id: u64, whom: &[PeerTarget], took: u64) {
+    pub(super) fn poll(&mut self, node: usize, id: u64, targets: &[PeerTarget], took: u64) {
         let mut peers = Vec::new();
         let mut wait = took;
-        for asked in whom {
+        for asked in targets {
             let index = self.index(&asked.name);
             let talks = index.filter(|i| {
                 self.reaches(node, *i) && !self.frozen(*i) && self.nodes[*i].agent.is_some()

@@ -19,7 +19,7 @@ pub(super) const ISOLATED_CALL_TIMEOUT: u64 = 500;
 /// When an agent last heard from the store, the members and its standbys, by its own clock.
 #[derive(Debug, Default)]
 pub(super) struct PeerHeartbeat {
-    whom: Vec<MemberName>,
+    targets: Vec<MemberName>,
     round: u64,
     members: Option<Moment>,
     pub(super) silent: bool,
@@ -42,26 +42,26 @@ impl PeerHeartbeat {
 
 impl World {
     /// Sets the members to which this agent sends heartbeats.
-    pub(super) fn listen_to(&mut self, node: usize, whom: Vec<MemberName>) {
+    pub(super) fn listen_to(&mut self, node: usize, targets: Vec<MemberName>) {
         self.order += 1;
         let round = self.order;
         let Some(agent) = self.nodes[node].agent.as_mut() else {
             return;
         };
         let peer_heartbeat = &mut agent.peer_heartbeat;
-        if peer_heartbeat.whom == whom {
+        if peer_heartbeat.targets == targets {
             return;
         }
-        peer_heartbeat.silent &= !whom.is_empty();
-        (peer_heartbeat.whom, peer_heartbeat.round) = (whom, round);
+        peer_heartbeat.silent &= !targets.is_empty();
+        (peer_heartbeat.targets, peer_heartbeat.round) = (targets, round);
         self.agent_at(node, 1, AgentEvent::Listen { round });
     }
 
     /// Sends the next heartbeat.
     pub(super) fn listen(&mut self, node: usize, round: u64) {
         let now = self.local(node);
-        let answers = |whom: &[MemberName]| {
-            let mut others = whom.iter().filter_map(|name| self.index(name));
+        let answers = |targets: &[MemberName]| {
+            let mut others = targets.iter().filter_map(|name| self.index(name));
             others.any(|other| {
                 let runs = self.nodes[other].agent.is_some() && !self.frozen(other);
                 runs && self.reaches(node, other)
@@ -76,10 +76,10 @@ impl World {
         else {
             return;
         };
-        if peer_heartbeat.whom.is_empty() {
+        if peer_heartbeat.targets.is_empty() {
             return;
         }
-        if answers(&peer_heartbeat.whom) {
+        if answers(&peer_heartbeat.targets) {
             if let Some(agent) = self.nodes[node].agent.as_mut() {
                 agent.peer_heartbeat.members = Some(now);
                 agent.peer_heartbeat.silent = false;

@@ -26,7 +26,7 @@ fn variant(why: &Why) -> String {
 /// Steps as the trace shows them.
 fn brief(step: &Step) -> String {
     match step {
-        Step::AskPeers { whom } => format!("AskPeers {}", whom.len()),
+        Step::AskPeers { targets } => format!("AskPeers {}", targets.len()),
         Step::Rest
         | Step::AskFailsafe { .. }
         | Step::ReleasePromises
@@ -304,7 +304,7 @@ impl World {
             self.observe_members_lease(node);
             let agent = self.nodes[node].agent.as_mut().expect("it decides");
             let obs = agent.obs.as_mut().expect("it has observed");
-            let whom = howdah::ha::heartbeat_peers(obs);
+            let targets = howdah::ha::heartbeat_peers(obs);
             let watched = howdah::ha::watched(obs).map(|leader| leader.name.clone());
             let watched_container = howdah::ha::watched_container(obs).cloned();
             let decision = core(obs, &agent.memory);
@@ -345,7 +345,7 @@ impl World {
             if let Why::SteppingDown { .. } = &decision.why {
                 invariants::steps_down(self, node);
             }
-            self.listen_to(node, whom.into_iter().map(|(name, _)| name).collect());
+            self.listen_to(node, targets.into_iter().map(|(name, _)| name).collect());
             self.watch_leader(node, watched);
             self.watch_container(node, watched_container);
             if !self.act(node, decision.step) {
@@ -369,12 +369,12 @@ impl World {
                 self.publish(node);
                 return false;
             }
-            Step::AskPeers { whom } => {
-                self.ask(node, whom.clone());
+            Step::AskPeers { targets } => {
+                self.ask(node, targets.clone());
                 return false;
             }
-            Step::AskFailsafe { whom } => {
-                self.ask_failsafe(node, whom);
+            Step::AskFailsafe { targets } => {
+                self.ask_failsafe(node, targets);
                 return false;
             }
             Step::ReleasePromises => {

@@ -8,7 +8,7 @@ use hyper::Method;
 use tokio::sync::watch;
 
 use crate::backup::inventory::{Kind, Repository};
-use crate::backup::options::{Address, Home};
+use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::replica::{Progress, Server, Task, TlsIdentity, candidates, listens_on};
 use crate::clock;
 use crate::config::Backup;
@@ -137,7 +137,7 @@ impl Delegate {
             server: Server {
                 host: tls_identity.host.clone(),
                 port: spec.backup.port,
-                configuration: Home::of(&settings.data_dir).configuration(),
+                configuration: WorkDirectory::of(&settings.data_dir).configuration(),
                 data_dir: settings.data_dir.clone(),
                 postgresql_port,
                 socket_dir,

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use crate::agent::tasks::update_report;
-use crate::backup::options::{Address, Home};
+use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::report::{RequestOutcome, Restoration};
 use crate::backup::restoring::{self, RestoreSpec};
 use crate::backup::timelines;
@@ -32,8 +32,8 @@ use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::{causes, clock};
 
 use super::BackupWorker;
+use super::end_of_archive;
 use super::program::{self, ProgramError};
-use super::reached;
 use super::scratch::{self, ScratchServer};
 use super::source::{self, SourceError};
 
@@ -298,9 +298,9 @@ async fn archive_the_end(
 /// Removes the files of an unfinished restore.
 pub(super) async fn clear(settings: &Settings) {
     let data_dir = settings.data_dir.clone();
-    let home = place(&data_dir);
+    let work_dir = place(&data_dir);
     let clearing = spawn_blocking(move || {
-        let scratch = directory::remove(&home, Removal::Scratch);
+        let scratch = directory::remove(&work_dir, Removal::Scratch);
         Replacement::Restore.clear(&data_dir).and(scratch)
     });
     match clearing.await {
@@ -312,7 +312,7 @@ pub(super) async fn clear(settings: &Settings) {
 
 /// The directory for the scratch server's socket and configuration. The backup's tablespaces, if it has any, are restored there too.
 fn place(data_dir: &Path) -> std::path::PathBuf {
-    Home::of(data_dir).dir().join("restore")
+    WorkDirectory::of(data_dir).dir().join("restore")
 }
 
 /// Checks whether the restore is possible, as far as that can be known before anything is copied.
@@ -380,10 +380,10 @@ async fn prepare(
     task: &Task,
 ) -> Result<Vec<String>, RestoreError> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
-    let home = place(&settings.data_dir);
+    let work_dir = place(&settings.data_dir);
     let address = Address::of(backup, &settings.data_dir);
-    let scratch = ScratchServer::prepare(&home, &dir, settings)?;
-    let spaces = home.join("tablespaces");
+    let scratch = ScratchServer::prepare(&work_dir, &dir, settings)?;
+    let spaces = work_dir.join("tablespaces");
     program::restore_beside(&address, &task.found.backup, &dir, &spaces).await?;
     Replacement::Restore.check_inside(&dir)?;
     crate::postgres::files::write::clean_auto_conf(&scratch.settings)
@@ -427,10 +427,10 @@ async fn prepare(
             data_dir: dir,
             ..settings.clone()
         };
-        let reached = reached::check(&restored, newest).await;
+        let reached = end_of_archive::check(&restored, newest).await;
         reached.map_err(|error| not_reached(causes::line(&error)))?;
     }
-    let removing = spawn_blocking(move || directory::remove(&home, Removal::Scratch));
+    let removing = spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch));
     removing.await.map_err(std::io::Error::other)??;
     Ok(disabled)
 }

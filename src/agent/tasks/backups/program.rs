@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
-use crate::backup::options::{self, Address, Archive, Home, PROGRAM};
+use crate::backup::options::{self, Address, Archive, PROGRAM, WorkDirectory};
 use crate::backup::replica::{self, Files, Server};
 use crate::backup::timelines::{Epoch, NewestSegment, Tree};
 use crate::clock;
@@ -62,7 +62,7 @@ pub(in crate::agent) fn configure(
     archive: Archive,
 ) -> io::Result<()> {
     let text = options::configuration(backup, data_dir, archive);
-    place(&Home::of(data_dir).configuration(), &text)
+    place(&WorkDirectory::of(data_dir).configuration(), &text)
 }
 
 /// Like [`configure`], for the cluster that this one is restored from.
@@ -71,7 +71,7 @@ pub(in crate::agent) fn configure(
 /// Fails if the file cannot be written.
 pub(in crate::agent) fn configure_source(restore: &Restore, data_dir: &Path) -> io::Result<()> {
     let text = options::source_configuration(restore, data_dir);
-    place(&Home::of(data_dir).source(), &text)
+    place(&WorkDirectory::of(data_dir).source(), &text)
 }
 
 /// Atomically writes a file that only its owner can read, unless it already has these contents.
@@ -102,7 +102,7 @@ pub(super) fn place(path: &Path, text: &str) -> io::Result<()> {
 /// # Errors
 /// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
-    remove(&Home::of(data_dir).configuration())
+    remove(&WorkDirectory::of(data_dir).configuration())
 }
 
 /// Like [`forget`], for the cluster that this one was restored from.
@@ -110,7 +110,7 @@ pub(in crate::agent) fn forget(data_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the file exists and cannot be removed.
 pub(in crate::agent) fn forget_source(data_dir: &Path) -> io::Result<()> {
-    remove(&Home::of(data_dir).source())
+    remove(&WorkDirectory::of(data_dir).source())
 }
 
 fn remove(path: &Path) -> io::Result<()> {

@@ -12,7 +12,7 @@ use rcgen::{CertificateParams, DnType, IsCa, KeyPair, SanType};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use crate::backup::options::{Home, PROGRAM};
+use crate::backup::options::{PROGRAM, WorkDirectory};
 use crate::backup::replica::{COMMON_NAME, Files, TlsIdentity};
 use crate::clock;
 use crate::config::Secret;
@@ -133,7 +133,7 @@ pub(super) async fn write_tls_files(
     trusted: &str,
     data_dir: &Path,
 ) -> io::Result<Files> {
-    let dir = Home::of(data_dir).tls_identity();
+    let dir = WorkDirectory::of(data_dir).tls_identity();
     let (tls_identity, other) = (Arc::clone(tls_identity), trusted.to_owned());
     let writing = spawn_blocking(move || {
         let files = Files::within(&dir);
@@ -150,7 +150,7 @@ pub(super) async fn write_tls_files(
 /// # Errors
 /// Fails if their directory exists and cannot be removed.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(Home::of(data_dir).tls_identity()) {
+    match fs::remove_dir_all(WorkDirectory::of(data_dir).tls_identity()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

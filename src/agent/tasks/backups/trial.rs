@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::BackupInfo;
-use crate::backup::options::{Address, Home};
+use crate::backup::options::{Address, WorkDirectory};
 use crate::postgres::process::binaries::{self, ToolError};
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::{Settings, directory};
@@ -62,7 +62,7 @@ impl TrialError {
 
 /// The directory in which a trial restore is made.
 fn place(settings: &Settings) -> PathBuf {
-    Home::of(&settings.data_dir).dir().join("trial")
+    WorkDirectory::of(&settings.data_dir).dir().join("trial")
 }
 
 /// Removes the trial's directory, including what a cancelled trial has left.
@@ -89,8 +89,8 @@ pub(in crate::agent) async fn run(
 ) -> Result<(), TrialError> {
     clear(settings).await?;
     let dir = place(settings);
-    let home = dir.parent().unwrap_or(&dir).to_owned();
-    let free = spawn_blocking(move || directory::free_space(&home)).await;
+    let work_dir = dir.parent().unwrap_or(&dir).to_owned();
+    let free = spawn_blocking(move || directory::free_space(&work_dir)).await;
     let free = free.ok().and_then(Result::ok).unwrap_or_default();
     // Require twice the backup's size, so that half remains for the live data.
     let needed = made.size * 2 + (64 << 20);

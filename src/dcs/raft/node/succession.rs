@@ -11,7 +11,7 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::time::timeout;
 
 use super::super::disk::NodeId;
-use super::super::pace::ElectionTimeout;
+use super::super::election_timeout::ElectionTimeout;
 use super::super::transport::Introduction;
 use super::Node;
 use crate::dcs::dial;
@@ -74,8 +74,10 @@ impl Node {
             if !stands || raft.with_raft_state(|_| ()).await.is_err() {
                 return;
             }
-            let time_limit =
-                ElectionTimeout::with(&self.who.shared.pace.borrow(), ELECTION_RETRY_DELAY);
+            let time_limit = ElectionTimeout::with(
+                &self.who.shared.flush_latency.borrow(),
+                ELECTION_RETRY_DELAY,
+            );
             let pause = rand::random_range(time_limit.min..time_limit.max) * turn;
             let elected = |m: &Metrics| m.current_leader.is_some_and(|it| Some(it) != led);
             if timeout(pause, metrics.wait_for(elected)).await.is_ok() {

@@ -50,11 +50,11 @@ pub(super) async fn watch(
             _ => {}
         }
         report.send_if_modified(|report| {
-            let is_news = report.doubts != doubts;
-            if is_news {
+            let has_changed = report.doubts != doubts;
+            if has_changed {
                 Arc::make_mut(report).doubts = doubts;
             }
-            is_news
+            has_changed
         });
         let known = count(&seen);
         let others = reports.wait_for(|report| count(report) != known);

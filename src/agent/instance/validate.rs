@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::config::Dynamic;
 use crate::ha::observation::Upstream;
 use crate::postgres::files::params::Parameters;
-use crate::postgres::files::vet;
+use crate::postgres::files::validate;
 use crate::postgres::files::write::Recovery;
 use crate::postgres::process::binaries::ToolError;
 use crate::types::{PgVersion, Role};
@@ -31,7 +31,7 @@ impl Plan {
     }
 
     /// Returns the configured settings among all those that a server of this version would read.
-    pub(in crate::agent) fn settings_to_vet(&self, version: PgVersion) -> Parameters {
+    pub(in crate::agent) fn settings_to_validate(&self, version: PgVersion) -> Parameters {
         let everything = Plan {
             refused: Arc::default(),
             ..self.clone()
@@ -57,8 +57,11 @@ impl Plan {
     }
 
     /// Returns those of the settings that the `postgres` program rejects.
-    pub(in crate::agent) async fn vet(&self, settings: &Parameters) -> Result<Refusals, ToolError> {
-        let refused = vet::refused(&self.effective.settings, settings).await?;
+    pub(in crate::agent) async fn validate(
+        &self,
+        settings: &Parameters,
+    ) -> Result<Refusals, ToolError> {
+        let refused = validate::refused(&self.effective.settings, settings).await?;
         let refusals = refused.into_iter().filter_map(|(name, why)| {
             let value = self.configured(&name)?.to_owned();
             Some((name.to_ascii_lowercase(), Refusal { value, why }))
@@ -94,11 +97,11 @@ impl Agent {
             let mut seen = Vec::new();
             let mut lines = Vec::new();
             for plan in plans {
-                let settings = plan.settings_to_vet(version);
+                let settings = plan.settings_to_validate(version);
                 if seen.contains(&settings) {
                     continue;
                 }
-                match plan.vet(&settings).await {
+                match plan.validate(&settings).await {
                     Ok(refusals) => {
                         for (name, refusal) in refusals {
                             let line = format!("{name} = '{}': {}", refusal.value, refusal.why);
@@ -120,20 +123,20 @@ impl Agent {
 
 impl super::Instance {
     /// Has the `postgres` program check the settings if they have changed. Those that it rejects are left out of the files from then on.
-    pub(in crate::agent) async fn vet_settings(&mut self, limit: Duration) {
+    pub(in crate::agent) async fn validate_settings(&mut self, limit: Duration) {
         let plan = self.plan();
-        let settings = plan.settings_to_vet(self.version());
-        if self.vetted.as_ref() == Some(&settings) {
+        let settings = plan.settings_to_validate(self.version());
+        if self.validated.as_ref() == Some(&settings) {
             return;
         }
-        match tokio::time::timeout(limit, plan.vet(&settings)).await {
+        match tokio::time::timeout(limit, plan.validate(&settings)).await {
             Ok(Ok(refused)) => {
                 self.refuse(refused);
-                self.vetted = Some(settings);
+                self.validated = Some(settings);
             }
             Ok(Err(error)) => {
                 tracing::warn!("cannot ask whether PostgreSQL takes the settings: {error}");
-                self.vetted = Some(settings);
+                self.validated = Some(settings);
             }
             Err(_) => tracing::warn!(
                 "whether PostgreSQL takes the settings was not found out within {} ms; it is asked again before it is started",

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::backup::inventory::Inventory;
-use crate::backup::options::Home;
+use crate::backup::options::WorkDirectory;
 use crate::clock;
 use crate::config::Backup;
 use crate::config::backup::Location;
@@ -74,7 +74,7 @@ impl MissingRepositories {
         let (data_dir, ours) = (data_dir.to_owned(), ours.to_string());
         let stanza = backup.stanza.as_str().to_owned();
         let looking = spawn_blocking(move || {
-            let file = Home::of(&data_dir).dir().join("directories.json");
+            let file = WorkDirectory::of(&data_dir).dir().join("directories.json");
             let cluster = Identity {
                 stanza,
                 system_id: ours,

@@ -171,8 +171,8 @@ mod tests {
         }
     }
 
-    fn served(agenda: &mut EventQueue<u32>, now: u64) -> Option<u32> {
-        match agenda.next(at(now)) {
+    fn served(queue: &mut EventQueue<u32>, now: u64) -> Option<u32> {
+        match queue.next(at(now)) {
             Next::Serve(_, _, ticket) => Some(ticket),
             Next::RollBack | Next::Nothing(_) => None,
         }
@@ -180,46 +180,46 @@ mod tests {
 
     #[test]
     fn the_open_group_goes_first_then_the_coordinator_then_the_oldest() {
-        let mut agenda = EventQueue::default();
+        let mut queue = EventQueue::default();
         for (ticket, group) in [(1, 2), (2, 1), (3, 0), (4, 2)] {
-            agenda.add(event(Phase::BeforeDemote, group), ticket, at(0));
+            queue.add(event(Phase::BeforeDemote, group), ticket, at(0));
         }
-        assert_eq!(served(&mut agenda, 1), Some(3));
-        assert_eq!(served(&mut agenda, 1), Some(1));
-        agenda.opened(2, at(30));
-        assert_eq!(served(&mut agenda, 1), Some(4));
-        assert_eq!(agenda.next(at(1)), Next::Nothing(Some(at(30))));
-        agenda.closed();
-        assert_eq!(served(&mut agenda, 1), Some(2));
-        assert_eq!(agenda.next(at(1)), Next::Nothing(None));
+        assert_eq!(served(&mut queue, 1), Some(3));
+        assert_eq!(served(&mut queue, 1), Some(1));
+        queue.opened(2, at(30));
+        assert_eq!(served(&mut queue, 1), Some(4));
+        assert_eq!(queue.next(at(1)), Next::Nothing(Some(at(30))));
+        queue.closed();
+        assert_eq!(served(&mut queue, 1), Some(2));
+        assert_eq!(queue.next(at(1)), Next::Nothing(None));
     }
 
     #[test]
     fn a_transaction_and_an_event_have_their_time() {
-        let mut agenda = EventQueue::default();
-        agenda.opened(1, at(30));
-        agenda.add(event(Phase::BeforeDemote, 2), 7, at(10));
-        assert_eq!(agenda.next(at(29)), Next::Nothing(Some(at(30))));
-        assert_eq!(agenda.next(at(30)), Next::RollBack);
-        agenda.closed();
-        assert_eq!(agenda.next(at(40)), Next::Nothing(None), "too late for it");
+        let mut queue = EventQueue::default();
+        queue.opened(1, at(30));
+        queue.add(event(Phase::BeforeDemote, 2), 7, at(10));
+        assert_eq!(queue.next(at(29)), Next::Nothing(Some(at(30))));
+        assert_eq!(queue.next(at(30)), Next::RollBack);
+        queue.closed();
+        assert_eq!(queue.next(at(40)), Next::Nothing(None), "too late for it");
     }
 
     #[test]
     fn a_group_is_left_alone_until_its_event_is_over() {
-        let mut agenda = EventQueue::default();
-        agenda.add(event(Phase::BeforePromote, 1), 1, at(0));
-        assert_eq!(served(&mut agenda, 0), Some(1));
-        assert!(!agenda.may_settle(1, at(29)) && agenda.may_settle(1, at(30)));
-        assert!(agenda.may_settle(2, at(0)));
-        agenda.opened(1, at(30));
-        assert!(!agenda.may_settle(2, at(0)), "one transaction at a time");
-        agenda.add(event(Phase::AfterPromote, 1), 2, at(5));
-        agenda.closed();
-        assert!(!agenda.may_settle(1, at(6)), "another event waits");
-        assert_eq!(served(&mut agenda, 6), Some(2));
-        agenda.over(1);
-        assert!(agenda.may_settle(1, at(6)));
+        let mut queue = EventQueue::default();
+        queue.add(event(Phase::BeforePromote, 1), 1, at(0));
+        assert_eq!(served(&mut queue, 0), Some(1));
+        assert!(!queue.may_settle(1, at(29)) && queue.may_settle(1, at(30)));
+        assert!(queue.may_settle(2, at(0)));
+        queue.opened(1, at(30));
+        assert!(!queue.may_settle(2, at(0)), "one transaction at a time");
+        queue.add(event(Phase::AfterPromote, 1), 2, at(5));
+        queue.closed();
+        assert!(!queue.may_settle(1, at(6)), "another event waits");
+        assert_eq!(served(&mut queue, 6), Some(2));
+        queue.over(1);
+        assert!(queue.may_settle(1, at(6)));
     }
 
     #[test]

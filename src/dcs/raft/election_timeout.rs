@@ -44,8 +44,8 @@ pub(crate) struct ElectionTimeout {
 
 impl ElectionTimeout {
     /// Returns `usual`, or a longer timeout if the disk is too slow for it.
-    pub(crate) fn with(pace: &FlushLatency, usual: ElectionTimeout) -> ElectionTimeout {
-        let needed = pace.needed();
+    pub(crate) fn with(latency: &FlushLatency, usual: ElectionTimeout) -> ElectionTimeout {
+        let needed = latency.needed();
         if needed <= usual.min {
             return usual;
         }
@@ -56,8 +56,8 @@ impl ElectionTimeout {
     }
 
     /// Whether this timeout no longer suits the disk: votes come too late, or a lost leader is noticed much later than necessary.
-    pub(crate) fn is_outdated(self, pace: &FlushLatency, usual: ElectionTimeout) -> bool {
-        let now = ElectionTimeout::with(pace, usual).min;
+    pub(crate) fn is_outdated(self, latency: &FlushLatency, usual: ElectionTimeout) -> bool {
+        let now = ElectionTimeout::with(latency, usual).min;
         now * 2 > self.min * 3 || now * 3 < self.min
     }
 }
@@ -71,21 +71,21 @@ mod tests {
         max: Duration::from_millis(700),
     };
 
-    fn after(pace: &mut FlushLatency, flushes: &[u64]) -> ElectionTimeout {
+    fn after(latency: &mut FlushLatency, flushes: &[u64]) -> ElectionTimeout {
         for flush in flushes {
-            pace.note(Duration::from_millis(*flush));
+            latency.note(Duration::from_millis(*flush));
         }
-        ElectionTimeout::with(pace, USUAL)
+        ElectionTimeout::with(latency, USUAL)
     }
 
     #[test]
     fn a_slow_disk_is_given_time_and_a_slow_flush_is_not() {
-        let mut pace = FlushLatency::default();
-        assert_eq!(after(&mut pace, &[]), USUAL);
-        assert_eq!(after(&mut pace, &[2, 1300, 5, 900, 3]), USUAL);
-        assert!(!USUAL.is_outdated(&pace, USUAL));
-        let time_limit = after(&mut pace, &[800, 1000, 900]);
-        assert!(USUAL.is_outdated(&pace, USUAL));
+        let mut latency = FlushLatency::default();
+        assert_eq!(after(&mut latency, &[]), USUAL);
+        assert_eq!(after(&mut latency, &[2, 1300, 5, 900, 3]), USUAL);
+        assert!(!USUAL.is_outdated(&latency, USUAL));
+        let time_limit = after(&mut latency, &[800, 1000, 900]);
+        assert!(USUAL.is_outdated(&latency, USUAL));
         assert!(
             time_limit.min >= Duration::from_millis(2700),
             "{time_limit:?}"
@@ -95,15 +95,15 @@ mod tests {
 
     #[test]
     fn patience_does_not_follow_every_change() {
-        let mut pace = FlushLatency::default();
-        let time_limit = after(&mut pace, &[300; 5]);
+        let mut latency = FlushLatency::default();
+        let time_limit = after(&mut latency, &[300; 5]);
         for flushes in [[440; 5], [150; 5], [300; 5]] {
-            after(&mut pace, &flushes);
-            assert!(!time_limit.is_outdated(&pace, USUAL), "{flushes:?}");
+            after(&mut latency, &flushes);
+            assert!(!time_limit.is_outdated(&latency, USUAL), "{flushes:?}");
         }
-        after(&mut pace, &[600; 5]);
-        assert!(time_limit.is_outdated(&pace, USUAL));
-        assert_eq!(after(&mut pace, &[4; 5]), USUAL);
-        assert!(time_limit.is_outdated(&pace, USUAL));
+        after(&mut latency, &[600; 5]);
+        assert!(time_limit.is_outdated(&latency, USUAL));
+        assert_eq!(after(&mut latency, &[4; 5]), USUAL);
+        assert!(time_limit.is_outdated(&latency, USUAL));
     }
 }

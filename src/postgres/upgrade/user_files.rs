@@ -24,7 +24,7 @@ const EXCLUDED_FILES: [&str; 8] = [
 ///
 /// # Errors
 /// A file could not be read or written.
-pub fn carry(
+pub fn copy(
     from: &Path,
     to: &Path,
     base: &str,
@@ -41,7 +41,7 @@ pub fn carry(
             // A directory named `*.d` is usually the target of a user's `include_dir`.
             if shown.ends_with(".d") {
                 fs::create_dir_all(&target).map_err(FileError::wrap("create", &target))?;
-                gone.extend(carry(&path, &target, "", known)?);
+                gone.extend(copy(&path, &target, "", known)?);
             }
             continue;
         }
@@ -130,7 +130,7 @@ mod tests {
         ] {
             fs::write(from.join(name), text).unwrap();
         }
-        let gone = carry(&from, &to, "postgresql", &["port".to_owned()].into()).unwrap();
+        let gone = copy(&from, &to, "postgresql", &["port".to_owned()].into()).unwrap();
         assert_eq!(gone, ["gone (own.conf)", "gone (postgresql.auto.conf)"]);
         let read = |name: &str| fs::read_to_string(to.join(name)).unwrap();
         assert_eq!(read("server.key"), "secret");

@@ -10,7 +10,7 @@ use hyper::Uri;
 use crate::types::MemberName;
 
 /// The index of the node that this member asks first. A client without a name (ctl) gets the first node.
-pub(crate) fn of(me: Option<&MemberName>, urls: &[String]) -> usize {
+pub(crate) fn index(me: Option<&MemberName>, urls: &[String]) -> usize {
     let Some(me) = me.filter(|_| !urls.is_empty()) else {
         return 0;
     };
@@ -39,7 +39,10 @@ mod tests {
     fn places(names: [&str; 3], hosts: [&str; 3]) -> Vec<usize> {
         let urls = hosts.map(|host| format!("http://{host}:2379"));
         let names = names.map(|name| MemberName::new(name).ok());
-        names.iter().map(|name| of(name.as_ref(), &urls)).collect()
+        names
+            .iter()
+            .map(|name| index(name.as_ref(), &urls))
+            .collect()
     }
 
     #[test]
@@ -54,7 +57,7 @@ mod tests {
             assert_eq!(places, self::places(names, hosts));
             assert_eq!(BTreeSet::from_iter(places).len(), 3, "{names:?}");
         }
-        assert_eq!(of(None, &["http://a:1".to_owned()]), 0);
+        assert_eq!(index(None, &["http://a:1".to_owned()]), 0);
     }
 
     #[test]

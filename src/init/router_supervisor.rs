@@ -108,43 +108,43 @@ mod tests {
         Moment(Duration::from_secs(seconds))
     }
 
-    fn started(companion: &mut RouterSupervisor, seconds: u64) -> Pid {
-        assert!(companion.due().is_some_and(|due| due <= at(seconds)));
-        companion.start(Command::new("/bin/true"), at(seconds));
-        companion.running.unwrap()
+    fn started(supervisor: &mut RouterSupervisor, seconds: u64) -> Pid {
+        assert!(supervisor.due().is_some_and(|due| due <= at(seconds)));
+        supervisor.start(Command::new("/bin/true"), at(seconds));
+        supervisor.running.unwrap()
     }
 
     #[test]
     fn it_runs_for_as_long_as_it_is_wanted() {
-        let mut companion = RouterSupervisor::new();
-        assert_eq!(companion.due(), None);
+        let mut supervisor = RouterSupervisor::new();
+        assert_eq!(supervisor.due(), None);
         let settings = |text: &str| Some(text.to_owned());
-        companion.want(settings("a"), at(0));
-        let first = started(&mut companion, 0);
-        companion.want(settings("a"), at(1));
-        assert_eq!(companion.due(), None, "a new agent asks for the same");
-        assert!(companion.ended(first, Ended::Signal(9), at(2)));
-        let second = started(&mut companion, 2);
-        assert!(!companion.ended(first, Ended::Status(0), at(3)));
-        assert!(companion.ended(second, Ended::Status(1), at(3)));
-        assert_eq!(companion.due(), Some(at(3) + Duration::from_millis(500)));
-        let third = started(&mut companion, 4);
-        companion.want(None, at(5));
-        assert!(companion.ended(third, Ended::Status(0), at(6)));
-        assert_eq!(companion.due(), None);
+        supervisor.want(settings("a"), at(0));
+        let first = started(&mut supervisor, 0);
+        supervisor.want(settings("a"), at(1));
+        assert_eq!(supervisor.due(), None, "a new agent asks for the same");
+        assert!(supervisor.ended(first, Ended::Signal(9), at(2)));
+        let second = started(&mut supervisor, 2);
+        assert!(!supervisor.ended(first, Ended::Status(0), at(3)));
+        assert!(supervisor.ended(second, Ended::Status(1), at(3)));
+        assert_eq!(supervisor.due(), Some(at(3) + Duration::from_millis(500)));
+        let third = started(&mut supervisor, 4);
+        supervisor.want(None, at(5));
+        assert!(supervisor.ended(third, Ended::Status(0), at(6)));
+        assert_eq!(supervisor.due(), None);
     }
 
     #[test]
     fn for_its_pooler_alone_it_is_not_started_anew() {
         for (after, signal) in [("a 2", Signal::HUP), ("b 2", Signal::TERM)] {
-            let mut companion = RouterSupervisor::new();
-            companion.want(Some("a 1".to_owned()), at(0));
+            let mut supervisor = RouterSupervisor::new();
+            supervisor.want(Some("a 1".to_owned()), at(0));
             let mut sleeper = Command::new("/bin/sleep");
             sleeper.arg("600");
-            companion.start(sleeper, at(0));
-            companion.want(Some(after.to_owned()), at(1));
+            supervisor.start(sleeper, at(0));
+            supervisor.want(Some(after.to_owned()), at(1));
             let options = rustix::process::WaitOptions::empty();
-            let ended = rustix::process::waitpid(companion.running, options);
+            let ended = rustix::process::waitpid(supervisor.running, options);
             let ended = ended.unwrap().unwrap().1.terminating_signal();
             assert_eq!(ended, Some(signal.as_raw()), "{after}");
         }

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::config::server_files::{self, GENERATED_END_MARKER};
 use crate::postgres::Settings;
-use crate::postgres::files::place::{FileError, ManagedFiles, place_bytes};
+use crate::postgres::files::atomic_write::{FileError, ManagedFiles, place_bytes};
 use crate::postgres::files::render;
 use crate::postgres::files::version_rules;
 

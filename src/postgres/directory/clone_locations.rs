@@ -28,7 +28,7 @@ pub(in crate::postgres) struct CloneLocations {
 
 /// Why a clone cannot use a WAL or tablespace location.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::postgres) enum LandingError {
+pub(in crate::postgres) enum LocationError {
     /// Another server uses the files in the location.
     #[error("{} is in use by another server; give this member a place of its own (options waldir and tablespace-mapping in postgresql.basebackup)", .0.display())]
     InUse(PathBuf),
@@ -55,12 +55,12 @@ impl CloneLocations {
         source: Option<&Target>,
         version: PgVersion,
         may_delete: bool,
-    ) -> Result<CloneLocations, LandingError> {
+    ) -> Result<CloneLocations, LocationError> {
         let session = match source {
             Some(target) => target.connect().await.map_err(|error| error.to_string()),
             None => Err("it was not asked".to_owned()),
         };
-        let mut landing = CloneLocations::default();
+        let mut locations = CloneLocations::default();
         let mut mappings = Vec::new();
         for option in options {
             if let Some((name @ ("--waldir" | "--xlogdir"), place)) = option.split_once('=') {
@@ -70,12 +70,14 @@ impl CloneLocations {
                     in_the_way: |_, _| true,
                 };
                 let stage = place.make_way(&session, version, may_delete).await?;
-                landing.options.push(format!("{name}={}", stage.display()));
-                landing.places.push(place.path);
+                locations
+                    .options
+                    .push(format!("{name}={}", stage.display()));
+                locations.places.push(place.path);
             } else if let Some(mapping) = option.strip_prefix("--tablespace-mapping=") {
                 mappings.push(mapping);
             } else {
-                landing.options.push(option.clone());
+                locations.options.push(option.clone());
             }
         }
         for (oid, location) in tablespaces(&session).await {
@@ -89,19 +91,19 @@ impl CloneLocations {
                 in_the_way: |name, version| name.starts_with(&format!("PG_{}_", version.major())),
             };
             let stage = place.make_way(&session, version, may_delete).await?;
-            landing.options.push(format!(
+            locations.options.push(format!(
                 "--tablespace-mapping={}={}",
                 escape(&location),
                 escape(&stage.display().to_string())
             ));
-            landing.places.push(place.path);
+            locations.places.push(place.path);
         }
         // The remaining mappings are for tablespaces that the source does not have or did not report.
         let others = mappings.into_iter();
-        landing
+        locations
             .options
             .extend(others.map(|mapping| format!("--tablespace-mapping={mapping}")));
-        Ok(landing)
+        Ok(locations)
     }
 
     /// Moves the parts from their staging directories to their locations. The copy in `data_dir` must be complete.
@@ -157,7 +159,7 @@ impl Destination {
         source: &Result<Session, String>,
         version: PgVersion,
         may_delete: bool,
-    ) -> Result<PathBuf, LandingError> {
+    ) -> Result<PathBuf, LocationError> {
         let stage = self.path.join(STAGING_DIR);
         remove(&stage, Removal::CloneStaging)?;
         let mut left = entries(&self.path)?;
@@ -171,7 +173,7 @@ impl Destination {
         let is_locked =
             lock::is_locked(&self.path) || left.iter().any(|path| lock::is_locked(path));
         if is_locked || self.is_used_by_source(source).await? {
-            return Err(LandingError::InUse(self.path.clone()));
+            return Err(LocationError::InUse(self.path.clone()));
         }
         self.clear_leftovers(&left, may_delete)?;
         Ok(stage)
@@ -181,8 +183,8 @@ impl Destination {
     async fn is_used_by_source(
         &self,
         source: &Result<Session, String>,
-    ) -> Result<bool, LandingError> {
-        let unknown = |why: String| LandingError::Unknown {
+    ) -> Result<bool, LocationError> {
+        let unknown = |why: String| LocationError::Unknown {
             place: self.path.clone(),
             why,
         };
@@ -201,7 +203,7 @@ impl Destination {
         Ok(rows.iter().flatten().any(Option::is_some))
     }
 
-    fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LandingError> {
+    fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LocationError> {
         let place = self.path.display();
         if may_delete {
             tracing::warn!("removing what a data directory that is gone has left in {place}");
@@ -214,7 +216,7 @@ impl Destination {
         let free = free_space(&self.path).map_err(FileError::wrap("read", &self.path))?;
         // The copy will need about as much space as the old files.
         if free.saturating_add(size(&remains)) < used.saturating_add(used / 10) {
-            return Err(LandingError::NoRoom(self.path.clone()));
+            return Err(LocationError::NoRoom(self.path.clone()));
         }
         remove(&remains, Removal::OlderRemains)?;
         fs::create_dir(&remains).map_err(FileError::wrap("create", &remains))?;

@@ -1,7 +1,7 @@
-//! Decides which changes in the store are *news* to a node, meaning that they wake its loop at once (spec/dcs.md §4.5).
+//! Decides which changes in the store wake a member's loop at once (spec/dcs.md §4.5).
 //!
-//! Every backend with a watch follows this rule. It must not cause a feedback loop: what a node writes in every turn is not news to the nodes that
-//! would react with a write of their own.
+//! Every backend with a watch follows this rule. It must not cause a feedback loop: what a member writes in every turn must not wake the members
+//! that would react with a write of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +11,14 @@ use super::keys;
 use crate::cluster::{Cluster, Member, wire};
 use crate::types::MemberName;
 
-/// The WAL positions, which change all the time. A change to a member document that affects only these is not news.
+/// The WAL positions, which change all the time. A change to a member document that affects only these wakes nobody.
 const WAL_POSITION_FIELDS: [&str; 3] = ["xlog_location", "replay_lsn", "receive_lsn"];
 
-/// Whether the change of one relative key from `old` to `new` (`None` = absent) is news to `me`.
+/// Whether the change of one relative key from `old` to `new` (`None` = absent) wakes `me`.
 ///
-/// A change to this member's own document is never news. `status` is news to every member except the leader, which writes it.
+/// A change to this member's own document never wakes it. `status` wakes every member except the leader, which writes it.
 #[must_use]
-pub fn is_news(
+pub fn should_wake(
     me: Option<&MemberName>,
     i_lead: bool,
     key: &str,
@@ -42,7 +42,7 @@ pub fn is_news(
     }
 }
 
-/// Applies [`is_news`] to two snapshots, for stores that only say that something has changed.
+/// Applies [`should_wake`] to two snapshots, for stores that only say that something has changed.
 #[must_use]
 pub fn should_wake_between(
     me: Option<&MemberName>,
@@ -93,22 +93,22 @@ mod tests {
     #[test]
     fn what_everybody_writes_all_the_time_wakes_nobody() {
         let me = MemberName::new("me").unwrap();
-        let news = |lead, key, old, new| is_news(Some(&me), lead, key, old, new);
+        let wakes = |lead, key, old, new| should_wake(Some(&me), lead, key, old, new);
         let (slow, fast) = (
             r#"{"state":"running","xlog_location":1}"#,
             r#"{"state":"running","xlog_location":2}"#,
         );
         let stopped = r#"{"state":"stopped","xlog_location":2}"#;
-        assert!(!news(false, "members/other", Some(slow), Some(fast)));
-        assert!(news(false, "members/other", Some(fast), Some(stopped)));
-        assert!(news(false, "members/other", Some(fast), None));
-        assert!(news(false, "members/other", None, Some("garbage")));
-        assert!(!news(false, "members/me", Some(fast), Some(stopped)));
-        assert!(news(false, "status", Some("1"), Some("2")));
-        assert!(!news(true, "status", Some("1"), Some("2")));
-        assert!(news(true, "failover", None, Some("{}")));
-        assert!(!news(false, "leader", Some("a"), Some("a")));
-        assert!(news(false, "leader", Some("a"), None));
-        assert!(!news(false, "unknown", None, Some("1")));
+        assert!(!wakes(false, "members/other", Some(slow), Some(fast)));
+        assert!(wakes(false, "members/other", Some(fast), Some(stopped)));
+        assert!(wakes(false, "members/other", Some(fast), None));
+        assert!(wakes(false, "members/other", None, Some("garbage")));
+        assert!(!wakes(false, "members/me", Some(fast), Some(stopped)));
+        assert!(wakes(false, "status", Some("1"), Some("2")));
+        assert!(!wakes(true, "status", Some("1"), Some("2")));
+        assert!(wakes(true, "failover", None, Some("{}")));
+        assert!(!wakes(false, "leader", Some("a"), Some("a")));
+        assert!(wakes(false, "leader", Some("a"), None));
+        assert!(!wakes(false, "unknown", None, Some("1")));
     }
 }

@@ -18,9 +18,9 @@ use super::failsafe::PromiseLock;
 use super::leftover::Leftover;
 use crate::agent::{Agent, End};
 
-/// How long a namesake may take to answer at start-up, when the wait delays nothing else.
+/// How long a duplicate may take to answer at start-up, when the wait delays nothing else.
 const STARTUP_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a namesake may take to answer during a turn.
+/// How long a duplicate may take to answer during a turn.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the previous process with this member's name had published.
@@ -53,7 +53,8 @@ pub(in crate::agent) async fn ensure_unique_name(
                 let member = cluster.members.remove(me.name);
                 let api_url = member.as_ref().and_then(|member| member.api_url.as_deref());
                 if let Some(api_url) = api_url {
-                    let asking = client.namesake(api_url, &me, &system_ids, STARTUP_PROBE_TIMEOUT);
+                    let asking =
+                        client.find_duplicate(api_url, &me, &system_ids, STARTUP_PROBE_TIMEOUT);
                     if asking.await.is_some() {
                         anyhow::bail!("{}", taken(&me, api_url));
                     }
@@ -117,7 +118,7 @@ impl Writer {
 }
 
 /// What is known of other processes under this name.
-pub(in crate::agent) struct Namesakes {
+pub(in crate::agent) struct Duplicates {
     /// This process, as its member document names it.
     me: String,
     /// The writer that was asked last, and when. It is remembered so that a silent one does not delay every turn.
@@ -128,14 +129,14 @@ pub(in crate::agent) struct Namesakes {
     exit_reason: Option<String>,
 }
 
-impl Namesakes {
+impl Duplicates {
     /// The writer of the `predecessor` document did not answer at start-up, so it counts as already asked.
     pub(in crate::agent) fn new(me: String, predecessor: &Predecessor) -> Self {
         let known = match predecessor {
             Predecessor::Known(member) => member.as_deref(),
             Predecessor::Unknown => None,
         };
-        Namesakes {
+        Duplicates {
             me,
             asked: known.map(|member| (Writer::of(member), clock::now())),
             is_predecessor_unchecked: matches!(predecessor, Predecessor::Unknown),
@@ -152,7 +153,7 @@ impl Namesakes {
         self.exit_reason.is_some()
     }
 
-    /// Returns how the loop ended. If this process gave way to a namesake, logs that as the last line and returns a failure.
+    /// Returns how the loop ended. If this process gave way to a duplicate, logs that as the last line and returns a failure.
     pub(in crate::agent) fn end(&self, end: End) -> End {
         match &self.exit_reason {
             Some(why) => {
@@ -177,9 +178,9 @@ impl Namesakes {
 impl Agent {
     /// Checks whether another process has written this member's document, and decides which of the two exits: the one without data, or else the one
     /// that does not lead.
-    pub(in crate::agent) async fn handle_namesake(&mut self, obs: &mut Observation) {
-        let is_first =
-            obs.cluster().is_some() && std::mem::take(&mut self.namesakes.is_predecessor_unchecked);
+    pub(in crate::agent) async fn handle_duplicate(&mut self, obs: &mut Observation) {
+        let is_first = obs.cluster().is_some()
+            && std::mem::take(&mut self.duplicates.is_predecessor_unchecked);
         if is_first {
             let member = obs.cluster().and_then(|it| it.members.get(&self.me));
             let restart = member.and_then(published_restart);
@@ -197,14 +198,14 @@ impl Agent {
         let me = Identity {
             name: &self.me,
             scope: &self.loaded.config.scope,
-            instance: &self.namesakes.me,
+            instance: &self.duplicates.me,
         };
         let taken = taken(&me, &api_url);
         let limit = self.budget(PROBE_TIMEOUT);
         let system_ids = obs.cluster().map(Cluster::system_ids).unwrap_or_default();
-        let asking = self.peers.namesake(&api_url, &me, &system_ids, limit);
+        let asking = self.peers.find_duplicate(&api_url, &me, &system_ids, limit);
         let found = asking.await;
-        self.namesakes.asked = Some((writer, clock::now()));
+        self.duplicates.asked = Some((writer, clock::now()));
         match found {
             Some(other)
                 if self.instance.system_id().is_some()
@@ -218,7 +219,7 @@ impl Agent {
                 self.touch_member(obs).await;
             }
             Some(_) => {
-                self.namesakes.exit_reason = Some(taken);
+                self.duplicates.exit_reason = Some(taken);
                 self.stopping = true;
                 obs.stopping = true;
             }
@@ -234,6 +235,6 @@ impl Agent {
 
     fn other_writer(&self, obs: &Observation) -> Option<Writer> {
         let member = obs.cluster()?.members.get(&self.me)?;
-        self.namesakes.other_writer(member, self.settings.ttl)
+        self.duplicates.other_writer(member, self.settings.ttl)
     }
 }

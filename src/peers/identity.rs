@@ -114,7 +114,7 @@ impl Members {
 
     /// The identity that the member of this name must report.
     #[must_use]
-    pub fn sought(&self, name: &MemberName) -> ExpectedIdentity {
+    pub fn expected_identity(&self, name: &MemberName) -> ExpectedIdentity {
         ExpectedIdentity {
             scope: self.scope.clone(),
             name: name.clone(),
@@ -125,7 +125,7 @@ impl Members {
     /// Returns a client that talks only to this member, and not to another server that may have its address.
     #[must_use]
     pub fn member(&self, name: &MemberName) -> Client {
-        self.client.only(self.sought(name))
+        self.client.only(self.expected_identity(name))
     }
 
     /// Asks these members for their status concurrently. Answers and failures come through the channel as they arrive. Dropping the receiver
@@ -134,12 +134,12 @@ impl Members {
     #[must_use]
     pub fn poll(
         &self,
-        whom: impl IntoIterator<Item = (MemberName, String)>,
+        targets: impl IntoIterator<Item = (MemberName, String)>,
         timeout: Duration,
     ) -> mpsc::Receiver<Peer> {
-        let whom = whom.into_iter();
-        let sought = whom.map(|(name, api_url)| (self.sought(&name), api_url));
-        self.client.poll(sought, timeout)
+        let targets = targets.into_iter();
+        let expected = targets.map(|(name, api_url)| (self.expected_identity(&name), api_url));
+        self.client.poll(expected, timeout)
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::peers::kept::MonitoredPeer;
+    use crate::peers::persistent::MonitoredPeer;
     use crate::peers::{CallError, ClientSettings};
 
     /// Starts a server that answers with this status document and records the requests.
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn what_is_left_out_is_no_contradiction_and_what_differs_is_one() {
         let id = |id: &str| id.parse::<SystemId>().unwrap();
-        let sought = ExpectedIdentity {
+        let expected = ExpectedIdentity {
             scope: "shop".to_owned(),
             name: MemberName::new("a").unwrap(),
             system_ids: vec![id("7000000000000000001"), id("7000000000000000002")],
@@ -262,7 +262,7 @@ mod tests {
             ("<html>".to_owned(), false),
             (String::new(), false),
         ] {
-            let stranger = sought.stranger(&status);
+            let stranger = expected.stranger(&status);
             assert_eq!(
                 stranger.is_none(),
                 is_expected_member,
@@ -271,7 +271,7 @@ mod tests {
         }
         let anybodys = ExpectedIdentity {
             system_ids: Vec::new(),
-            ..sought
+            ..expected
         };
         let status = status("shop", "a", "7000000000000000003");
         assert_eq!(anybodys.stranger(&status), None);

@@ -233,7 +233,7 @@ fn build() -> Vec<Variable> {
         "",
         Document,
         NONE,
-        "A complete configuration, used in place of the file. Other variables override it.",
+        "A complete configuration, which replaces the YAML file. Other variables override its values.",
     )
     .secret = true;
     rows.add(
@@ -573,7 +573,7 @@ fn build() -> Vec<Variable> {
                 "data_dir",
                 Text,
                 Computed("`$PGDATA`, else /var/lib/postgresql/data"),
-                "The data directory. The embedded store and generated passwords are kept next to it, or in /var/lib/postgresql if it is a top-level directory.",
+                "The data directory. The embedded store and generated passwords are kept next to it. If the data directory is at the top level, such as `/data`, they are kept in /var/lib/postgresql.",
             ),
             (
                 "config_dir",
@@ -652,7 +652,7 @@ fn build() -> Vec<Variable> {
                 "use_pg_rewind",
                 Boolean,
                 Is("false"),
-                "Rejoin a former primary with pg_rewind. A cluster that is created without a configuration file turns it on.",
+                "Rejoin a former primary with pg_rewind. On by default in a cluster created without a configuration file.",
             ),
             ("rewind", List, NONE, "Extra options of pg_rewind."),
             (
@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Rename the old data directory, if possible, before a member is cloned again. With this on, a member that can never be rewound, or that needs WAL that is gone, is cloned again even without a `remove_data_directory_on_*` setting.",
+                "Rename the old data directory, if possible, before a member is cloned again. Because the old data is kept, Howdah may clone the member again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).",
             ),
             (
                 "keep_diverged_limit",
@@ -899,7 +899,7 @@ fn build() -> Vec<Variable> {
             "silence_failover_timeout",
             Integer,
             Is("0"),
-            "How long a leader may be silent in the asynchronous mode, in milliseconds (minimum 5000). With 0, the cluster waits for its lease.",
+            "How long a leader may be silent in the asynchronous mode, in milliseconds (minimum 5000). With 0, a silent leader is replaced only when its lease expires.",
         ),
         ("pause", Boolean, Is("false"), "Start in maintenance mode."),
         (
@@ -1219,7 +1219,7 @@ fn build() -> Vec<Variable> {
                 "target_timeline",
                 Text,
                 Is("latest"),
-                "Timeline to follow: a number, `latest`, or `current` for the backup's own. With a time target, the default is instead the timeline of that time.",
+                "Timeline to follow: a number, `latest`, or `current` for the backup's own. If the target is a time, the default is the timeline that the cluster was on at that moment.",
             ),
             (
                 "follow",
@@ -1236,7 +1236,7 @@ fn build() -> Vec<Variable> {
             (
                 "backup",
                 Text,
-                Computed("the last before the target; the oldest for a name or transaction ID"),
+                Computed("the last backup before the target; the oldest backup if the target is a restore point or a transaction ID"),
                 "Backup to start from, as named in `patronictl backup list`.",
             ),
             (
@@ -1253,7 +1253,7 @@ fn build() -> Vec<Variable> {
         "import.from",
         Text,
         NONE,
-        "Copies the databases and roles of this running server into a new cluster: `postgresql://postgres:secret@db.example:5432`, of the same major version or an older one.",
+        "URL of a running server whose databases and roles are copied into the new cluster, such as `postgresql://postgres:secret@db.example:5432`. That server must run the same major version or an older one.",
     )
     .secret = true;
     rows.section(
@@ -1384,7 +1384,10 @@ pub fn reference() -> String {
         };
         let mut about = row.about.clone();
         if row.secret {
-            about.push_str(&format!(" Or `{}_FILE`.", row.name));
+            about.push_str(&format!(
+                " To read it from a file, set `{}_FILE`.",
+                row.name
+            ));
         }
         if row.is_dynamic() {
             about.push_str(" ¹");
@@ -1430,7 +1433,7 @@ mod tests {
             );
         }
         assert!(text.contains("| `PATRONI_TTL` | `bootstrap.dcs.ttl` | integer | `30` |"));
-        assert!(text.contains("Or `PATRONI_REPLICATION_PASSWORD_FILE`."));
+        assert!(text.contains("To read it from a file, set `PATRONI_REPLICATION_PASSWORD_FILE`."));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         killed,
     );
     report.medians(
-        "the leader's agent is frozen, time without a write",
+        "the leader's agent is frozen: gap in writes when its lease later expires",
         "s",
         frozen,
     );

@@ -12,7 +12,7 @@ pub(super) fn add(rows: &mut Rows) {
                 "self_addr",
                 Text,
                 Computed("this host's address, if `partner_addrs` lists this host or is empty"),
-                "This node's address in the embedded store. If this is unset and `partner_addrs` lists only other hosts, the member is their client and not a store node.",
+                "This node's address in the embedded store. If this is unset and `partner_addrs` lists only other hosts, this member runs no store node of its own. It connects to the store on those hosts.",
             ),
             (
                 "bind_addr",

@@ -32,7 +32,7 @@ pub enum Removal {
     Scratch,
     /// A clone uses this staging directory for its WAL or a tablespace, and no finished clone is in it.
     CloneStaging,
-    /// A lost data directory left this WAL or tablespace behind, and an operator asked for a reinitialisation.
+    /// A lost data directory left this WAL or tablespace behind, and an operator asked for a reinitialisation or a major upgrade.
     OrphanedAndReinitialised,
     /// What an earlier lost data directory left behind (`howdah-remains`) makes way for what the latest one left.
     OlderRemains,

@@ -1,4 +1,4 @@
-//! Writes a server's configuration files (spec/configuration.md §6). The module `place` puts each file on disk.
+//! Writes a server's configuration files (spec/configuration.md §6). The module `atomic_write` puts each file on disk.
 //!
 //! `params` and `render` decide what goes into the files. This module never reloads or starts the server. It only reports what the server needs to
 //! pick up the change.

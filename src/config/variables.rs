@@ -395,7 +395,7 @@ fn build() -> Vec<Variable> {
                 "request_queue_size",
                 Integer,
                 Is("5"),
-                "Listen backlog. Values below 1024 are raised to it, so that a burst of health checks is not dropped.",
+                "Listen backlog. Howdah uses at least 1024, even if this is lower, so that a burst of health checks is not dropped.",
             ),
             (
                 "thread_pool_size",
@@ -501,7 +501,7 @@ fn build() -> Vec<Variable> {
                 "password",
                 Text,
                 Computed("derived from the replication password"),
-                "Password of the `howdah_pooler` role, which looks up users. Required for a pooler under `howdah router`.",
+                "Password of the `howdah_pooler` role, which looks up users. Required when `howdah router` runs the pooler.",
             ),
         ],
     );
@@ -932,7 +932,7 @@ fn build() -> Vec<Variable> {
             "keep_user_slots",
             Boolean,
             NONE,
-            "Keep replication slots that users create on the primary, and preserve logical ones across failovers. On in clusters created with `POSTGRES_*`.",
+            "Keep replication slots that users create on the primary, and preserve logical ones across failovers. Defaults to `true` in clusters created with the `POSTGRES_*` variables.",
         ),
         (
             "standby_cluster.host",
@@ -1085,7 +1085,7 @@ fn build() -> Vec<Variable> {
                 "full_schedule",
                 Text,
                 Is("0 0 * * 0"),
-                "When a full backup becomes due, as a cron expression. The next scheduled backup is then full, and the others are incremental. With `off`, only the very first backup is full.",
+                "Cron schedule for full backups. The first scheduled backup at or after each of these times is full, and the others are incremental. With `off`, only the very first backup is full.",
             ),
             (
                 "keep",
@@ -1231,7 +1231,7 @@ fn build() -> Vec<Variable> {
                 "replaces",
                 Boolean,
                 Is("false"),
-                "The new cluster replaces its source, so subscriptions and `pg_cron` jobs stay enabled.",
+                "Set this if the new cluster will take over from its source. Subscriptions and `pg_cron` jobs then stay enabled.",
             ),
             (
                 "backup",

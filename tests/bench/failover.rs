@@ -35,7 +35,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         killed,
     );
     report.medians(
-        "the leader's agent is frozen: gap in writes when its lease later expires",
+        "the leader's agent is frozen, longest time without a write",
         "s",
         frozen,
     );

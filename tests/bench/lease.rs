@@ -20,11 +20,11 @@ const COARSE: Duration = Duration::from_millis(10);
 
 const STORES: [(Store, &str); 6] = [
     (Store::Etcd, ""),
-    (Store::Raft, "the same over the embedded store"),
-    (Store::Consul, "the same over Consul"),
-    (Store::Etcd2, "the same over etcd's API v2"),
-    (Store::Zookeeper, "the same over ZooKeeper"),
-    (Store::Kubernetes, "the same over Kubernetes"),
+    (Store::Raft, "the same with the embedded store"),
+    (Store::Consul, "the same with Consul"),
+    (Store::Etcd2, "the same with etcd's API v2"),
+    (Store::Zookeeper, "the same with ZooKeeper"),
+    (Store::Kubernetes, "the same with Kubernetes"),
 ];
 
 pub(crate) fn measure(report: &mut Report, runs: usize) {

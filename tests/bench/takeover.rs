@@ -148,12 +148,12 @@ impl Field {
         let (direct, routed) = killed.into_iter().unzip();
         let (silent, _): (_, Vec<f64>) = silent.into_iter().unzip();
         report.percentiles(
-            &format!("quorum commits over {store}: the leader's container is killed"),
+            &format!("quorum replication with {store}: the leader's container is killed"),
             "s",
             direct,
         );
         report.percentiles("the same behind the router", "s", routed);
-        let row = format!("quorum commits over {store}: the leader is frozen or cut off");
+        let row = format!("quorum replication with {store}: the leader is frozen or cut off");
         report.percentiles(&row, "s", silent);
         report.fact(
             &format!("leaders replaced because they stalled for 0.5 s, of {kills}"),
@@ -176,7 +176,7 @@ impl Field {
         let killed: Vec<_> = (0..kills).map(|_| self.lose(KILLED)).collect();
         let (direct, routed) = killed.into_iter().unzip();
         report.percentiles(
-            &format!("asynchronous over {store}: the leader's container is killed"),
+            &format!("asynchronous replication with {store}: the leader's container is killed"),
             "s",
             direct,
         );

@@ -652,26 +652,26 @@ fn build() -> Vec<Variable> {
                 "use_pg_rewind",
                 Boolean,
                 Is("false"),
-                "Rejoin a former primary with pg_rewind. On by default in a cluster created without a configuration file.",
+                "Rejoin a former primary with pg_rewind. The default is `true` instead if the cluster is created without a configuration file.",
             ),
             ("rewind", List, NONE, "Extra options of pg_rewind."),
             (
                 "remove_data_directory_on_rewind_failure",
                 Boolean,
                 Is("false"),
-                "Clone the member again if pg_rewind fails, or if the WAL that it needs is gone.",
+                "Clone the member again if pg_rewind fails, or if the WAL that the member needs is gone.",
             ),
             (
                 "remove_data_directory_on_diverged_timelines",
                 Boolean,
                 Is("false"),
-                "Clone the member again if its timeline has diverged and is not rewound, or if the WAL that it needs is gone.",
+                "Clone the member again if its timeline has diverged and is not rewound, or if the WAL that the member needs is gone.",
             ),
             (
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Rename the old data directory, if possible, before a member is cloned again. Because the old data is kept, Howdah may clone the member again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).",
+                "Rename the old data directory, if possible, before a member is cloned again. This setting also allows the new clone when both `remove_data_directory_on_*` settings are off, since no data is deleted. See [Old data directories](reference/data-directories.md).",
             ),
             (
                 "keep_diverged_limit",
@@ -887,7 +887,7 @@ fn build() -> Vec<Variable> {
             "fast_failover",
             Boolean,
             Is("true"),
-            "Replace a leader before its lease expires if its container has exited or, in the synchronous modes, if it is unresponsive.",
+            "Replace a leader before its lease expires if its container has exited or, in the synchronous modes, if it is unresponsive. `silence_failover_timeout` also needs this on.",
         ),
         (
             "fast_failover_timeout",
@@ -1288,7 +1288,7 @@ fn build() -> Vec<Variable> {
                 "safety_margin",
                 Integer,
                 Is("5"),
-                "How many seconds before the lease expires the watchdog fires; -1: half of `ttl`.",
+                "The watchdog fires this many seconds before the lease expires; -1: half of `ttl`.",
             ),
             (
                 "driver",
@@ -1399,7 +1399,7 @@ pub fn reference() -> String {
         ));
     }
     text.push_str(&format!(
-        "| `{PARAMETER_PREFIX}<NAME>` | `bootstrap.dcs.postgresql.parameters.<name>` | text | | One PostgreSQL parameter; the name in any case, `__` for a dot. ¹ |\n"
+        "| `{PARAMETER_PREFIX}<NAME>` | `bootstrap.dcs.postgresql.parameters.<name>` | text | | Sets one PostgreSQL parameter. `<NAME>` can be upper or lower case. Write `__` for a dot. ¹ |\n"
     ));
     text.push_str("\n¹ Dynamic configuration: applies only when this member creates the cluster. Afterwards, use `howdah ctl edit-config` or `PATCH /config`. The member logs a warning if the variable differs from the cluster's value.\n");
     text

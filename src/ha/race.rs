@@ -112,8 +112,8 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     ))
 }
 
-/// Keeps this member out of the race for reasons that apply even if a request names it. The one exception is a known divergence, which a
-/// failover to this member overrides. A paused cluster uses [`as_named`] instead.
+/// Keeps this member out of the race for reasons that apply even if a request names it. The one exception is a known divergence, which can be
+/// overridden (see [`histories::must_not_lead`]). A paused cluster uses [`as_named`] instead.
 fn barred(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let obs = turn.obs;
     if let Some(until) = turn.memory.retry.race {

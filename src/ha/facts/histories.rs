@@ -110,7 +110,7 @@ pub(in crate::ha) struct Diverged {
     pub(in crate::ha) same_number: bool,
 }
 
-/// Returns the known divergence from this leader. It is also remembered, so that this member does not lead once that leader is gone.
+/// Returns the known divergence from this leader. It is also remembered, so that [`must_not_lead`] can consider it once that leader is gone.
 pub(in crate::ha) fn verdict(
     turn: &mut Turn<'_>,
     cluster: &Cluster,

@@ -671,7 +671,7 @@ fn build() -> Vec<Variable> {
                 "keep_diverged",
                 Boolean,
                 Is("true"),
-                "Rename the old data directory, if possible, before a member is cloned again. This setting also allows the new clone when both `remove_data_directory_on_*` settings are off, since no data is deleted. See [Old data directories](reference/data-directories.md).",
+                "Rename the old data directory, if possible, before a member is cloned again. With this on, a member that cannot be repaired is cloned again even if both `remove_data_directory_on_*` settings are off. See [Old data directories](reference/data-directories.md).",
             ),
             (
                 "keep_diverged_limit",
@@ -857,7 +857,7 @@ fn build() -> Vec<Variable> {
             "candidate_checks",
             Boolean,
             Is("true"),
-            "A member with a full disk, an unusable data directory or an unreachable API leads only if no other member can.",
+            "If a member has a full disk, an unusable data directory or an unreachable API, it becomes leader only if no other member can.",
         ),
         (
             "candidate_free_space",

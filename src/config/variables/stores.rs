@@ -221,9 +221,9 @@ pub(super) fn add(rows: &mut Rows) {
                     "set_acls",
                     Dict,
                     NONE,
-                    "Principal → list of permissions of created nodes.",
+                    "ACLs for the znodes that Howdah creates, as a map from each principal to its list of permissions.",
                 ),
-                ("auth_data", Dict, NONE, "Scheme → credential."),
+                ("auth_data", Dict, NONE, "Credentials, as a map from each authentication scheme to its credential."),
             ],
         );
     }

@@ -233,7 +233,7 @@ fn build() -> Vec<Variable> {
         "",
         Document,
         NONE,
-        "A complete configuration, which replaces the YAML file. Other variables override its values.",
+        "A complete configuration, used when no YAML file is given. Other variables override its values.",
     )
     .secret = true;
     rows.add(

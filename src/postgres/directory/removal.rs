@@ -67,7 +67,7 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
 
 /// Removes the data directory and its files in the linked WAL directory and tablespaces, but no other cluster's files there. A mount point is only
 /// emptied. If `data_dir` is a link or a file, just that is removed, as in Patroni. Our own unfinished work is the exception: its link stays, because
-/// the next attempt belongs on the same volume.
+/// the next attempt belongs on the same volume. That link goes too if it leads to the root of a volume, which pg_basebackup refuses.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
     tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
     let mut keeps_link =

@@ -28,7 +28,11 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     let slowest = checks
         .iter()
         .map(|(times, _)| times[times.len() * 99 / 100]);
-    report.medians("the same, 99th percentile", "ms", slowest.collect());
+    report.medians(
+        "response time of those requests, 99th percentile",
+        "ms",
+        slowest.collect(),
+    );
     report.medians(
         "`GET /primary`, connections kept, 64 clients",
         "per second",

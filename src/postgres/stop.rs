@@ -1,8 +1,8 @@
 //! Stops a server. It sends one signal, waits for events, and escalates to harder signals when a deadline passes (spec §4.1, ha.md §7.2).
 //!
 //! It reports two moments at which the caller may act before the postmaster has exited. At the safe point, no client can get a commit acknowledged
-//! any more. At the shutdown checkpoint, the end of this primary's history is known. A stop never returns success while any process of the server is
-//! left.
+//! any more. At the shutdown checkpoint, the end of this primary's history is known. Before a stop returns success, [`kill_leftovers`] ends the
+//! server's remaining processes.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ pub trait Hooks: Send {
 #[async_trait(?Send)]
 impl Hooks for () {}
 
-/// How a stop ended. In every case no process of the server is left.
+/// How a stop ended. In every case, [`kill_leftovers`] has dealt with the server's remaining processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stopped {
     /// The server stopped in the requested mode.

@@ -102,6 +102,7 @@ pub struct Settings {
     pub connect_address: Option<String>,
     /// User and password that guarded calls need.
     pub authentication: Option<BasicAuth>,
+    pub other_hosts: config::OtherHosts,
     /// Present exactly when `certfile` is non-empty.
     pub tls: Option<TlsSettings>,
     /// Networks, addresses and host names that guarded calls may come from; empty = all.
@@ -131,6 +132,7 @@ impl Default for Settings {
             may_listen_elsewhere: false,
             connect_address: None,
             authentication: None,
+            other_hosts: config::OtherHosts::default(),
             tls: None,
             allowlist: Vec::new(),
             allowlist_include_members: false,
@@ -177,6 +179,7 @@ impl Settings {
             may_listen_elsewhere: config.bootstrap.is_alone,
             connect_address: Some(rest.connect_address.to_string()),
             authentication: rest.authentication.clone(),
+            other_hosts: rest.other_hosts.clone(),
             tls,
             allowlist: rest.allowlist.clone(),
             allowlist_include_members: rest.allowlist_include_members,

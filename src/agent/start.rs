@@ -99,6 +99,10 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         () = signals.stop() => return Ok(End::Clean),
     };
     tracing::info!("{origin}");
+    api_settings.send_replace(Arc::new(api::Settings::from_config(&loaded.config)));
+    if let Some(warning) = loaded.config.open_ports() {
+        tracing::warn!("{warning}");
+    }
     tasks::backups::follow_archive(&mut loaded.config);
     let config = loaded.config.clone();
     tasks::backups::configure(&config);

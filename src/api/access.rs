@@ -8,6 +8,7 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::uri::Authority;
 
 use crate::cluster::Cluster;
+use crate::config::OtherHosts;
 use crate::node::NodeView;
 use crate::types::Moment;
 
@@ -101,6 +102,8 @@ pub(crate) struct Refused(pub(crate) u16, pub(crate) &'static str);
 pub(crate) struct Caller {
     pub(crate) address: IpAddr,
     pub(crate) has_certificate: bool,
+    /// The connection comes from this host: from a loopback address, or from the address at which it arrived.
+    pub(crate) is_local: bool,
 }
 
 /// The rules in force.
@@ -112,6 +115,7 @@ pub(crate) struct Rules {
     certificate_wanted: bool,
     /// The whole header value that must be sent.
     expected: Option<String>,
+    other_hosts: OtherHosts,
     /// The host names that the settings give to this node.
     names: Vec<String>,
 }
@@ -132,6 +136,7 @@ impl Rules {
             include_members: settings.allowlist_include_members,
             certificate_wanted: verify != VerifyClient::None,
             expected,
+            other_hosts: settings.other_hosts.clone(),
             names: [Some(&settings.listen), settings.connect_address.as_ref()]
                 .into_iter()
                 .flatten()
@@ -223,8 +228,16 @@ impl Rules {
         if self.certificate_wanted && !caller.has_certificate {
             return Err(Refused(403, "client certificate required"));
         }
+        let is_authenticated = match &self.other_hosts {
+            OtherHosts::Superuser(superuser) if !caller.is_local => {
+                carries(headers, superuser.as_ref().map(|it| it.header()).as_deref())
+            }
+            OtherHosts::Superuser(_) | OtherHosts::LikeThisHost => {
+                self.expected.is_none() || carries(headers, self.expected.as_deref())
+            }
+        };
         match headers.get(AUTHORIZATION) {
-            _ if self.expected.is_none() || self.has_password(headers) => Ok(()),
+            _ if is_authenticated => Ok(()),
             None => Err(Refused(401, "no auth header received")),
             Some(_) => Err(Refused(401, "not authenticated")),
         }
@@ -232,17 +245,16 @@ impl Rules {
 
     /// Whether the caller is authenticated, by a client certificate or by the configured password.
     pub(crate) fn knows(&self, caller: Caller, headers: &HeaderMap) -> bool {
-        caller.has_certificate || self.has_password(headers)
+        caller.has_certificate || carries(headers, self.expected.as_deref())
     }
+}
 
-    fn has_password(&self, headers: &HeaderMap) -> bool {
-        let given = headers.get(AUTHORIZATION);
-        given
-            .zip(self.expected.as_ref())
-            .is_some_and(|(given, expected)| {
-                equal_in_constant_time(given.as_bytes(), expected.as_bytes())
-            })
-    }
+/// Whether the request's `Authorization` header is `expected`.
+fn carries(headers: &HeaderMap, expected: Option<&str>) -> bool {
+    let both = headers.get(AUTHORIZATION).zip(expected);
+    both.is_some_and(|(given, expected)| {
+        equal_in_constant_time(given.as_bytes(), expected.as_bytes())
+    })
 }
 
 /// The members that may call in addition to the allowlist, if `allowlist_include_members` is on.
@@ -333,6 +345,7 @@ mod tests {
         let caller = Caller {
             address: peer.parse().unwrap(),
             has_certificate: false,
+            is_local: false,
         };
         rules
             .check(
@@ -386,6 +399,7 @@ mod tests {
             let caller = Caller {
                 address: peer.parse().unwrap(),
                 has_certificate: false,
+                is_local: false,
             };
             let headers = HeaderMap::new();
             rules

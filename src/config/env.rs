@@ -500,6 +500,11 @@ fn is_setting(name: &str, text: &str) -> bool {
     name.starts_with("PATRONI_") && !text.is_empty() && !is_service_link(name, text)
 }
 
+/// Whether any of these variables is a `PATRONI_*` setting.
+pub(crate) fn has_settings(variables: &BTreeMap<String, String>) -> bool {
+    variables.iter().any(|(name, text)| is_setting(name, text))
+}
+
 /// Removes the quoted value from a fault's reason, so that a secret is not shown.
 fn hide(reason: &str) -> String {
     reason

@@ -95,6 +95,16 @@ impl BasicAuth {
     }
 }
 
+/// What a changing request from another host needs, beyond what one from this host needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum OtherHosts {
+    /// Nothing.
+    #[default]
+    LikeThisHost,
+    /// The name and password of the superuser. No request passes while those are unknown.
+    Superuser(Option<BasicAuth>),
+}
+
 /// Which requests need a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VerifyClient {
@@ -122,6 +132,7 @@ pub struct RestApi {
     pub connect_address: HostPort,
     /// The credentials that unsafe (state-changing) requests must carry.
     pub authentication: Option<BasicAuth>,
+    pub other_hosts: OtherHosts,
     /// The server certificate, which turns HTTPS on.
     pub certfile: Option<PathBuf>,
     /// Server key.
@@ -607,6 +618,13 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         dcs: store?,
         local: Raw(local),
     };
+    // Such a member stands in for the image `postgres`, which has no port that works without a password.
+    if source.host.is_unconfigured
+        && let super::DcsSection::Raft(raft) = &mut config.dcs
+    {
+        raft.is_private = true;
+        config.restapi.other_hosts = OtherHosts::Superuser(None);
+    }
     config.bootstrap.is_alone &= !config.may_have_other_members();
     if !config.bootstrap.is_alone {
         config.bootstrap.server_options.clear();
@@ -978,6 +996,7 @@ fn rest_api(reader: &mut Reader<'_>, host: &super::Host) -> Option<RestApi> {
         server_tokens: reader
             .word("restapi.server_tokens", &tokens)
             .unwrap_or(ServerTokens::Original),
+        other_hosts: OtherHosts::LikeThisHost,
         primary_when_writable: reader
             .word(
                 "restapi.primary_when",

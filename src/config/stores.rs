@@ -200,6 +200,8 @@ pub struct Raft {
     pub data_dir: PathBuf,
     /// Shared password.
     pub password: Option<Secret>,
+    /// The node is not on the network, and `bind_addr` does not apply. Only processes that can read its directory reach it.
+    pub is_private: bool,
     /// Shortest election timeout.
     pub min_timeout: Duration,
     /// Longest election timeout.
@@ -654,6 +656,7 @@ fn raft(reader: &mut Reader<'_>, source: &Source, parent_dir: Option<PathBuf>) -
         partner_addrs,
         data_dir: PathBuf::new(),
         password: None,
+        is_private: false,
         min_timeout: seconds("min_timeout", 0.4),
         max_timeout: seconds("max_timeout", 1.4),
         connection_timeout: seconds("connection_timeout", 3.5),

@@ -213,6 +213,7 @@ impl Validator<'_> {
         }));
         if let DcsSection::Raft(raft) = &config.dcs
             && raft.self_addr.is_some()
+            && !raft.is_private
             && let Ok(address) = raft.bind_addr.parse()
         {
             listens.push(("raft.bind_addr", address));

@@ -61,6 +61,11 @@ pub fn open_client(config: &Config, identity: &Identity) -> anyhow::Result<Store
         )?),
         #[cfg(feature = "raft")]
         DcsSection::Raft(section) => {
+            if section.partner_addrs.is_empty()
+                && let Some((address, password)) = super::raft::private::find(&section.data_dir)
+            {
+                return Ok(super::raft::client(vec![address], Some(password), identity));
+            }
             let mut addresses = section.partner_addrs.clone();
             addresses.splice(0..0, section.self_addr.clone());
             let password = section.password.clone();

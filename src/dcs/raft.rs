@@ -14,6 +14,7 @@ mod election_timeout;
 mod messages;
 mod node;
 mod peer;
+pub mod private;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -72,6 +73,8 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The shared secret.
     pub password: Option<Secret>,
+    /// The node is not on the network ([`private`]).
+    pub is_private: bool,
     /// The shortest election timeout.
     pub min_timeout: Duration,
     /// The longest election timeout.
@@ -102,6 +105,7 @@ impl Settings {
             partner_addrs: Vec::new(),
             data_dir,
             password: None,
+            is_private: false,
             min_timeout: DEFAULT_TIMES.0,
             max_timeout: DEFAULT_TIMES.1,
             connection_timeout: Duration::from_millis(3500),
@@ -114,10 +118,18 @@ impl Settings {
     /// Builds the settings from the `raft` section. `self_addr` is that section's address. `cluster` is the base path, or empty for a witness.
     #[must_use]
     pub fn from_section(section: &config::Raft, self_addr: &str, cluster: &str) -> Self {
+        let (bind_addr, password) = match section.is_private {
+            true => (
+                private::BIND_ADDRESS,
+                Some(Secret::new(config::secrets::password())),
+            ),
+            false => (section.bind_addr.as_str(), section.password.clone()),
+        };
         Settings {
-            bind_addr: Some(section.bind_addr.clone()),
+            bind_addr: Some(bind_addr.to_owned()),
             partner_addrs: section.partner_addrs.clone(),
-            password: section.password.clone(),
+            password,
+            is_private: section.is_private,
             min_timeout: section.min_timeout,
             max_timeout: section.max_timeout,
             connection_timeout: section.connection_timeout,

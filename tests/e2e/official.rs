@@ -242,3 +242,51 @@ fn a_secret_may_be_for_root_alone() {
     });
     assert!(over_the_network("wrong").is_err());
 }
+
+/// The image `postgres` has no port that works without the password, and its users have never heard of the others.
+#[test]
+fn other_hosts_change_nothing_without_the_superusers_password() {
+    let lab = Lab::new("closed");
+    let password = ["-e", "POSTGRES_PASSWORD=secret"];
+    let db = lab.run("db", &image(), &password, &["-c", "work_mem=5MB"]);
+    wait_until("it is healthy", TIMEOUT, || health(&db) == "healthy");
+    let address = db.ip().unwrap();
+    let patch = |credentials: &[&str]| {
+        let output = Command::new("curl")
+            .args([
+                "-s",
+                "--noproxy",
+                "*",
+                "-o",
+                "/dev/null",
+                "-w",
+                "%{http_code}",
+            ])
+            .args(["-X", "PATCH", "-d", r#"{"loop_wait": 3}"#])
+            .args(credentials)
+            .arg(format!("http://{address}:8008/config"))
+            .output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    assert_eq!(patch(&[]), "401");
+    assert_eq!(patch(&["-u", "postgres:other"]), "401");
+    assert_eq!(patch(&["-u", "postgres:secret"]), "200");
+    assert!(std::net::TcpStream::connect((address, 2222)).is_err());
+    assert!(!db.logs().contains("can change the cluster"));
+
+    let shown = db.exec(&["patronictl", "show-config"]).unwrap();
+    assert!(shown.contains("loop_wait: 3"), "{shown}");
+    db.exec(&["patronictl", "restart", "postgres", "--force"])
+        .unwrap();
+
+    let other_port = [&password[..], &["-e", "PGPORT=5433"]].concat();
+    let second = lab.run_beside(&db, "second", &image(), &other_port);
+    wait_until("a second database takes writes beside it", TIMEOUT, || {
+        ask(&second, "postgres", "CREATE TABLE written ()").is_ok()
+    });
+
+    let configured = [&password[..], &["-e", "PATRONI_NAME=open"]].concat();
+    let open = lab.run("open", &image(), &configured, &[]);
+    wait_until("it is healthy", TIMEOUT, || health(&open) == "healthy");
+    assert_eq!(open.logs().matches("can change the cluster").count(), 1);
+}

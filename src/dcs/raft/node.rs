@@ -142,7 +142,15 @@ pub(crate) async fn start(settings: Settings, clock: fn() -> Moment) -> anyhow::
     let listener = TcpListener::bind(bind)
         .await
         .with_context(|| format!("cannot listen on {bind} (raft.bind_addr)"))?;
-    if settings.password.is_none() && !settings.partners().is_empty() {
+    match settings.password.as_ref().filter(|_| settings.is_private) {
+        Some(password) => {
+            super::private::announce(&settings.data_dir, listener.local_addr()?, password)
+        }
+        None => super::private::withdraw(&settings.data_dir),
+    }
+    .with_context(|| format!("cannot write in {}", settings.data_dir.display()))?;
+    // A member gives one warning for all of its ports, so only a witness warns here.
+    if settings.password.is_none() && settings.cluster.is_empty() {
         tracing::warn!(
             "raft: no raft.password is set: every host that reaches {bind} can change the cluster"
         );

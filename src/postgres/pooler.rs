@@ -10,8 +10,9 @@ use crate::config::superusers::is_password;
 /// The role with which poolers look up users. It has no other privileges.
 pub const ROLE: &str = "howdah_pooler";
 
-/// PgBouncer's `auth_query`, which returns the name and password of a role that may log in.
-pub const AUTH_QUERY: &str = "SELECT rolname, CASE WHEN rolvaliduntil < pg_catalog.now() THEN NULL ELSE rolpassword END FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin";
+/// PgBouncer's `auth_query`, which returns the name and password of a role that may log in with a password. Any other role must get no row,
+/// because PgBouncer takes a NULL password for the word `md5`.
+pub const AUTH_QUERY: &str = "SELECT rolname, rolpassword FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolcanlogin AND rolpassword IS NOT NULL AND (rolvaliduntil IS NULL OR rolvaliduntil >= pg_catalog.now())";
 
 /// The columns that [`AUTH_QUERY`] reads.
 const COLUMNS: &str = "rolname, rolcanlogin, rolpassword, rolvaliduntil";

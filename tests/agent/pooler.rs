@@ -187,6 +187,28 @@ fn whoever_the_database_knows_is_let_in() {
 }
 
 #[test]
+fn a_role_without_a_valid_password_is_kept_out() {
+    let (mut cluster, ports) = prepare(1);
+    cluster.nodes[0].start();
+    cluster.await_healthy();
+    await_pooler(ports[0]);
+    let node = &cluster.nodes[0];
+    let logs_in = |password: &str| {
+        let config = client_of(ports[0], "app", password, "postgres");
+        in_runtime(async { connect(&config).await.is_ok() })
+    };
+    node.query("CREATE ROLE app LOGIN");
+    for change in ["VALID UNTIL '2020-01-01'", "PASSWORD NULL"] {
+        node.query("ALTER ROLE app PASSWORD 'secret' VALID UNTIL 'infinity'");
+        assert!(logs_in("secret"));
+        node.query(&format!("ALTER ROLE app {change}"));
+        for password in ["secret", "md5"] {
+            assert!(!logs_in(password), "{password} works after {change}");
+        }
+    }
+}
+
+#[test]
 fn without_its_program_only_the_pooler_is_missing() {
     let (mut cluster, _) = prepare(1);
     let node = &mut cluster.nodes[0];

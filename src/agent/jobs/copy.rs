@@ -65,6 +65,8 @@ impl JobContext {
             true => Removal::Reinitialise,
             false => Removal::Configured,
         });
+        // Under the member's own name, the copy's WAL stream would confirm commits for a directory that cannot start.
+        let name = format!("clone for {}", self.plan.me.application_name());
         let source = address_of(from).map(|address| clone::Source {
             conninfo: Conninfo::new(
                 &address,
@@ -72,7 +74,7 @@ impl JobContext {
                 &settings.database,
                 self.version,
             )
-            .with("application_name", &self.plan.me.application_name()),
+            .with("application_name", &name),
             passwords: passwords(&address, &settings.replication),
             version: self.version,
             sql: Some(Target::remote(

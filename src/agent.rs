@@ -98,6 +98,9 @@ pub struct Agent {
     inbox: Inbox,
     signals: Signals,
     stopping: bool,
+    /// See [`crate::ha::is_lease_waived`].
+    is_lease_waived: bool,
+    frozen_commits: leadership::frozen_commits::FrozenCommits,
 
     outage: Outage,
     timer: LoopTimer,
@@ -147,6 +150,8 @@ struct Inbox {
     restarting: Option<oneshot::Sender<RestartOutcome>>,
     scheduled_restart: Option<ScheduledRestart>,
     reload_requested: bool,
+    /// Another member has asked this primary to stop.
+    asked_to_step_down: bool,
 }
 
 /// When the present interruption of writes began, if there is one.

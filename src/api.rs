@@ -444,6 +444,7 @@ fn routes(api: &Arc<Api>) -> Router {
             post(actions::restart).delete(actions::delete_restart),
         )
         .route("/reload", post(actions::reload))
+        .route("/demote", post(actions::demote))
         .route("/reinitialize", post(actions::reinitialize))
         .route(
             "/failsafe",

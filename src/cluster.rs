@@ -48,6 +48,7 @@ pub struct Cluster {
     pub tenure: Option<Tenure>,
     /// The revision of `tenure`, even when it is unreadable.
     pub tenure_revision: Option<Revision>,
+    pub primaries: Primaries,
     /// The documents that could not be parsed and so have their empty value. This list is only for the log, and no decision depends on it.
     pub unreadable: Vec<Unreadable>,
 }
@@ -315,6 +316,44 @@ pub struct Status {
     pub slots: BTreeMap<String, Lsn>,
     /// Slots kept although their member is gone.
     pub retain_slots: Vec<String>,
+    pub waypoint: Option<Waypoint>,
+}
+
+/// A place in a primary's WAL, and what the WAL holds there (not in Patroni). Unlike a position, it shows whether another data directory has
+/// the same WAL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Waypoint {
+    /// The member that wrote this WAL.
+    pub by: MemberName,
+    pub system_id: SystemId,
+    pub timeline: Timeline,
+    /// The end of a record. Commits up to here may have been acknowledged.
+    pub lsn: Lsn,
+    /// A checksum of the WAL just before `lsn`.
+    pub digest: u32,
+    /// The synchronous state was in force, so every later leader must have this WAL.
+    pub synchronous: bool,
+}
+
+/// The `primaries` document: what must be remembered about primaries that may be gone or cut off. Patroni ignores it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Primaries {
+    /// The revision. It is present even when the content is unreadable.
+    pub revision: Option<Revision>,
+    /// The highest timeline number that was given to a promotion, for each system identifier that the cluster has had (`ha::timelines`).
+    pub timelines: BTreeMap<SystemId, Timeline>,
+    /// The members that may take writes without a lease, because they have seen a pause and not its end (`ha::unleased`).
+    pub unleased: BTreeMap<MemberName, Addresses>,
+    /// The longest time for which a leader in failsafe mode counts on a promise. A member that has forgotten its promise waits this long, whatever
+    /// `ttl` is by then.
+    pub failsafe_ttl: Option<Duration>,
+}
+
+/// Where a member was reached. This outlives its member document.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Addresses {
+    pub conn_url: String,
+    pub api_url: String,
 }
 
 /// The `sync` document (spec/dcs.md §2.6).
@@ -416,7 +455,26 @@ impl History {
     }
 }
 
+/// The reason in the history entry of a number that the cluster's history leaves out.
+const SKIPPED_REASON: &str = "skipped: the number was given to another promotion";
+
 impl HistoryEntry {
+    /// The entries for the numbers between this entry's timeline and its child, `next`. PostgreSQL lists none, but readers of the document take
+    /// the timeline after the last entry for the current one.
+    pub fn skipped_before(&self, next: Timeline) -> impl Iterator<Item = HistoryEntry> {
+        (self.timeline.0 + 1..next.0).map(|number| HistoryEntry {
+            timeline: Timeline(number),
+            reason: SKIPPED_REASON.to_owned(),
+            ..self.clone()
+        })
+    }
+
+    /// Whether this entry's timeline is not part of the cluster's history.
+    #[must_use]
+    pub fn is_skipped(&self) -> bool {
+        self.reason == SKIPPED_REASON
+    }
+
     /// Builds the entry that replaces the earlier history after a major upgrade. The new data begins on timeline 1. Patroni has no such entries,
     /// and reads this one as the end of a timeline.
     #[must_use]

@@ -168,6 +168,8 @@ pub enum Document {
     Failsafe,
     /// The terms of the members' lease.
     Tenure,
+    /// The timeline numbers that are used up, and the primaries that run without a lease.
+    Primaries,
     /// Legacy position for members older than 2.1.0 (`optime/leader`).
     LegacyOptime,
 }
@@ -185,6 +187,7 @@ impl Document {
             Document::History => "history",
             Document::Failsafe => "failsafe",
             Document::Tenure => "tenure",
+            Document::Primaries => "primaries",
             Document::LegacyOptime => "optime/leader",
         }
     }

@@ -7,6 +7,7 @@
 //! [`decide`] is the entry point. `choose` and `with_store` list the concerns in their order of precedence. Each concern is a function that either
 //! returns the step or passes.
 
+mod admission;
 mod bootstrap;
 mod consent;
 mod deadline;
@@ -39,8 +40,11 @@ mod succession;
 mod switchover;
 mod sync;
 mod takeover;
+mod timelines;
 mod turn;
+mod unleased;
 mod upgrade;
+mod waypoint;
 mod why;
 mod work;
 
@@ -53,6 +57,8 @@ pub use members_lease::{grantors, track_tenure};
 pub use memory::Memory;
 pub use observation::Observation;
 pub use race::passed_over;
+pub use unleased::is_lease_waived;
+pub use waypoint::{next as next_waypoint, valid as valid_waypoint};
 
 use facts::lease;
 use observation::{Directory, Position, Process, StoreView};
@@ -67,10 +73,15 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     failsafe::note(&mut turn);
     jobs::note(&mut turn);
     sync::note(&mut turn);
+    timelines::note(&mut turn);
+    waypoint::note(&mut turn);
     takeover::note(&mut turn);
     members_lease::note(&mut turn);
+    isolation::note(&mut turn);
+    admission::note(&mut turn);
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
+    admission::close_for(&mut turn, &step);
     turn.decide(step, why)
 }
 
@@ -79,7 +90,9 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     if let Some(choice) = deadline::stop_in_time(turn) {
         return choice;
     }
-    if let Some(choice) = failsafe::release_promises(turn) {
+    if let Some(choice) =
+        unleased::stop_on_request(turn).or_else(|| failsafe::release_promises(turn))
+    {
         return choice;
     }
     let cluster = match &turn.obs.store {
@@ -95,7 +108,8 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
     let vacated = death::vacated(turn, cluster);
     let seen = promised.as_ref().or(vacated.as_ref()).unwrap_or(cluster);
     let choice = with_store(turn, seen);
-    let (step, why) = death::acquire_as_takeover(turn, choice);
+    let choice = death::acquire_as_takeover(turn, choice);
+    let (step, why) = unleased::bar_takeover(turn, cluster, choice);
     let why = match promised {
         Some(_) => failsafe::explain(turn, &step, why),
         None => why,
@@ -108,6 +122,7 @@ fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, 
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
+        .or_else(|| unleased::keep(turn, cluster))
         .or_else(|| members_lease::publish(turn, cluster))
         .or_else(|| members_lease::watch(turn, cluster))
         .or_else(|| disk::give_up(turn, cluster))
@@ -146,7 +161,7 @@ fn by_state(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Wh
 
 /// Decides for a member whose postmaster is not running.
 fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool) -> (Step, Why) {
-    None.or_else(|| rejoin::half_rewound(turn, cluster))
+    None.or_else(|| rejoin::unusable(turn, cluster))
         .or_else(|| recovery::pause_after_failure(turn))
         .or_else(|| standby::start(turn, cluster))
         .unwrap_or_else(|| match &cluster.leader {
@@ -165,14 +180,18 @@ fn running_primary(
     cluster: &crate::cluster::Cluster,
     timeline: crate::types::Timeline,
 ) -> (Step, Why) {
-    standby::demote_if_standby_cluster(turn, cluster).unwrap_or_else(|| match turn.leads {
-        true => leader::primary(turn, cluster, timeline),
-        false => lost_key::retake_or_stop(turn, cluster, timeline),
-    })
+    standby::demote_if_standby_cluster(turn, cluster)
+        .or_else(|| waypoint::stop_if_behind(turn, cluster))
+        .unwrap_or_else(|| match turn.leads {
+            true => leader::primary(turn, cluster, timeline),
+            false => lost_key::retake_or_stop(turn, cluster, timeline),
+        })
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) = lost_key::stop_if_promoted(turn) {
+    if let Some(choice) =
+        lost_key::stop_if_promoted(turn).or_else(|| rejoin::stop_if_unusable(turn))
+    {
         return choice;
     }
     replica::restart_with_primary_limits(turn).unwrap_or_else(|| match &cluster.leader {
@@ -212,7 +231,14 @@ pub fn watched(observation: &Observation) -> Option<&crate::cluster::Member> {
 pub fn watched_container(observation: &Observation) -> Option<&crate::cluster::Leader> {
     // The synchronous modes need no proof that the container has ended, but it saves them the time to check whether the leader is alive.
     let key = || observation.last_known()?.leader.as_ref();
-    death::watched(observation).or_else(|| takeover::watched(observation).and_then(|_| key()))
+    // After a pause, nothing else may show that a leader is gone.
+    let is_unleased = |key: &&crate::cluster::Leader| {
+        let listed = observation.last_known().map(|it| &it.primaries.unleased);
+        key.name != observation.me && listed.is_some_and(|it| it.contains_key(&key.name))
+    };
+    death::watched(observation)
+        .or_else(|| takeover::watched(observation).and_then(|_| key()))
+        .or_else(|| key().filter(is_unleased))
 }
 
 /// The name and `api_url` of the members that a leader monitors. The leader holds its commits if neither they nor the store answer. The list is

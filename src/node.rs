@@ -182,6 +182,10 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
+    /// The primary admits no writes until its synchronous standbys have the end of its WAL.
+    pub awaits_standbys: bool,
+    /// This leader hears nobody and may have been replaced, so a cancelled commit must not report success.
+    pub is_isolated: bool,
     /// The numbers of queued and dropped log lines.
     pub log: Backlog,
 }
@@ -393,6 +397,8 @@ impl NodeView {
             counters: Counters::default(),
             job: None,
             draining: false,
+            awaits_standbys: false,
+            is_isolated: false,
             log: Backlog::default(),
         }
     }
@@ -430,6 +436,8 @@ pub enum Command {
     Wake,
     /// Reload the configuration, as on SIGHUP (`POST /reload`).
     Reload,
+    /// Stop the primary if it runs without a lease, because another member is to lead (`POST /demote`).
+    StepDown,
     /// Restart PostgreSQL at once. The reply is sent when the restart has finished.
     Restart {
         /// The restart happens only if the server meets these conditions.

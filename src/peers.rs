@@ -2,6 +2,7 @@
 //!
 //! Every call has its own deadline from connect to the last byte. A call never retries and never decides anything.
 
+pub(crate) mod end_to_end;
 pub(crate) mod events;
 mod identity;
 pub(crate) mod lifeline;

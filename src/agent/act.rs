@@ -37,6 +37,10 @@ impl Agent {
                 tracing::info!("{why}");
                 self.release_promises(obs).await;
             }
+            Step::AskToStepDown { target } => {
+                obs.tried.step_down = Some(self.ask_to_step_down(&target).await)
+            }
+            Step::Knock { conn_url } => obs.tried.knock = Some(self.knock(&conn_url, obs).await),
             Step::RereadStore => {
                 obs.store = self.load(Freshness::Latest).await;
                 obs.tried.reloaded = true;
@@ -215,13 +219,13 @@ impl Agent {
 
     /// Passes the lease's deadline on to the promotion job and to init's guard.
     pub(super) fn confirm_lease(&mut self) {
-        self.lead.confirm(self.settings.ttl, self.settings.pause);
+        self.lead.confirm(self.settings.ttl, self.is_lease_waived);
     }
 
     /// Keeps init's guard armed while PostgreSQL is or may become a primary, even after the lease is gone. The last deadline stays in force until
     /// PostgreSQL provably cannot accept writes, or the cluster is paused.
     pub(super) fn update_guard(&mut self, obs: &Observation) {
-        if self.settings.pause || !crate::ha::may_write(obs) {
+        if self.is_lease_waived || !crate::ha::may_write(obs) {
             self.disarm();
         } else if !self.lead.has_guard_deadline() {
             self.confirm_lease();
@@ -467,6 +471,15 @@ impl Agent {
                 let expect = cluster.failsafe_revision.map_or(Expect::Absent, Expect::At);
                 self.put(Document::Failsafe, &value, expect).await
             }
+            Write::Primaries(primaries) => {
+                let expect = Expect::unchanged(primaries.revision);
+                self.put(
+                    Document::Primaries,
+                    &wire::primaries_text(&primaries),
+                    expect,
+                )
+                .await
+            }
             Write::Status(at) => self.publish_status(obs, Some(at)).await,
         };
         obs.tried.write = Some(reply);
@@ -538,7 +551,7 @@ impl Agent {
 fn acquisition_message(why: &Why) -> Option<String> {
     match why {
         Why::PrimaryTakesFreeKey => Some("acquired session lock as a leader".to_owned()),
-        Why::InitializedCluster => Some(why.to_string()),
+        Why::InitializedCluster | Why::Overruling { .. } => Some(why.to_string()),
         _ => None,
     }
 }

@@ -79,6 +79,10 @@ impl Agent {
     pub(super) fn accept(&mut self, command: Command) -> bool {
         match command {
             Command::Wake => true,
+            Command::StepDown => {
+                self.inbox.asked_to_step_down = true;
+                true
+            }
             Command::Reload => {
                 self.inbox.reload_requested = true;
                 true

@@ -21,6 +21,7 @@ pub(super) mod silent_connection;
 pub(super) mod slots;
 mod sparse_wal;
 mod validate;
+pub(super) mod wal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -73,6 +74,8 @@ pub(super) struct Instance {
     /// The configured settings that the `postgres` program checked last.
     pub(super) validated: Option<Parameters>,
     reload_wanted: bool,
+    /// The server may still keep clients from writing, whatever the plan says.
+    pub(super) is_closed: bool,
     /// The last error from applying a plan, kept so that it is logged once.
     apply_error: Option<String>,
     /// When to ask the server which settings need a restart. That is shortly after it was given a configuration.
@@ -108,6 +111,7 @@ pub(super) struct Instance {
     pub(super) divergence: Divergence,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<MissingWal>,
+    pub(super) wal: wal::WalState,
     pub(super) follows: Option<Upstream>,
     pending: Option<BTreeMap<String, PendingChange>>,
     checkpointing: Option<Timeline>,
@@ -133,8 +137,13 @@ impl Instance {
         }
         // A former primary that was started for reads is recognised by its files, which name no upstream. That also works for a new agent.
         let alone = plan.standby_cluster.is_none() && former_primary::follows_nobody(settings);
+        let conf = std::fs::read_to_string(settings.config_file()).unwrap_or_default();
+        plan.awaits_standbys = conf
+            .lines()
+            .any(|line| line.starts_with(plan::AWAITS_STANDBYS));
         let mut instance = Instance {
             follows: alone.then_some(Upstream::Nobody),
+            is_closed: plan.awaits_standbys,
             plan: Arc::new(plan),
             applied: None,
             validated: None,
@@ -160,6 +169,7 @@ impl Instance {
             start_failed: false,
             divergence: Divergence::Unchecked,
             missing_wal: None,
+            wal: wal::WalState::default(),
             pending: None,
             checkpointing: None,
             caller: CallbackRunner::new(),
@@ -588,6 +598,13 @@ impl Instance {
         Some(positions.collect())
     }
 
+    pub(super) fn set_awaits_standbys(&mut self, awaits: bool) {
+        if self.plan.awaits_standbys != awaits {
+            Arc::make_mut(&mut self.plan).awaits_standbys = awaits;
+        }
+        self.is_closed |= awaits;
+    }
+
     /// Sets whether `hot_standby_feedback` is forced on, so that the upstream keeps what this node's slots need.
     pub(super) fn set_feedback(&mut self, feedback: bool) {
         if self.plan.feedback != feedback {
@@ -686,6 +703,9 @@ impl Instance {
 
     /// Records the plan from which a job has written the files. `None` means that their content is uncertain.
     pub(super) fn set_applied(&mut self, plan: Option<Arc<Plan>>) {
+        self.is_closed = plan
+            .as_ref()
+            .map_or(self.is_closed, |it| it.awaits_standbys);
         self.applied = plan;
     }
 
@@ -706,6 +726,7 @@ impl Instance {
             Ok(Ok(())) => {
                 self.applied = Some(Arc::clone(&self.plan));
                 self.reload_wanted = false;
+                self.is_closed = self.plan.awaits_standbys;
                 None
             }
             Ok(Err(error)) => Some(format!("{error:#}")),
@@ -871,14 +892,14 @@ impl Instance {
             .as_ref()
             .map(|history| history.entries.as_slice())
             .unwrap_or_default();
-        let newest = Timeline(timeline.0 - 1);
-        let mut entries: Vec<HistoryEntry> = entries
-            .into_iter()
-            .map(|entry| {
+        let children = entries.iter().skip(1).map(|entry| entry.timeline);
+        let children: Vec<Timeline> = children.chain([timeline]).collect();
+        let mut entries: Vec<HistoryEntry> = (entries.into_iter().zip(children))
+            .flat_map(|(entry, child)| {
                 let stored = known.iter().find(|stored| {
                     stored.timeline == entry.timeline && stored.lsn == entry.switch_point
                 });
-                let (timestamp, new_leader) = if entry.timeline == newest {
+                let (timestamp, new_leader) = if child == timeline {
                     (written.clone(), Some(me.clone()))
                 } else {
                     (
@@ -886,13 +907,15 @@ impl Instance {
                         stored.and_then(|s| s.new_leader.clone()),
                     )
                 };
-                HistoryEntry {
+                let entry = HistoryEntry {
                     timeline: entry.timeline,
                     lsn: entry.switch_point,
                     reason: entry.reason,
                     timestamp,
                     new_leader,
-                }
+                };
+                let skipped: Vec<HistoryEntry> = entry.skipped_before(child).collect();
+                [entry].into_iter().chain(skipped)
             })
             .collect();
         if keep > 0 && entries.len() > keep {

@@ -31,13 +31,14 @@ use crate::postgres::files::introspect;
 use crate::postgres::process::Postmaster;
 use crate::postgres::{Settings, files::render, files::write};
 use crate::slots::LogicalSlot;
-use crate::types::{MemberName, PgVersion, SystemId, Timeline};
+use crate::types::{Lsn, MemberName, PgVersion, SystemId, Timeline};
 
 use super::Authority;
 use super::blocking_worker::BlockingWorker;
 use super::instance::callbacks::CallbackRunner;
 use super::instance::plan::{Plan, StartAs};
 use super::instance::server::Server;
+use super::instance::wal::LastReplayed;
 use super::job::{CancelGate, Ended, Reporter};
 use super::tasks::citus::CoordinatorNotifier;
 
@@ -85,6 +86,13 @@ pub(super) struct JobContext {
     pub(super) newest_history: Option<Timeline>,
     /// The timeline on which the server was a primary, if that is not known to be part of the cluster's history.
     pub(super) was_primary_on: Option<Timeline>,
+    /// The position up to which the running standby has replayed.
+    pub(super) replayed: Option<Lsn>,
+    pub(super) last_replayed: LastReplayed,
+    /// The standby's timeline, and the number that the store has reserved for its promotion.
+    pub(super) reserved: Option<(Timeline, Timeline)>,
+    /// The position that a standby has reported on this stopped primary's timeline.
+    pub(super) sent_to_standbys: Option<Lsn>,
     /// The leader's name, for the log.
     pub(super) leader: Option<MemberName>,
     /// The cluster's system identifier, according to the store.
@@ -115,6 +123,16 @@ impl JobContext {
             if let Err(error) = self.lock.take(self.settings()).await {
                 return JobEnd::Failed(error.to_string()).into();
             }
+        }
+        if matches!(
+            job,
+            Job::Bootstrap
+                | Job::Clone { .. }
+                | Job::Replace { .. }
+                | Job::Rewind { .. }
+                | Job::StartStandby { .. }
+        ) {
+            *crate::mutex::lock(&self.last_replayed) = None;
         }
         let result = match job {
             Job::Bootstrap => self.bootstrap().await,

@@ -4,6 +4,7 @@
 
 pub(super) mod duplicate_name;
 pub(super) mod failsafe;
+pub(super) mod frozen_commits;
 pub(super) mod lead;
 pub(super) mod leader_monitor;
 pub(super) mod lease;
@@ -11,4 +12,5 @@ pub(super) mod leftover;
 pub(super) mod lifeline;
 pub(super) mod members_lease;
 pub(super) mod peer_heartbeat;
+pub(super) mod unleased;
 pub(super) mod watchdog;

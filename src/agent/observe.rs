@@ -64,8 +64,10 @@ impl Agent {
         let stands = position.as_ref().map(Position::lsn);
         let missing_wal = missing_wal.filter(|missing| stands == Some(missing.at));
         let missing_wal = missing_wal.map(|missing| missing.segment.clone());
+        let lacks = self.lacked_waypoint(position.as_ref()).await;
         Local {
             directory,
+            lacks,
             succeeds: self.instance.files.succeeds.clone(),
             untried: self.instance.files.unused,
             process,
@@ -75,7 +77,7 @@ impl Agent {
             standby_configured,
             was_primary_on: self.instance.files.was_primary_on,
             opener: self.instance.files.opener.clone(),
-            half_rewound: self.instance.files.half_rewound.clone(),
+            unusable: self.instance.files.unusable.clone(),
             position,
             refusal: self.instance.refusal.clone(),
             follows: self.instance.follows.clone(),
@@ -86,6 +88,7 @@ impl Agent {
             missing_slots: self.slots.missing().to_vec(),
             missing_wal,
             cut: self.instance.cut(),
+            awaits_standbys: self.instance.plan().awaits_standbys,
             received_at: self.replication.received_at,
         }
     }
@@ -377,6 +380,16 @@ impl Agent {
             restart_upstream: self.instance.follows.clone(),
             newest_history: self.newest_history(),
             was_primary_on: self.memory.was_primary_on(),
+            replayed: self
+                .instance
+                .sample
+                .as_ref()
+                .and_then(|it| it.replayed.known()),
+            reserved: (obs.postgres.position.as_ref())
+                .and_then(Position::timeline)
+                .zip(self.memory.reserved_timeline()),
+            sent_to_standbys: self.memory.sent_to_standbys(),
+            last_replayed: self.instance.wal.last_replayed.clone(),
             leader: obs
                 .cluster()
                 .and_then(|cluster| Some(cluster.leader.as_ref()?.name.clone())),
@@ -560,9 +573,16 @@ impl Agent {
             self.read_changed_server_files().await;
             self.limit_histories().await;
             self.note_opener(obs).await;
+            self.watch_replayed_wal(obs).await;
+            self.archive_placeholders(obs).await;
             self.end_sparse_wal().await;
             let limit = self.budget(UPKEEP_TIMEOUT);
+            let was_closed = self.instance.is_closed;
             self.instance.settle_plan(clock::now(), limit).await;
+            if was_closed && !self.instance.is_closed {
+                // Routers wait for the view that the next turn publishes.
+                self.wake_by(clock::now());
+            }
             let limit = self.budget(UPKEEP_TIMEOUT);
             self.instance
                 .refresh_pending_restart(clock::now(), limit)

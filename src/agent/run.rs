@@ -346,6 +346,10 @@ impl Agent {
             let decision = ha::decide(&obs, &self.memory);
             self.memory = decision.memory;
             self.publish_wal_link();
+            self.is_lease_waived = ha::is_lease_waived(&obs);
+            self.instance
+                .set_awaits_standbys(self.memory.awaits_standbys());
+            self.freeze_commits();
             self.monitors
                 .members_lease
                 .close(self.memory.closed_edition());
@@ -374,6 +378,7 @@ impl Agent {
         if let Some(at) = wake_at {
             self.wake_by(at);
         }
+        self.inbox.asked_to_step_down = false;
         self.settle_requests();
         self.update_guard(&obs);
         let gives_up = matches!(end, Some(End::Failure));
@@ -415,6 +420,7 @@ impl Agent {
                 .map(|pending| pending.request.clone())
                 .collect(),
             stopping: self.stopping,
+            asked_to_step_down: self.inbox.asked_to_step_down,
             failsafe: self.failsafe_view(clock::now()),
             heard: self.heard(),
             agent_since: self.started,

@@ -286,6 +286,8 @@ impl Agent {
             refused: Arc::clone(&self.instance.plan().refused),
             synchronous: self.dynamic.synchronous_mode != SynchronousMode::Off,
             standby_names: self.instance.plan().standby_names.clone(),
+            is_paused: self.dynamic.pause,
+            awaits_standbys: self.instance.plan().awaits_standbys,
             feedback: self.instance.plan().feedback,
             sparse_wal: self.instance.plan().sparse_wal,
             citus: super::instance::plan::Citus::of(&self.loaded.config),

@@ -503,6 +503,17 @@ pub(super) async fn reload(State(api): State<Arc<Api>>) -> Answer {
     }
 }
 
+/// `POST /demote` (not in Patroni): the member that is to lead asks this one to stop a primary that runs without a lease.
+pub(super) async fn demote(State(api): State<Arc<Api>>) -> Answer {
+    match tokio::time::timeout(AGENT_TIMEOUT, api.commands.send(Command::StepDown)).await {
+        Ok(Ok(())) => Ok(api.text(
+            202,
+            "PostgreSQL is stopped unless this member holds the leader key",
+        )),
+        _ => Err(api.text(503, "The node is busy or shutting down and did not answer")),
+    }
+}
+
 pub(super) async fn reinitialize(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Optional).await?;
     let given = |keys: &[&str]| {

@@ -147,7 +147,9 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
     } else {
         (leads, leads, false)
     };
-    let primary = primary && (!view.settings.primary_when_writable || is_writable(view));
+    let primary = primary
+        && !view.awaits_standbys
+        && (!view.settings.primary_when_writable || is_writable(view));
     // A member that holds the lease of a standby cluster never counts as a replica, whatever its current role.
     let never_replica =
         leads && view.settings.standby_cluster && !(cluster.is_none() && view.settings.pause);

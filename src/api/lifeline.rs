@@ -2,7 +2,7 @@
 //! Its end proves to the standby that no process writes here any more (`ha::death`).
 //!
 //! The connection belongs to one grant of the leader key, identified by its store session. A proxy between the members could end the connection
-//! by itself. So the addresses that both sides see are compared, and the lifeline is refused if they differ.
+//! by itself. So the lifeline is refused unless both sides see the same addresses and the same TCP clock (`peers::end_to_end`).
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use axum::http::header::{CONNECTION, UPGRADE};
 use axum::http::{HeaderValue, Response, StatusCode};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -24,6 +25,7 @@ use super::actions::{Answer, ask};
 use super::health::Query;
 use crate::init::Lifelines;
 use crate::node::Command;
+use crate::peers::end_to_end;
 use crate::peers::lifeline::{HELD_MESSAGE, PROTOCOL};
 
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,6 +40,9 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
         return Err(api.text(400, what));
     };
     let session = session.to_owned();
+    // Standbys up to `f936d37` report no clock.
+    let clock = query.get("clock").map(|it| it.parse().unwrap_or(0));
+    let caller = Caller { from, to, clock };
     let lifelines = ask(&api, Some(AGENT_TIMEOUT), |reply| Command::Lifelines {
         session,
         reply,
@@ -51,7 +56,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let held = match upgrade.await {
-            Ok(upgraded) => hold(upgraded, (from, to), &lifelines).await,
+            Ok(upgraded) => hold(upgraded, caller, &lifelines).await,
             Err(error) => Err(io::Error::other(error)),
         };
         if let Err(error) = held {
@@ -66,11 +71,15 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
     Ok(response)
 }
 
-async fn hold(
-    upgraded: Upgraded,
-    ends: (SocketAddr, SocketAddr),
-    lifelines: &Lifelines,
-) -> io::Result<()> {
+/// The connection as the standby sees it.
+#[derive(Clone, Copy)]
+struct Caller {
+    from: SocketAddr,
+    to: SocketAddr,
+    clock: Option<u32>,
+}
+
+async fn hold(upgraded: Upgraded, ends: Caller, lifelines: &Lifelines) -> io::Result<()> {
     match upgraded.downcast::<TokioIo<TcpStream>>() {
         Ok(parts) => keep(parts.io.into_inner(), |tcp| tcp, ends, lifelines).await,
         Err(upgraded) => match upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>() {
@@ -93,7 +102,7 @@ async fn hold(
 async fn keep<S: AsyncWrite + Unpin>(
     mut stream: S,
     tcp: fn(&S) -> &TcpStream,
-    (from, to): (SocketAddr, SocketAddr),
+    Caller { from, to, clock }: Caller,
     lifelines: &Lifelines,
 ) -> io::Result<()> {
     let line = tcp(&stream);
@@ -104,6 +113,14 @@ async fn keep<S: AsyncWrite + Unpin>(
             "it arrives from {peer} at {own}: something between the members carries it"
         )));
     }
+    if clock.is_some_and(|clock| !end_to_end::is_opened_by(line, clock)) {
+        return Err(io::Error::other(
+            "its TCP timestamps are not the standby's: a proxy carries it, or they are turned off",
+        ));
+    }
+    // Only the end of this container may end the line, so no timer runs on it.
+    sockopt::set_socket_keepalive(line, false)?;
+    sockopt::set_tcp_user_timeout(line, 0)?;
     lifelines.hold(line)?;
     stream.write_all(HELD_MESSAGE).await?;
     stream.flush().await

@@ -9,9 +9,9 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
 use crate::listen;
+use crate::peers::end_to_end;
 
-use super::Settings;
-use super::pending::watched;
+use super::{Settings, pending};
 
 pub(super) struct ListenSocket {
     /// The value of `listen` that the socket was bound for.
@@ -114,6 +114,11 @@ fn is_in_use(error: &anyhow::Error) -> bool {
     cause.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-fn bind(listen: &str, queue: u32) -> anyhow::Result<AsyncFd<TcpListener>> {
-    Ok(watched(listen::bind(listen, queue)?)?)
+fn bind(listen: &str, queue: u32) -> anyhow::Result<AsyncFd<TcpListener>> { Ok(watched(listen::bind(listen, queue)?)?) }
+
+fn watched(listener: TcpListener) -> io::Result<AsyncFd<TcpListener>> {
+    if let Err(error) = end_to_end::keep_openings(&listener) {
+        tracing::debug!("no member can hold a lifeline to this one: {error}");
+    }
+    pending::watched(listener)
 }

@@ -94,6 +94,7 @@ fn report(view: &NodeView, now: Moment) -> Report {
             replica: !view.draining && is_healthy("/replica"),
             runs: is_healthy("/health"),
             draining: view.draining,
+            isolated: view.is_isolated,
             lag: health::lag(view, cluster.map(AsRef::as_ref)),
         },
         cluster: cluster.map(|cluster| ClusterSnapshot::of(cluster)),

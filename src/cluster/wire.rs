@@ -3,6 +3,7 @@
 //! This module only converts between text and the model, without I/O, clock or decisions. Reading never fails: a document that cannot be parsed
 //! has its empty value, and [`assemble`] lists it. Documents are written as compact JSON in Patroni's key order.
 
+mod primaries;
 mod schedule;
 mod tenure;
 
@@ -11,6 +12,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value, json};
 
+pub use self::primaries::{parse_primaries, primaries_text};
 pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
 pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
 use super::{
@@ -105,6 +107,10 @@ pub fn assemble<'a>(entries: impl IntoIterator<Item = Entry<'a>>) -> Cluster {
                 cluster.failsafe_revision = Some(entry.revision);
                 cluster.failsafe = parse_failsafe(entry.value);
                 cluster.failsafe.is_some()
+            }
+            "primaries" => {
+                cluster.primaries = parse_primaries(entry.value, entry.revision);
+                object(entry.value).is_some()
             }
             "tenure" => {
                 cluster.tenure_revision = Some(entry.revision);
@@ -604,6 +610,9 @@ pub fn parse_status(text: &str) -> Status {
         optime: Lsn(data.get("optime").and_then(number).unwrap_or(0)),
         slots,
         retain_slots,
+        waypoint: data
+            .get("waypoint")
+            .and_then(|it| primaries::parse_waypoint(&unwrapped_json(it))),
     }
 }
 
@@ -626,6 +635,9 @@ pub fn status_text(status: &Status) -> String {
         let mut names = status.retain_slots.clone();
         names.sort_unstable();
         data.insert("retain_slots".to_owned(), names.into());
+    }
+    if let Some(waypoint) = &status.waypoint {
+        data.insert("waypoint".to_owned(), primaries::waypoint_value(waypoint));
     }
     compact(&data)
 }

@@ -190,6 +190,11 @@ impl Session<'_> {
         if !is_switchover && candidate.is_none() {
             return error("Failover could be performed only to a specific candidate");
         }
+        if let Some(candidate) = candidate.as_ref().filter(|_| !is_switchover) {
+            for risk in risks_of_failover(&cluster, candidate) {
+                self.screen.complain(&format!("Warning: {risk}"));
+            }
+        }
         if let Some(candidate) = candidate.as_ref().filter(|_| !is_switchover && !force) {
             let synchronous = topology::synchronous_mode(&cluster) != SynchronousMode::Off;
             if synchronous && !topology::is_synchronous(&cluster, candidate) {
@@ -417,6 +422,36 @@ async fn post(
             .await;
     }
     Ok(answer)
+}
+
+/// What a failover to `candidate` may cost. The lag in the table does not show it, because a lost leader has not published its last position.
+fn risks_of_failover(cluster: &Cluster, candidate: &MemberName) -> Vec<String> {
+    let sync = &cluster.sync;
+    let mut risks = Vec::new();
+    let has_all = sync.quorum == 0 && topology::is_synchronous(cluster, candidate);
+    let was_leader = sync.leader.as_ref() == Some(candidate);
+    if !has_all && !was_leader {
+        let others = sync
+            .leader
+            .iter()
+            .chain(&sync.standbys)
+            .filter(|name| *name != candidate);
+        let others: Vec<&str> = others.map(MemberName::as_str).collect();
+        let holders = match others.is_empty() {
+            true => "the last leader".to_owned(),
+            false => others.join(", "),
+        };
+        risks.push(format!(
+            "{candidate} may lack commits that were acknowledged, whatever its lag shows. Those that only {holders} received are lost if {candidate} is promoted without them."
+        ));
+    }
+    let unleased = cluster.primaries.unleased.keys();
+    risks.extend(unleased.filter(|name| *name != candidate && !cluster.is_led_by(name)).map(|name| {
+        format!(
+            "{name} was the primary during the pause and may still take writes. It is stopped first if it answers. Otherwise there are two primaries until you stop it, and its writes are lost."
+        )
+    }));
+    risks
 }
 
 /// Returns the leader's role according to its member document.

@@ -37,7 +37,8 @@ pub fn should_wake(
         | "failover"
         | "history"
         | "failsafe"
-        | "tenure" => old != new,
+        | "tenure"
+        | "primaries" => old != new,
         _ => false,
     }
 }
@@ -67,6 +68,7 @@ pub fn should_wake_between(
         || before.history != after.history
         || before.failsafe != after.failsafe
         || before.tenure != after.tenure
+        || before.primaries.unleased != after.primaries.unleased
         || !ignores_status && before.status != after.status
         || names
             .into_iter()

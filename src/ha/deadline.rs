@@ -12,7 +12,7 @@ pub(super) fn stop_in_time(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let (lease, settings) = (obs.lease?, &obs.settings);
     let silent = matches!(obs.store, StoreView::Silent { .. });
-    if turn.paused() || obs.now < lease::serve_until(&lease, settings) {
+    if super::is_lease_waived(obs) || obs.now < lease::serve_until(&lease, settings) {
         return PASS;
     }
     let over = obs.now >= lease.expires;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::{SyncState, Tenure};
+use crate::cluster::{Primaries, SyncState, Tenure};
 use crate::types::{Lsn, MemberName, Moment, Revision, SystemId};
 
 use super::memory::Memory;
@@ -43,6 +43,10 @@ pub enum Step {
     /// Release every member that was asked from its failsafe promise, because this member takes no more writes. This also ends this member's lease,
     /// if it still has one.
     ReleasePromises,
+    /// Ask a primary that runs without the leader key to stop.
+    AskToStepDown { target: PeerTarget },
+    /// Try to connect to the PostgreSQL of a member that does not answer.
+    Knock { conn_url: String },
     /// Read the store again (linearizable), then decide again.
     RereadStore,
     /// Renew the lease, and publish `status` (position and slots) with it.
@@ -140,6 +144,8 @@ pub enum Write {
     Tenure(Tenure),
     /// Write `failsafe`, which maps the names of all members, including this one, to their `api_url`. An empty map means that the mode is off.
     Failsafe(BTreeMap<MemberName, String>),
+    /// Write `primaries`; compare-and-set on the revision in it.
+    Primaries(Primaries),
     /// Write this position to `status`. It is where a leader that keeps the key shut its server down.
     Status(Lsn),
 }

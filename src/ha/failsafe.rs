@@ -16,8 +16,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Leader, Member, Tags};
-use crate::types::{MemberName, PgState, Revision, Role};
+use crate::cluster::{Cluster, Leader, Member, Primaries, Tags};
+use crate::types::{MemberName, Moment, PgState, Revision, Role};
 
 use super::decision::{Job, PeerTarget, Step, Why, Write};
 use super::facts::peers::{MEMBER_TIMEOUT, limitation};
@@ -52,6 +52,23 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     turn.memory.failsafe.uses_full_timeout = false;
     if !turn.obs.settings.failsafe {
         return withdraw(turn, cluster);
+    }
+    // Promises of the published length may still be all that the lease rests on.
+    let is_lowered =
+        cluster.primaries.failsafe_ttl > Some(ttl) && turn.obs.failsafe.agreed_until.is_none();
+    if cluster.primaries.failsafe_ttl < Some(ttl) || is_lowered {
+        if turn.writes_fail() {
+            turn.wake_in(200);
+            return PASS;
+        }
+        let primaries = Primaries {
+            failsafe_ttl: Some(ttl),
+            ..cluster.primaries.clone()
+        };
+        return Some((
+            Step::Write(Write::Primaries(primaries)),
+            Why::WritingFailsafe,
+        ));
     }
     // This member's address comes from its member document, which every turn writes.
     cluster.members.get(&turn.obs.me)?.api_url.as_ref()?;
@@ -339,9 +356,10 @@ fn in_force<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<&'a Topology> {
     topology(cluster).filter(|_| !over)
 }
 
-/// Whether this agent started less than one `ttl` ago, so that an unknown promise by its predecessor may still be in force.
-fn is_new(turn: &Turn<'_>) -> bool {
-    turn.obs.now < turn.obs.agent_since + turn.obs.settings.ttl
+/// Until when an unknown promise by this agent's predecessor may be in force. The leader may not know that `ttl` was lowered since.
+fn forgotten_until(turn: &Turn<'_>, cluster: &Cluster) -> Moment {
+    let published = cluster.primaries.failsafe_ttl.unwrap_or_default();
+    turn.obs.agent_since + turn.obs.settings.ttl.max(published)
 }
 
 /// Whether `member` is outside the topology in force, and so was not asked for its promise.
@@ -358,7 +376,8 @@ pub(super) fn must_ask(turn: &Turn<'_>, cluster: &Cluster) -> bool {
 /// Whether this member needs an answer from every member of the topology before it takes the key. It does if it was not asked for its promise, or
 /// if its agent has just started and does not know what its predecessor promised.
 pub(super) fn must_hear_all(turn: &Turn<'_>, cluster: &Cluster) -> bool {
-    was_not_asked(turn, cluster) || (is_new(turn) && topology(cluster).is_some())
+    was_not_asked(turn, cluster)
+        || (turn.obs.now < forgotten_until(turn, cluster) && topology(cluster).is_some())
 }
 
 /// Whether this member is outside the topology and no operator has overridden that. With the mode off, an operator who names this member in a
@@ -386,7 +405,7 @@ pub(super) fn await_topology(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if was_not_asked(turn, cluster) {
         return Some((Step::Rest, Why::NotInFailsafe { silent }));
     }
-    turn.wake_by(turn.obs.agent_since + turn.obs.settings.ttl);
+    turn.wake_by(forgotten_until(turn, cluster));
     Some((Step::Rest, Why::FailsafeUncertain { silent }))
 }
 

@@ -3,6 +3,9 @@
 //! Commits are held by making them wait for a standby name that no member has. The wait ends in one of two ways. Either the store (or, in failsafe
 //! mode, every member) confirms the lease, and the old value is restored. Or PostgreSQL is stopped, which ends the waiting sessions without an
 //! answer. A member that may have been replaced never releases the commits.
+//!
+//! PostgreSQL reports success for a waiting commit that a client cancels, as drivers do after a timeout. So the waiting sessions are also frozen,
+//! in the synchronous modes too. Ending them would make their rows visible to a client that tries again.
 
 use std::time::Duration;
 
@@ -11,6 +14,7 @@ use crate::types::{MemberName, Moment};
 
 use super::decision::{Step, Why};
 use super::facts::lease;
+use super::memory::Frozen;
 use super::observation::{JobView, Observation, Outcome, Position, StandbyNames, Synchronous};
 use super::sync;
 use super::turn::{Choice, PASS, Turn};
@@ -20,7 +24,11 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How often the store is asked while the members are silent.
 const STORE_POLL_INTERVAL_MILLIS: u64 = 1000;
 
-/// The members that a leader monitors, with their addresses. The list is empty if its commits are never held, or already wait for a standby.
+/// How long frozen commits wait for their standbys once the lease is confirmed. After that, clients can cancel them as on any primary.
+const THAW_TIMEOUT: Duration = Duration::from_secs(5);
+const THAW_POLL_MILLIS: u64 = 100;
+
+/// The members that a leader monitors, with their addresses. The list is empty if its commits are never held.
 pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
     let settings = &obs.settings;
     // A newly started agent has its predecessor's key, but the store has yet to confirm that it may keep it.
@@ -31,18 +39,7 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
         && settings.isolation_hold
         && !settings.pause
         && settings.standby_cluster.is_none();
-    let running = obs.postgres.replication.as_ref();
-    // Once the files list no member, the value that is still in force may be dropped at any moment.
-    let released = match &obs.postgres.standby_names {
-        Some(StandbyNames::Managed(None) | StandbyNames::Configured) => true,
-        Some(StandbyNames::Managed(Some(names))) => {
-            is_held(obs) && names != sync::ISOLATED_PLACEHOLDER
-        }
-        None => false,
-    };
-    let waits =
-        is_primary(obs) && running.is_none_or(|running| !running.names.is_empty()) && !released;
-    let Some(cluster) = obs.last_known().filter(|_| leads && !waits) else {
+    let Some(cluster) = obs.last_known().filter(|_| leads) else {
         return Vec::new();
     };
     // Only these members could take over from this leader.
@@ -52,6 +49,70 @@ pub(super) fn heartbeat_peers(obs: &Observation) -> Vec<(MemberName, String)> {
         .filter(|member| member.name != obs.me && !member.tags.never_leads())
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)))
         .collect()
+}
+
+/// Whether commits already wait for a standby.
+fn commits_wait(obs: &Observation) -> bool {
+    let running = obs.postgres.replication.as_ref();
+    // Once the files list no member, the value that is still in force may be dropped at any moment.
+    let released = match &obs.postgres.standby_names {
+        Some(StandbyNames::Managed(None) | StandbyNames::Configured) => true,
+        Some(StandbyNames::Managed(Some(names))) => {
+            is_held(obs) && names != sync::ISOLATED_PLACEHOLDER
+        }
+        None => false,
+    };
+    is_primary(obs) && running.is_none_or(|running| !running.names.is_empty()) && !released
+}
+
+/// Whether this leader would have to hold its commits if it were isolated.
+fn may_need_hold(obs: &Observation) -> bool {
+    !commits_wait(obs) && !heartbeat_peers(obs).is_empty()
+}
+
+/// Freezes the sessions whose commits wait when this leader is isolated. They are thawed once the lease is confirmed and the standbys have had
+/// time to confirm those commits, because a cancel request may be waiting.
+pub(super) fn note(turn: &mut Turn<'_>) {
+    let (obs, now) = (turn.obs, turn.obs.now);
+    if turn.paused() || !lease::may_write(turn) {
+        turn.memory.frozen = None;
+        return;
+    }
+    let silent_from = last_contact(obs).map(|last| last + ISOLATION_TIMEOUT);
+    let silent_from = silent_from.filter(|_| is_primary(obs) && !heartbeat_peers(obs).is_empty());
+    if silent_from.is_some_and(|at| at <= now)
+        && (commits_wait(obs) || is_held(obs))
+        && is_unanswered(obs)
+    {
+        turn.memory.frozen = Some(Frozen {
+            since: now,
+            confirmed: None,
+        });
+        return;
+    }
+    if let Some(at) = silent_from.filter(|at| *at > now && is_unanswered(obs)) {
+        turn.wake_by(at);
+    }
+    let Some(frozen) = turn
+        .memory
+        .frozen
+        .filter(|it| obs.lease.is_some_and(|lease| lease.sent >= it.since))
+    else {
+        return;
+    };
+    let (since, end) = frozen.confirmed.unwrap_or((now, turn.my_lsn()));
+    let running = obs.postgres.replication.as_ref();
+    let is_confirmed = running.is_some_and(|it| sync::acknowledged(it, turn.my_lsn()) >= Some(end));
+    turn.memory.frozen = (!is_confirmed && now.since(since) < THAW_TIMEOUT).then_some(Frozen {
+        confirmed: Some((since, end)),
+        ..frozen
+    });
+    turn.wake_in(THAW_POLL_MILLIS);
+}
+
+/// Whether the store has failed to answer in this turn.
+fn is_unanswered(obs: &Observation) -> bool {
+    obs.cluster().is_none() || obs.tried.renew == Some(Outcome::Unknown)
 }
 
 /// Wakes the loop often while the members are silent and the store still answers, so that a loss of the store is noticed in time.
@@ -74,7 +135,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
     let obs = turn.obs;
     let busy = matches!(obs.job, JobView::Running { .. });
     let idle = !busy && !obs.stopping && obs.tried.names.is_none();
-    if !idle || !is_primary(obs) || heartbeat_peers(obs).is_empty() {
+    if !idle || !is_primary(obs) || !may_need_hold(obs) {
         return PASS;
     }
     let last = last_contact(obs)?;
@@ -93,7 +154,7 @@ pub(super) fn hold(turn: &mut Turn<'_>) -> Choice {
 /// How long until this leader counts as isolated, if no answer arrives. Returns `None` if commits would not be held anyway.
 pub(super) fn time_until_isolated(turn: &Turn<'_>) -> Option<Duration> {
     let obs = turn.obs;
-    let last = last_contact(obs).filter(|_| !heartbeat_peers(obs).is_empty())?;
+    let last = last_contact(obs).filter(|_| may_need_hold(obs))?;
     Some(obs.now.until(last + ISOLATION_TIMEOUT))
 }
 

@@ -178,8 +178,6 @@ pub(super) fn settle(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
                 turn.memory.history.compared_with = Some(compared);
             }
             if !done {
-                // A failed crash recovery leaves nothing to compare. It is tried again, because the disk space that it lacked may be free by now.
-                turn.memory.history.crash_recovery_done = false;
                 // Only a comparison that completed and found nothing increases the backoff.
                 let again = &mut turn.memory.following.compared_again;
                 *again = (*again).min(1);

@@ -8,7 +8,9 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::{histories, lease};
 use super::observation::{Directory, JobView, Outcome, Position, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{failsafe, isolation, read_only, serving, switchover, sync, takeover, upgrade};
+use super::{
+    failsafe, isolation, read_only, serving, switchover, sync, takeover, timelines, upgrade,
+};
 
 /// How soon to retry after the job that waits for a promotion has failed.
 const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -189,7 +191,13 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
         .or_else(|| serving::switch_over_if_impaired(turn, cluster));
     choice.unwrap_or_else(|| {
         let me = turn.obs.me.clone();
-        let why = sync::overridden(turn).unwrap_or(Why::Leading { me });
+        let closed = turn
+            .memory
+            .awaits_standbys()
+            .then_some(Why::AwaitingStandbys);
+        let why = sync::overridden(turn)
+            .or(closed)
+            .unwrap_or(Why::Leading { me });
         (Step::Rest, why)
     })
 }
@@ -291,6 +299,9 @@ pub(super) fn standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         return (Step::Release { publish: None }, why);
     }
     if let Some(detail) = turn.failed(|job| *job == Job::Promote) {
+        if let Some(choice) = timelines::give_back(turn, cluster) {
+            return choice;
+        }
         // As after a failed `pre_promote` in Patroni, this member leaves the key to others for one `ttl`.
         turn.memory.retry.race = Some(turn.obs.now + turn.obs.settings.ttl);
         return (
@@ -318,8 +329,9 @@ pub(super) fn finish_promotion(turn: &mut Turn<'_>) -> (Step, Why) {
 
 /// Starts the promotion, once it is certain that no commit will be acknowledged with fewer standbys than required.
 pub(super) fn promote(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
-    if let Some(choice) =
-        upgrade::before_promotion(turn, cluster).or_else(|| sync::before_promotion(turn, cluster))
+    if let Some(choice) = upgrade::before_promotion(turn, cluster)
+        .or_else(|| sync::before_promotion(turn, cluster))
+        .or_else(|| timelines::reserve(turn, cluster))
     {
         return choice;
     }

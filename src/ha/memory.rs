@@ -43,10 +43,43 @@ pub struct Memory {
     pub(super) health: HealthMemory,
     pub(super) takeover: TakeoverMemory,
     pub(super) members_lease: MembersLeaseMemory,
+    pub(super) unleased: UnleasedMemory,
+    pub(super) admission: Admission,
+    pub(super) frozen: Option<Frozen>,
     /// The origin of the WAL that this standby has received since it was started or given another upstream.
     pub(super) received: Option<Received>,
     /// The leader key has this member's name but belongs to another process: this agent started without data and without a member document.
     pub(super) key_held_by_duplicate: bool,
+    /// The waypoint that was published before a restore took the data back.
+    pub(super) void_waypoint: Option<crate::cluster::Waypoint>,
+}
+
+/// This member's entry among the primaries that run without a lease.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct UnleasedMemory {
+    /// The last snapshot listed this member.
+    pub(super) is_listed: bool,
+    /// Another member has taken this running primary off the list, in order to replace it.
+    pub(super) is_overruled: bool,
+}
+
+/// Whether a synchronous primary admits clients (`admission`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Admission {
+    /// This agent has yet to look at what its predecessor has left.
+    #[default]
+    Unknown,
+    Open,
+    /// Clients wait until the standbys have confirmed this position, which is known once the server runs as a primary.
+    Closed(Option<(Lsn, Moment)>),
+}
+
+/// The sessions whose commits wait on this isolated leader are frozen (`isolation`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Frozen {
+    pub(super) since: Moment,
+    /// When the lease was first seen confirmed again, and the position of the primary then.
+    pub(super) confirmed: Option<(Moment, Lsn)>,
 }
 
 /// The earliest times at which steps that have failed are tried again.
@@ -265,6 +298,32 @@ impl Memory {
         self.history.was_primary_on
     }
 
+    /// Whether the primary must keep clients from writing, because its standbys may lack the end of its WAL.
+    #[must_use]
+    pub fn awaits_standbys(&self) -> bool {
+        matches!(self.admission, Admission::Closed(_))
+    }
+
+    /// Whether sessions whose commits wait for a standby must be frozen, so that no cancel request makes them report success.
+    #[must_use]
+    pub fn freezes_commits(&self) -> bool {
+        self.frozen.is_some()
+    }
+
+    /// The timeline number that the store has reserved for this member's promotion.
+    #[must_use]
+    pub fn reserved_timeline(&self) -> Option<Timeline> {
+        self.current_lease.reserved
+    }
+
+    /// The position that the WAL of this stopped primary must reach, because a standby has it.
+    #[must_use]
+    pub fn sent_to_standbys(&self) -> Option<Lsn> {
+        self.history
+            .sent_to_standbys
+            .filter(|_| !self.history.has_run)
+    }
+
     /// Whether this standby is about to stop and asks not to be synchronous. Its member document then has `nosync` (spec/ha.md §12.8).
     #[must_use]
     pub fn requests_nosync(&self) -> bool {
@@ -300,9 +359,10 @@ impl Memory {
         impairment
             .map(|impairment| impairment.because.clone())
             .or_else(|| {
-                let from: &dyn fmt::Display = match self.history.diverged.as_ref()? {
-                    Source::Member(name) => name,
-                    Source::Remote { .. } => &"the remote primary",
+                let from: &dyn fmt::Display = match &self.history.diverged {
+                    Some(Source::Member(name)) => name,
+                    Some(Source::Remote { .. }) => &"the remote primary",
+                    None => self.history.differs_from.as_ref()?,
                 };
                 Some(format!("its history has diverged from {from}'s"))
             })
@@ -333,6 +393,10 @@ pub(super) struct ElectionMemory {
     pub(super) preferred_awaited: Option<Moment>,
     /// When this member began to leave the key to the members of the failsafe topology.
     pub(super) topology_awaited: Option<Moment>,
+    /// When this member began to wait for a primary that may not know that a pause is over.
+    pub(super) unleased_awaited: Option<Moment>,
+    /// The member that an operator's failover replaces although it could not be stopped.
+    pub(super) overrules: Option<MemberName>,
 }
 
 /// What this member has done under its present lease. It is reset as a whole while there is no lease.
@@ -350,6 +414,10 @@ pub(super) struct CurrentLeaseMemory {
     pub(super) sync_sent: Option<Option<Revision>>,
     /// The revision of `initialize` on which the last leader's unfinished upgrade could still take effect.
     pub(super) upgrade_open_at: Option<Revision>,
+    /// The timeline number whose reservation was sent to the store in this turn.
+    pub(super) reserving: Option<Timeline>,
+    /// The timeline number that the store has reserved for this member.
+    pub(super) reserved: Option<Timeline>,
     /// The last leader was replaced for silence, so this leader lists no members in `tenure` until then.
     pub(super) cooldown_until: Option<Moment>,
 }
@@ -365,6 +433,12 @@ pub(super) struct HistoryMemory {
     pub(super) opened_by: Option<(Timeline, MemberName)>,
     /// The leader from whose history this one has diverged. It is kept until the directory is repaired or proven to be a prefix.
     pub(super) diverged: Option<Source>,
+    /// The member whose waypoint this standby has passed with other WAL.
+    pub(super) differs_from: Option<MemberName>,
+    /// This agent has seen the server run, so the disk has not been reverted since the server's last write.
+    pub(super) has_run: bool,
+    /// The highest position that a standby has reported on this stopped primary's timeline.
+    pub(super) sent_to_standbys: Option<Lsn>,
     /// Single-user crash recovery was tried since the last successful start.
     pub(super) crash_recovery_done: bool,
     /// The crash recovery ran on a standby's directory, whose control file has looked like a primary's since.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Grant, Tags, WalLink};
+use crate::cluster::{Cluster, Grant, Tags, WalLink, Waypoint};
 use crate::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -41,6 +41,8 @@ pub struct Observation {
     pub requests: Vec<Request>,
     /// The agent was told to stop (SIGTERM, SIGINT).
     pub stopping: bool,
+    /// A member that is to replace this primary has asked it to stop (`POST /demote`).
+    pub asked_to_step_down: bool,
     /// The promises made and received in failsafe mode.
     pub failsafe: FailsafeView,
     /// When the store and the other members last answered. A leader uses this to detect that it is isolated.
@@ -305,10 +307,25 @@ pub struct Tried {
     pub cut_off: Option<Outcome>,
     /// Outcome of [`super::Step::Kill`] in this turn.
     pub killed: Option<Outcome>,
+    /// Outcome of [`super::Step::AskToStepDown`] in this turn. `Refused` means that the member does not know the request.
+    pub step_down: Option<Outcome>,
+    /// The result of [`super::Step::Knock`] in this turn.
+    pub knock: Option<Knock>,
     /// The store was read again by [`super::Step::RereadStore`].
     pub reloaded: bool,
     /// Steps carried out in this turn so far.
     pub steps: u32,
+}
+
+/// What can be learnt of a primary whose agent does not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Knock {
+    /// A connection to its PostgreSQL was refused.
+    pub is_refused: bool,
+    /// Its address is a loopback address, so no network is in between.
+    pub is_on_this_host: bool,
+    /// The last WAL that the local standby has is a shutdown checkpoint.
+    pub has_shut_down: bool,
 }
 
 /// The three outcomes of a write, without their payload.
@@ -344,8 +361,10 @@ pub struct Local {
     pub was_primary_on: Option<Timeline>,
     /// The latest timeline in the history of the data and the member that opened it, if that was recorded with the data.
     pub opener: Option<(Timeline, MemberName)>,
-    /// The path of the marker that shows that pg_rewind began to change the directory and did not finish. No server may start there.
-    pub half_rewound: Option<String>,
+    /// Set if the directory's files do not belong together. No server may run there.
+    pub unusable: Option<Unusable>,
+    /// The waypoint in `status`, if it is of this data's system and the local WAL does not hold it. Data on a later timeline lacks nothing.
+    pub lacks: Option<Waypoint>,
     /// The server's position, if it is running and has answered in this turn.
     pub position: Option<Position>,
     /// Set if the server is running but refuses to report its position. The text gives the cause and the remedy.
@@ -364,10 +383,41 @@ pub struct Local {
     pub missing_slots: Vec<String>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
+    /// The server's files keep clients from writing until its standbys have the end of its WAL.
+    pub awaits_standbys: bool,
     /// The cut-off from the leader, if there is one.
     pub cut: Option<Cut>,
     /// When this standby last received WAL. This is the time of the last sample before its position advanced.
     pub received_at: Option<Moment>,
+}
+
+/// The mark of a data directory that can only be replaced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unusable {
+    pub damage: Damage,
+    /// The file that is the mark, if the mark does not go away with the data.
+    pub file: Option<String>,
+}
+
+/// Why the files of a data directory do not belong together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    /// pg_rewind began to change the directory and did not finish.
+    HalfRewound,
+    /// Only some parts of the directory were set aside.
+    HalfMoved,
+    /// The standby has received WAL of another history over WAL that it had replayed.
+    TwoHistories,
+}
+
+impl std::fmt::Display for Damage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Damage::HalfRewound => "pg_rewind did not finish",
+            Damage::HalfMoved => "setting the data aside did not finish",
+            Damage::TwoHistories => "the WAL of two different histories has been mixed",
+        })
+    }
 }
 
 /// The source of `synchronous_standby_names`.
@@ -548,6 +598,8 @@ pub enum Divergence {
         from: Source,
         /// A description of where they diverged, with timelines and positions.
         detail: String,
+        /// pg_rewind can find the place where they diverged.
+        is_rewindable: bool,
     },
     /// A rewind was tried and failed.
     RewindFailed {

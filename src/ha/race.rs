@@ -13,7 +13,7 @@ use super::facts::peers::{Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
-use super::{death, disk, failsafe, serving, standby};
+use super::{death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -33,6 +33,7 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) 
         None => back_off(turn, cluster)
             .or_else(|| cut_off_last_leader(turn, cluster))
             .or_else(|| barred(turn, cluster))
+            .or_else(|| unleased::await_end(turn, cluster))
             .or_else(|| take_if_named(turn, cluster))
             .or_else(|| unfit(turn, cluster)),
     };
@@ -149,6 +150,9 @@ fn unfit(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if electorate.is_some_and(|electorate| !electorate.may_stand(&obs.me)) {
         return Some((Step::Rest, Why::NotSynchronous));
     }
+    if let Some(why) = waypoint::lacks_commits(turn, cluster) {
+        return Some((Step::Rest, why));
+    }
     // Existing servers are being adopted, and their primary must come first (spec/ha.md §5.6). A standby cluster has its primary elsewhere, so any
     // of its servers may come first.
     if !turn.memory.may_stand_for_election && obs.settings.standby_cluster.is_none() {
@@ -258,6 +262,9 @@ pub(super) fn as_named(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(why) = histories::must_not_lead(turn, cluster) {
         return (Step::Rest, why);
     }
+    if let Some(choice) = unleased::await_end(turn, cluster) {
+        return choice;
+    }
     let planned =
         election::request_in_force(turn, cluster).is_some_and(|request| request.leader.is_some());
     match election::electorate(turn, cluster).filter(|_| planned) {
@@ -284,7 +291,8 @@ pub(super) fn as_candidate(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why
         }
     }
     turn.memory.sync.elected_under = None;
-    (Step::Acquire, Why::RacingAsCandidate)
+    let overruling = unleased::overruled(turn, cluster).map(|member| Why::Overruling { member });
+    (Step::Acquire, overruling.unwrap_or(Why::RacingAsCandidate))
 }
 
 fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
@@ -329,6 +337,9 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         Some(Objection { why, lasts: true }) => return (Step::Rest, why),
         Some(Objection { why, lasts: false }) if awaits_others(turn) => return (Step::Rest, why),
         Some(_) | None => {}
+    }
+    if let Some(why) = waypoint::awaits_others(turn, cluster, &answers) {
+        return (Step::Rest, why);
     }
     if let Some(choice) =
         failsafe::await_topology(turn, cluster).or_else(|| failsafe::newcomer_waits(turn, cluster))
@@ -390,8 +401,7 @@ fn replaying(answers: &[(MemberName, PeerAnswer)], until: Moment) -> Option<Why>
 }
 
 /// Finds a peer whose PostgreSQL is about to start, if this member has never seen the newest timeline. That peer may have commits that were
-/// acknowledged on it. For example, it may be the last leader, which demoted itself when all members lost the store. Taking the key now would also
-/// create two timelines with the same number, which pg_rewind cannot distinguish.
+/// acknowledged on it. For example, it may be the last leader, which demoted itself when all members lost the store.
 fn returning(turn: &Turn<'_>, cluster: &Cluster, until: Moment) -> Option<Why> {
     let behind = turn.my_timeline() < cluster.timeline();
     if !behind || turn.obs.settings.standby_cluster.is_some() {
@@ -580,7 +590,7 @@ fn objection(
 /// others.
 ///
 /// The rule does not apply in a standby cluster, where the newest timeline is the remote primary's. It also does not apply to data from a backup,
-/// which lacks what this member wrote since.
+/// which lacks what this member wrote since. Nor does it apply to a reserved number: a member with more WAL on it shows that this disk was reverted.
 fn opened_newest_timeline(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let has_all = !turn.memory.history.restored && turn.my_lsn() >= cluster.status.optime;
     if turn.obs.settings.standby_cluster.is_some() || !has_all {
@@ -589,5 +599,7 @@ fn opened_newest_timeline(turn: &Turn<'_>, cluster: &Cluster) -> bool {
     let Some(mine) = turn.my_timeline() else {
         return false;
     };
-    cluster.timeline() == Some(mine) && histories::opener_of(cluster, mine) == Some(&turn.obs.me)
+    timelines::reserved(turn, cluster) != Some(mine)
+        && cluster.timeline() == Some(mine)
+        && histories::opener_of(cluster, mine) == Some(&turn.obs.me)
 }

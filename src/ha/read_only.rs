@@ -66,7 +66,7 @@ fn may_start(turn: &Turn<'_>) -> bool {
         });
     // Only the store can show whether an upgrade has taken effect for the cluster.
     let is_ours = in_a_cluster && !turn.obs.postgres.untried;
-    readable && created && is_ours && turn.obs.postgres.half_rewound.is_none()
+    readable && created && is_ours && turn.obs.postgres.unusable.is_none()
 }
 
 /// The upstream to start with, or `None` if the server must stay down. A standby keeps its upstream, or else follows the leader that has its

@@ -6,24 +6,23 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::types::{MemberName, PgState};
 
-use super::decision::{Job, ReplaceReason, Step, Why};
+use super::decision::{Job, ReplaceReason, Step, StopMode, StopPurpose, Why};
 use super::facts::histories::{self, Diverged, Reference};
 use super::facts::upstream::named;
-use super::observation::{ControlState, Divergence, JobView, Process, Source, Upstream};
-use super::turn::{Choice, PASS, Turn};
+use super::observation::{ControlState, Divergence, JobView, Source, Upstream};
+use super::turn::{Choice, PASS, Turn, stop};
 
 /// How soon a failed comparison is retried, if no event wakes the loop earlier.
 const RETRY_DELAY_MILLIS: u64 = 1000;
 /// How soon a failed rewind is retried. The cause, such as a full disk or a lost source, may be gone by then.
 const REWIND_RETRY_DELAY_MILLIS: u64 = 10_000;
 
-/// Handles a directory in which pg_rewind did not finish (S3). It mixes files of two histories under the old control file, so a server would start
-/// on it. Another pg_rewind, especially from another source, could underestimate the divergence. So the directory is replaced, or left to an
-/// operator.
-pub(super) fn half_rewound(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
-    let mark = turn.obs.postgres.half_rewound.clone()?;
-    let detail = format!("pg_rewind did not finish here, as {mark} says");
-    let why = Why::HalfRewound { mark };
+/// Handles a directory whose files do not belong together (S3). A server would start on it, and pg_rewind could underestimate the divergence. So
+/// the directory is replaced, or left to an operator.
+pub(super) fn unusable(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let mark = turn.obs.postgres.unusable.clone()?;
+    let detail = format!("{} here", mark.damage);
+    let why = Why::Unusable { mark };
     if turn.leads {
         return Some((Step::Release { publish: None }, why));
     }
@@ -39,6 +38,15 @@ pub(super) fn half_rewound(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         same_number: false,
     };
     Some(repair(turn, &reference, diverged))
+}
+
+/// Stops a running standby whose directory is unusable, so that it neither serves reads nor confirms commits.
+pub(super) fn stop_if_unusable(turn: &Turn<'_>) -> Choice {
+    let mark = turn.obs.postgres.unusable.clone().filter(|_| !turn.leads)?;
+    Some((
+        stop(StopMode::Fast, StopPurpose::Maintenance),
+        Why::Unusable { mark },
+    ))
 }
 
 /// Starts the server read-only, as a standby without an upstream.
@@ -73,7 +81,12 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
     };
     let leader = &Reference::of(leader);
     if let Some(diverged) = histories::verdict(turn, cluster, leader) {
-        return repair(turn, leader, diverged);
+        // A standby that cannot be repaired still serves reads, as it does if it diverges while it runs.
+        let can_run = !turn.is_former_primary() && turn.obs.postgres.state != PgState::StartFailed;
+        return match can_run && !histories::can_repair(turn, &diverged) {
+            true => start_without_upstream(turn),
+            false => repair(turn, leader, diverged),
+        };
     }
     let proven = histories::proven(turn, leader);
     // A standby that fails to start may have received WAL that is not in the leader's history. If no comparison is possible, the start is retried,
@@ -90,7 +103,11 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberNa
     // While this was a standby cluster, a former primary may have been started as a standby of the remote primary without a verdict.
     let below_a_remote = matches!(turn.obs.postgres.follows, Some(Upstream::Remote { .. }));
     let doubtful = could_not_start || left || (below_a_remote && !turn.memory.downtime.fresh);
-    if (turn.is_former_primary() || doubtful) && !proven {
+    // Any other standby is compared too if that is possible, because its upstream would overwrite the WAL that shows a divergence.
+    let is_copy = turn.memory.downtime.fresh || turn.control().is_some_and(|it| it.backup_label);
+    let was_tried = turn.ended(|job| matches!(job, Job::CheckDivergence { .. }));
+    let can_compare = leader.is_ready && leader.server.is_some() && !is_copy && !was_tried;
+    if (turn.is_former_primary() || doubtful || can_compare) && !proven {
         return prove(turn, leader);
     }
     // A standby that followed another member starts with its old upstream. It is pointed at the new leader once it runs and has been compared.
@@ -125,7 +142,7 @@ pub(super) fn comparison_interval(turn: &Turn<'_>) -> Duration {
 
 /// Begins the comparison, if the leader is ready for it.
 pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
-    if !leader.is_ready || shows_my_old_timeline(turn, leader) {
+    if !leader.is_ready {
         return (
             Step::Rest,
             Why::WaitingForPromotion {
@@ -133,9 +150,7 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
             },
         );
     }
-    if let Some(detail) =
-        turn.failed(|job| matches!(job, Job::CheckDivergence { .. } | Job::CrashRecovery))
-    {
+    if let Some(detail) = turn.failed(|job| matches!(job, Job::CheckDivergence { .. })) {
         turn.wake_in(RETRY_DELAY_MILLIS);
         return (
             Step::Rest,
@@ -157,10 +172,6 @@ pub(super) fn prove(turn: &mut Turn<'_>, leader: &Reference) -> (Step, Why) {
                 detail,
             },
         );
-    }
-    let down = matches!(turn.obs.postgres.process, Process::Down { .. });
-    if down && is_unclean(turn) && !turn.memory.history.crash_recovery_done {
-        return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
     }
     let Some(with) = leader.server.clone() else {
         return (
@@ -187,15 +198,7 @@ impl Turn<'_> {
     }
 }
 
-/// Whether the leader's document shows the timeline on which this directory was a primary. Either the document predates the leader's promotion, or
-/// both opened a timeline with the same number and the history does not show that yet. No verdict is possible in either case.
-fn shows_my_old_timeline(turn: &Turn<'_>, leader: &Reference) -> bool {
-    !turn.memory.downtime.fresh
-        && turn.memory.history.was_primary_on.is_some()
-        && turn.memory.history.was_primary_on == leader.timeline
-}
-
-/// Whether the server was a primary and was not shut down cleanly. The control file then does not show where its history ends.
+/// Whether the server was a primary and was not shut down cleanly. pg_rewind refuses such a directory.
 fn is_unclean(turn: &Turn<'_>) -> bool {
     turn.control().is_some_and(|control| {
         !control.backup_label
@@ -227,8 +230,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         same_number,
     } = diverged;
     let settings = &turn.obs.settings;
-    let half_rewound = turn.obs.postgres.half_rewound.clone();
-    let failed = half_rewound.is_some()
+    let unusable = turn.obs.postgres.unusable.clone();
+    let failed = unusable.is_some()
         || matches!(
             turn.obs.postgres.divergence,
             Divergence::RewindFailed { .. }
@@ -273,7 +276,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         );
     }
     // pg_rewind cannot distinguish two timelines with the same number.
-    let is_permanent = half_rewound.is_some()
+    let is_permanent = unusable.is_some()
         || same_number
         || matches!(
             turn.obs.postgres.divergence,
@@ -290,7 +293,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         false => ReplaceReason::Diverged,
     };
     let may_replace = allowed || (is_permanent && settings.may_set_aside);
-    let may_rewind = settings.may_rewind && !same_number && half_rewound.is_none();
+    let may_rewind = settings.may_rewind && !same_number && unusable.is_none();
     if may_rewind && !(failed && may_replace) {
         if failed && let Some(choice) = await_another_rewind(turn) {
             return choice;
@@ -303,8 +306,9 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
                 },
             );
         }
-        if died_in_recovery(turn) && !turn.memory.history.crash_recovery_done {
-            turn.memory.history.recovered_standby = true;
+        if (is_unclean(turn) || died_in_recovery(turn)) && !turn.memory.history.crash_recovery_done
+        {
+            turn.memory.history.recovered_standby |= died_in_recovery(turn);
             return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
         }
         let from_name = leader.name.clone();
@@ -328,8 +332,8 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         };
         return (Step::Start(Job::Replace { from, because }), why);
     }
-    if let Some(mark) = half_rewound {
-        return (Step::Rest, Why::HalfRewound { mark });
+    if let Some(mark) = unusable {
+        return (Step::Rest, Why::Unusable { mark });
     }
     (
         Step::Rest,
@@ -341,7 +345,7 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
 }
 
 /// Delays the next rewind after one has failed and no other repair is allowed. A retry is safe, because the failed rewind changed nothing
-/// (otherwise [`half_rewound`] applies).
+/// (otherwise [`unusable`] applies).
 fn await_another_rewind(turn: &mut Turn<'_>) -> Choice {
     let now = turn.obs.now;
     let again = turn

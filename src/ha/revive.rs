@@ -100,8 +100,8 @@ fn way(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
         }
         (Directory::Present { .. }, _) => {}
     }
-    if let Some(mark) = turn.obs.postgres.half_rewound.clone() {
-        return (Step::Rest, Why::HalfRewound { mark });
+    if let Some(mark) = turn.obs.postgres.unusable.clone() {
+        return (Step::Rest, Why::Unusable { mark });
     }
     if let Some(choice) = standby::start(turn, cluster) {
         return choice;

@@ -246,8 +246,7 @@ fn is_undecided(turn: &Turn<'_>) -> bool {
         _ => false,
     };
     match end {
-        JobEnd::Failed(_) => compared || *job == Job::CrashRecovery,
-        JobEnd::Done | JobEnd::StoppedAt(_) => compared,
+        JobEnd::Failed(_) | JobEnd::Done | JobEnd::StoppedAt(_) => compared,
         JobEnd::Cancelled => false,
     }
 }

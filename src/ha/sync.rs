@@ -314,6 +314,32 @@ fn required(names: Option<&Names>) -> (usize, Nodes) {
     }
 }
 
+/// How many standbys must confirm a commit under this value of `synchronous_standby_names`.
+pub(super) fn needed(names: &str) -> usize {
+    required(names::parse(names).as_ref()).0
+}
+
+/// The position up to which a primary that has flushed `flushed` can have acknowledged commits, or `None` if too few standbys are connected.
+pub(super) fn acknowledged(replication: &Replication, flushed: Lsn) -> Option<Lsn> {
+    let (needed, listed) = required(names::parse(&replication.names).as_ref());
+    let Some(last) = needed.checked_sub(1) else {
+        return Some(flushed);
+    };
+    let of = |node: &Node| {
+        let name = node.name.folded();
+        let own = replication
+            .standbys
+            .iter()
+            .filter(|it| it.name.to_lowercase() == name);
+        let own =
+            own.filter(|it| matches!(it.standing, SenderSyncState::Sync | SenderSyncState::Quorum));
+        own.filter_map(|it| it.flushed).min()
+    };
+    let mut positions: Vec<Lsn> = listed.iter().filter_map(of).collect();
+    positions.sort_unstable_by(|a, b| b.cmp(a));
+    positions.get(last).map(|at| flushed.min(*at))
+}
+
 /// The value of `synchronous_standby_names` that requires `needed` of the `listed` standbys.
 fn text(turn: &Turn<'_>, style: Style, needed: usize, listed: &Nodes) -> Option<String> {
     if needed == 0 {

@@ -17,7 +17,7 @@ use super::facts::peers::limitation;
 use super::facts::{histories, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn};
-use super::{death, failsafe, sync};
+use super::{death, failsafe, sync, waypoint};
 
 /// The timeout for a member's answer. Members that take longer are not counted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -407,7 +407,9 @@ fn unfit(turn: &Turn<'_>, cluster: &Cluster, mine: Option<Timeline>) -> Option<W
     if obs.tags.never_leads() {
         return Some(Why::NoFailover);
     }
-    if let Some(why) = histories::must_not_lead(turn, cluster) {
+    if let Some(why) =
+        histories::must_not_lead(turn, cluster).or_else(|| waypoint::lacks_commits(turn, cluster))
+    {
         return Some(why);
     }
     if let Some(because) = turn.memory.cannot_serve() {

@@ -198,6 +198,7 @@ impl<'a> Turn<'a> {
             }
         }
         memory.downtime = DowntimeMemory::default();
+        memory.history.has_run = true;
         memory.history.crash_recovery_done = false;
         memory.history.recovered_standby = false;
         self.recall();

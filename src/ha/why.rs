@@ -289,9 +289,41 @@ pub enum Why {
         leader: Source,
         segment: String,
     },
-    /// pg_rewind did not finish in the data directory, and the directory cannot be replaced automatically.
-    HalfRewound {
-        mark: String,
+    /// The local WAL lacks the waypoint that this leader has published.
+    LacksPublishedWal {
+        by: MemberName,
+        timeline: Timeline,
+        lsn: Lsn,
+    },
+    /// This synchronous primary admits no writes until its standbys have the end of its WAL.
+    AwaitingStandbys,
+    /// This primary of a paused cluster tells the others that it may outlast its lease.
+    WaivingLease,
+    /// This member cannot take writes without a lease any more.
+    EndingWaiver {
+        member: MemberName,
+    },
+    /// This member was a primary during a pause, and may not know that it is to stop.
+    AwaitingUnleased {
+        member: MemberName,
+    },
+    /// An operator's failover goes ahead although this member could not be stopped.
+    Overruling {
+        member: MemberName,
+    },
+    /// The member that is to replace this primary has asked it to stop.
+    AskedToStepDown,
+    /// The store is asked for the number of the next timeline.
+    ReservingTimeline {
+        timeline: Timeline,
+    },
+    /// The number of a promotion that failed is made free again.
+    ReturningTimeline {
+        timeline: Timeline,
+    },
+    /// The files of the data directory do not belong together, and it cannot be replaced automatically.
+    Unusable {
+        mark: super::observation::Unusable,
     },
     /// The histories have diverged, and the directory is not replaced while the cluster is paused.
     RecloneAwaitsResume {
@@ -997,10 +1029,30 @@ impl Why {
                 "reinitializing from {leader}: the WAL segment {segment}, which this member needs next, has been removed there"
             ))
             .waits_for(END_OF_COPY),
-            Why::HalfRewound { mark } => says(format!(
-                "pg_rewind did not finish in this data directory, and PostgreSQL must not start there: reinitialize this member, or restore the directory and remove {mark}"
+            Why::Unusable { mark } => says(format!(
+                "{} in this data directory, and PostgreSQL must not start there: reinitialize this member, or restore the directory{}",
+                mark.damage,
+                mark.file.as_ref().map(|file| format!(" and remove {file}")).unwrap_or_default()
             ))
             .waits_for("a leader to copy from, or an operator to reinitialize it"),
+            Why::LacksPublishedWal { by, timeline, lsn } => says(format!(
+                "not leading: this data lacks WAL that {by} had written up to {lsn} on timeline {timeline}; to give those commits up, run `patronictl failover` with this member as the candidate"
+            ))
+            .waits_for("a member that has that WAL, or an operator"),
+            Why::AwaitingStandbys => says("taking no writes until the synchronous standbys have received all WAL from before this primary's start")
+                .waits_for("its synchronous standbys"),
+            Why::WaivingLease => says("PAUSE: recording that this primary may outlast its lease").waits_for(STORE_RESPONSE),
+            Why::EndingWaiver { member } => says(format!("recording that {member} takes no writes without a lease")).waits_for(STORE_RESPONSE),
+            Why::AwaitingUnleased { member } => says(format!(
+                "not leading: {member} was the primary during the pause and may still take writes; if its PostgreSQL is down, run `patronictl failover`"
+            ))
+            .waits_for(format!("{member} to stop, or an operator")),
+            Why::Overruling { member } => says(format!(
+                "taking the leader key as requested, although {member} could not be stopped: if its PostgreSQL runs, there are two primaries until it reaches the store"
+            )),
+            Why::AskedToStepDown => says("demoting self because another member is to lead, and this primary has no leader key").waits_for(POSTGRES_STOP),
+            Why::ReservingTimeline { timeline } => says(format!("reserving timeline {timeline} for the promotion")).waits_for(STORE_RESPONSE),
+            Why::ReturningTimeline { timeline } => says(format!("giving timeline {timeline} back, because the promotion has failed")),
             Why::RecloneAwaitsResume { leader, detail } => says(format!(
                 "PAUSE: cannot follow {leader}: {detail}; the data directory is replaced once the cluster is resumed"
             ))

@@ -9,9 +9,11 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use rustix::cmsg_space;
 use rustix::io::{Errno, ioctl_fionread};
+use rustix::net::sockopt::set_socket_linger;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recv, recvmsg, sendmsg, socketpair,
@@ -23,6 +25,9 @@ use super::{describe_exit, say};
 
 /// The sleeping child's argument, longer than any container runs. Not every `sleep` supports `infinity`.
 const FOREVER: &str = "2147483647";
+
+/// Far more than a cluster has standbys, and less than the anchor's queue holds.
+const MAX_LINES: u64 = 128;
 
 /// Init's end of the lifelines.
 #[derive(Debug)]
@@ -89,11 +94,14 @@ impl Anchor {
     /// Drops the lines that the standbys have closed. An open line is appended to the queue before it is removed from the front, so it stays queued
     /// whatever happens in between.
     pub(super) fn drop_closed(&self) -> io::Result<()> {
-        for _ in 0..ioctl_fionread(&self.anchor)? {
+        for left in (0..ioctl_fionread(&self.anchor)?).rev() {
             let Some(line) = receive(self.anchor.as_fd(), RecvFlags::PEEK)? else {
                 return Ok(());
             };
-            if is_open(&line) {
+            // No timer ends the line of a standby whose host has vanished, so the oldest make room. A reset is not taken for the container's end.
+            let is_reset =
+                left >= MAX_LINES && set_socket_linger(&line, Some(Duration::ZERO)).is_ok();
+            if !is_reset && is_open(&line) {
                 send(self.entry.as_fd(), line.as_fd())?;
             }
             receive(self.anchor.as_fd(), RecvFlags::empty())?;

@@ -1,9 +1,11 @@
 //! A connection to the leader that ends when the last process of its container has ended, and not before (`api::lifeline`).
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::{Client, Target};
 
@@ -13,6 +15,10 @@ pub(crate) const PROTOCOL: &str = "howdah-lifeline";
 pub(crate) const HELD_MESSAGE: &[u8] = b"held\n";
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a failover waits for a connection to the leader's port. The host of a container that has ended refuses it at once, or not at all.
+const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_millis(100);
+/// The processes of a container whose PID 1 has ended have all closed their sockets within this time.
+const RESET_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit of the response. A longer one is an error.
 const MAX_RESPONSE_BYTES: usize = 4096;
 
@@ -31,12 +37,29 @@ pub(crate) struct Lifeline(TcpStream);
 impl Lifeline {
     /// Waits for the connection to end. No data is expected on it.
     pub(crate) async fn end(mut self) -> End {
+        let leader = self.0.peer_addr();
         match self.0.read(&mut [0]).await {
-            Ok(0) => End::Death,
+            Ok(0) => match leader {
+                Ok(leader) if !still_listens(leader).await => End::Death,
+                Ok(_) | Err(_) => {
+                    End::Lost("it was closed, but the leader's port is still open".to_owned())
+                }
+            },
             Ok(_) => End::Lost("something was sent on it".to_owned()),
             Err(error) => End::Lost(error.to_string()),
         }
     }
+}
+
+/// Whether something accepts a connection at this address and keeps it. The listener of a container that is ending may accept one more
+/// connection, and resets it at once.
+async fn still_listens(address: SocketAddr) -> bool {
+    let Ok(Ok(mut stream)) = timeout(CONNECT_CHECK_TIMEOUT, TcpStream::connect(address)).await
+    else {
+        return false;
+    };
+    let reading = timeout(RESET_TIMEOUT, stream.read(&mut [0])).await;
+    !matches!(reading, Ok(Ok(0) | Err(_)))
 }
 
 impl Client {
@@ -54,13 +77,14 @@ impl Client {
             let mut stream = self.dial(&target).await?;
             let address = |address: std::io::Result<_>| address.map_err(|it| it.to_string());
             let (from, to) = (address(stream.local_addr())?, address(stream.peer_addr())?);
+            let clock = super::end_to_end::clock(&stream).map_err(|it| it.to_string())?;
             let authorization = self.client_credentials().authorization;
             let authorization =
                 authorization.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
             // On Kubernetes the session contains a time, whose `+` would arrive as a space.
             let session = crate::percent::encoded(session);
             let request = format!(
-                "POST /lifeline?session={session}&from={from}&to={to} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{authorization}\r\n",
+                "POST /lifeline?session={session}&from={from}&to={to}&clock={clock} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\nContent-Length: 0\r\n{authorization}\r\n",
                 target.authority
             );
             if !target.tls {
@@ -93,7 +117,7 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
         let is_over = arrived == 0 || answer.len() > MAX_RESPONSE_BYTES;
         if is_over && text.starts_with("HTTP/1.1 101") {
             return Err(
-                "it did not keep the connection, as happens behind a proxy or NAT".to_owned(),
+                "it did not keep the connection, as happens behind a proxy or NAT, or without TCP timestamps".to_owned(),
             );
         }
         if is_over || refusal(&text).is_some() {

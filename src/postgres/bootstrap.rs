@@ -118,9 +118,8 @@ pub async fn initdb(
         password_file = Some(file);
     }
     command.arg(&settings.data_dir);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap)?;
+    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
     let output = binaries::run_until(command, cancelled).await;
-    unfinished.disarm();
     drop(password_file);
     let output = output?;
     tracing::info!(status = %output.status, stdout = in_message(&output.stdout), "initdb");
@@ -131,6 +130,7 @@ pub async fn initdb(
         });
     }
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
+    unfinished.disarm();
     Ok(())
 }
 
@@ -359,7 +359,7 @@ pub async fn custom(
         .and_then(Value::as_str)
         .unwrap_or_default();
     let arguments = custom_arguments(section, scope, settings);
-    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap)?;
+    let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Bootstrap);
     let ended = hooks::run(
         &format!("bootstrap.{method}.command"),
         command,
@@ -369,9 +369,12 @@ pub async fn custom(
         cancelled,
     )
     .await;
-    unfinished.disarm();
-    ended?;
+    if let Err(error) = ended {
+        unfinished.disarm();
+        return Err(error.into());
+    }
     directory::mark_incomplete(&settings.data_dir, FillMethod::Bootstrap)?;
+    unfinished.disarm();
     Ok(())
 }
 

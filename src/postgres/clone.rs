@@ -267,9 +267,12 @@ pub async fn clone(
             clear(request, removal)?;
             removal = Removal::OwnUnfinished;
         }
-        let mut unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone)?;
-        // A half-overwritten directory may look like a cluster. It is not marked in advance, because a script may expect to be able to empty it.
-        let overwrites = keep && unfinished.cover_existing_content();
+        let overwrites = keep
+            && matches!(
+                directory::contents(&settings.data_dir)?,
+                Contents::Cluster(_) | Contents::Unrecognised
+            );
+        let unfinished = IncompleteGuard::begin(&settings.data_dir, FillMethod::Clone);
         let (name, result) = match method {
             Method::BaseBackup(options) => (
                 "basebackup",

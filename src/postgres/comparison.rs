@@ -1,6 +1,7 @@
 //! Whether this node's history is a prefix of the leader's (spec/postgres-management.md §10.3).
 //!
-//! The comparison itself is a pure function and errs on the side of "diverged": histories count as the same only with proof (safety rule S3).
+//! Timeline numbers and positions are compared first. They can agree between two different histories, so the WAL itself is compared too. Nothing
+//! writes to the local WAL before that. Histories count as the same only with proof (safety rule S3).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +9,11 @@ use std::path::{Path, PathBuf};
 use super::Settings;
 use super::control::{self, ControlData, ControlState};
 use super::files::conninfo::Upstream;
-use super::sql::{Ancestor, SqlError, Target};
-use crate::postgres::process::binaries;
+use super::sql::{Ancestor, Session, SqlError, Target};
 use crate::postgres::wal::archive;
+use crate::postgres::wal::content::{Lineage, LocalWal};
+use crate::postgres::wal::records::{self, End};
+use crate::postgres::wal::upstream::UpstreamWal;
 pub use crate::types::history::{HistoryEntry, parse_history};
 use crate::types::{Lsn, PgVersion, Timeline};
 
@@ -21,11 +24,34 @@ const IN_HOT_STANDBY_SINCE: u32 = 14;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalPosition {
     pub timeline: Timeline,
-    /// The replay position of a running standby, the minimum recovery end of a stopped standby, or the latest checkpoint of a stopped primary.
+    /// The end of the last record that is part of the data, or will be once the server has recovered.
     pub lsn: Lsn,
-    /// `None` for a server in recovery, whose WAL all came from elsewhere. For a former primary, `Some` holds the *end* of its shutdown checkpoint
-    /// record, or `None` if that end could not be found.
-    pub former_primary: Option<Option<Lsn>>,
+    /// The server wrote this WAL itself, as a primary.
+    pub is_own: bool,
+}
+
+/// What the local server is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Server {
+    Stopped {
+        /// As a standby it delays its replay, so it may never replay the WAL that it has received beyond a fork.
+        delays_replay: bool,
+    },
+    /// It accepts connections, or may do so.
+    Running {
+        /// A position up to which it has reported its replay.
+        replayed: Option<Lsn>,
+    },
+}
+
+/// Whether the leader has the same WAL as this node, before the place where their histories part or this one ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    Same,
+    /// The WAL before this position differs.
+    Differs(Lsn),
+    /// One side has removed that WAL.
+    Unknown,
 }
 
 impl From<Ancestor> for HistoryEntry {
@@ -50,6 +76,8 @@ pub enum Verdict {
     Diverged {
         /// The explanation that is logged.
         reason: String,
+        /// The history files show where the histories part, which is all that pg_rewind goes by.
+        is_rewindable: bool,
     },
     /// The result is not known yet. The caller should try again.
     Undecided {
@@ -58,91 +86,59 @@ pub enum Verdict {
     },
 }
 
-/// Compares this node's history with the leader's (§10.3). `own` is the content of this node's history file, if it has one. `history` is the
-/// leader's, which is required if the leader's timeline is higher.
+/// Compares this node's history with the leader's (§10.3), whose WAL ends at `leader_end`.
 ///
-/// Two members may each have started a timeline with the same number. Only the history files then show that these are different timelines, because
-/// they began at different positions. Patroni treats them as one.
+/// Two members may each have started a timeline with the same number. Patroni treats them as one.
 #[must_use]
 pub fn judge(
     local: &LocalPosition,
-    own: &[HistoryEntry],
-    leader_timeline: Timeline,
-    history: Option<&[HistoryEntry]>,
+    own: &Lineage,
+    (leaders, leader_end): (&Lineage, Lsn),
+    content: Content,
 ) -> Verdict {
-    let mine = local.timeline;
-    if let Some(reason) = fork(own, history.unwrap_or_default()) {
-        return Verdict::Diverged { reason };
-    }
-    if mine > leader_timeline {
-        return Verdict::Diverged {
-            reason: format!(
-                "local timeline {mine} is higher than the leader's timeline {leader_timeline}"
-            ),
-        };
-    }
-    if mine == leader_timeline {
-        return Verdict::Same {
-            reason: format!("both are on timeline {mine}"),
-        };
-    }
-    let Some(history) = history else {
-        return Verdict::Undecided {
-            reason: format!("the history of the leader's timeline {leader_timeline} is not known"),
-        };
+    let LocalPosition {
+        timeline,
+        lsn,
+        is_own,
+    } = *local;
+    let parting = own.parting(leaders);
+    let beyond_repair = |reason: String| Verdict::Diverged {
+        reason,
+        is_rewindable: false,
     };
-    let Some(fork) = history
-        .iter()
-        .find(|entry| entry.timeline >= mine)
-        .filter(|entry| entry.timeline == mine)
-    else {
-        return Verdict::Diverged {
+    match (parting.at, content) {
+        _ if parting.has_twins => beyond_repair(format!(
+            "this member and the leader have different timelines of the same number, from {} on",
+            parting.at.unwrap_or_default()
+        )),
+        (_, Content::Differs(at)) => beyond_repair(format!(
+            "the WAL before {at} on timeline {} is not the leader's",
+            own.timeline_before(at)
+        )),
+        (None, _) if lsn > leader_end => beyond_repair(format!(
+            "the WAL reaches {lsn} on timeline {timeline}, and the leader's only {leader_end}"
+        )),
+        (Some(fork), _) if lsn > fork || own.timeline_before(fork) != timeline => {
+            Verdict::Diverged {
+                reason: format!(
+                    "the WAL reaches {lsn} on timeline {timeline}, and the leader's history parts from it at {fork}"
+                ),
+                is_rewindable: true,
+            }
+        }
+        // No standby has more than its primary wrote. So this disk is from a snapshot or a copy, and may have been written to since.
+        (fork, Content::Unknown) if is_own && fork != Some(lsn) => beyond_repair(format!(
+            "this former primary's WAL ends at {lsn} on timeline {timeline}, and the leader has removed the WAL that would show whether it is the same"
+        )),
+        (None, _) => Verdict::Same {
+            reason: format!("both are on timeline {timeline}"),
+        },
+        (Some(fork), _) => Verdict::Same {
             reason: format!(
-                "local timeline {mine} is not in the history of the leader's timeline {leader_timeline}"
+                "the WAL reaches {lsn} on timeline {timeline}, not beyond {fork} where the leader left it"
             ),
-        };
-    };
-    // After a restore that ended on an earlier timeline, the history still lists the timelines in between, with their switch points from before the
-    // restore. Only the WAL before the point where the restore ended is part of the history, so take the lowest switch point.
-    let later = history.iter().filter(|entry| entry.timeline > mine);
-    let end = later.map(|entry| entry.switch_point);
-    let (lsn, fork) = (local.lsn, end.fold(fork.switch_point, Lsn::min));
-    let diverged = |reason: String| Verdict::Diverged { reason };
-    let same = |reason: String| Verdict::Same { reason };
-    match local.former_primary {
-        None if lsn > fork => diverged(format!(
-            "replayed {lsn} on timeline {mine}, which the leader left at {fork}"
-        )),
-        None => same(format!(
-            "replayed {lsn} on timeline {mine}, not beyond {fork} where the leader left it"
-        )),
-        Some(_) if lsn >= fork => diverged(format!(
-            "the last checkpoint {lsn} on timeline {mine} is not before {fork}, where the leader left it"
-        )),
-        Some(Some(end)) if end == fork => same(format!(
-            "the shutdown checkpoint ends at {end}, exactly where the leader left timeline {mine}"
-        )),
-        Some(Some(end)) => diverged(format!(
-            "the shutdown checkpoint ends at {end}, the leader left timeline {mine} at {fork}"
-        )),
-        Some(None) => diverged(format!(
-            "the end of the shutdown checkpoint {lsn} is not known, the leader left timeline {mine} at {fork}"
-        )),
+        },
     }
-}
-
-/// Describes the first timeline that the two histories left at different positions, if there is one.
-fn fork(own: &[HistoryEntry], leaders: &[HistoryEntry]) -> Option<String> {
-    own.iter().find_map(|mine| {
-        let of_same_number = |entry: &&HistoryEntry| entry.timeline == mine.timeline;
-        let theirs = leaders.iter().find(of_same_number)?;
-        (theirs.switch_point != mine.switch_point).then(|| {
-            format!(
-                "timeline {} was left at {} here and at {} on the leader",
-                mine.timeline, mine.switch_point, theirs.switch_point
-            )
-        })
-    })
 }
 
 /// The path of a timeline's history file in the data directory.
@@ -154,13 +150,23 @@ pub fn history_file(settings: &Settings, version: PgVersion, timeline: Timeline)
 /// The history of the newest timeline that has a history file in the data directory.
 #[must_use]
 pub fn newest_history(settings: &Settings, version: PgVersion) -> Option<Vec<HistoryEntry>> {
+    read_history(&history_file(
+        settings,
+        version,
+        newest_timeline(settings, version)?,
+    ))
+}
+
+/// The newest timeline that has a history file in the data directory.
+#[must_use]
+pub fn newest_timeline(settings: &Settings, version: PgVersion) -> Option<Timeline> {
     let files = fs::read_dir(archive::wal_dir(settings, version)).ok()?;
     let names = files
         .flatten()
         .filter_map(|file| file.file_name().into_string().ok());
-    let newest =
+    let numbers =
         names.filter_map(|name| u32::from_str_radix(name.strip_suffix(".history")?, 16).ok());
-    read_history(&history_file(settings, version, Timeline(newest.max()?)))
+    numbers.max().map(Timeline)
 }
 
 /// Reads a timeline history file. Returns `None` if it does not exist (timeline 1 has none) or cannot be parsed.
@@ -179,8 +185,7 @@ pub struct Compared {
 }
 
 /// Compares this node's history with the leader's (§10.3). It finds where the local history ends, makes sure that the leader is a primary, fetches
-/// its timeline and history, and calls [`judge`]. `running` means that the local server accepts connections, or may do so. If the local query fails,
-/// the control file is used.
+/// its history and the WAL to compare, and calls [`judge`]. If a running server does not answer, its files are used.
 ///
 /// All standbys do this at the same time after a change of leader, so it opens as few connections to the new leader as possible.
 ///
@@ -189,59 +194,72 @@ pub async fn check(
     settings: &Settings,
     version: PgVersion,
     leader: &Upstream,
-    running: bool,
+    server: Server,
 ) -> Compared {
-    let undecided = |reason: String| Compared {
+    let compared = compare(settings, version, leader, server).await;
+    compared.unwrap_or_else(|reason| Compared {
         verdict: Verdict::Undecided { reason },
         is_segments_behind: false,
-    };
-    let control = match control::read(settings).await {
-        Ok(control) => control,
-        Err(error) => return undecided(error.to_string()),
-    };
-    let (local, leader) = tokio::join!(
-        local_position(settings, version, running, &control),
-        leader_history(settings, version, leader, &control),
-    );
-    let local = match local {
-        Ok(local) => local,
-        Err(reason) => return undecided(reason),
-    };
-    let leader = match leader {
-        Ok(leader) => leader,
-        Err(error) => return undecided(format!("the leader could not be asked: {error}")),
-    };
-    let mut verdict = compare(settings, version, &local, &leader);
-    // A standby may have received more WAL than it will replay, so check again with the replay position.
-    if local.is_received && matches!(verdict, Verdict::Diverged { .. }) {
-        match replayed_position(settings, version).await {
-            Ok(replayed) => verdict = compare(settings, version, &replayed, &leader),
-            Err(error) => {
-                return undecided(format!("the local server could not be asked: {error}"));
-            }
-        }
-    }
-    let segment = |lsn: Lsn| lsn.0 / u64::from(control.wal_segment_size.max(1));
-    Compared {
-        verdict,
-        is_segments_behind: segment(local.position.lsn) < segment(leader.lsn),
-    }
+    })
 }
 
-/// Logs the positions of both sides and compares their histories.
-fn compare(settings: &Settings, version: PgVersion, local: &Local, leader: &Leader) -> Verdict {
-    let position = &local.position;
-    tracing::info!("Local timeline={} lsn={}", position.timeline, position.lsn);
-    let timeline = leader.timeline;
-    tracing::info!("primary_timeline={timeline}");
-    let history = match &leader.history {
-        Ok(history) => history.as_slice(),
-        Err(error) if position.timeline < timeline => {
-            let reason = format!("the leader could not be asked: {error}");
-            return Verdict::Undecided { reason };
+async fn compare(
+    settings: &Settings,
+    version: PgVersion,
+    leader: &Upstream,
+    server: Server,
+) -> Result<Compared, String> {
+    let unanswered = |error: SqlError| format!("the leader could not be asked: {error}");
+    let control = control::read(settings).await.map_err(|it| it.to_string())?;
+    let (local, session) = tokio::join!(
+        local_position(settings, version, server, &control),
+        connect_to_leader(settings, version, leader, &control),
+    );
+    let (mut local, session) = (local?, session.map_err(unanswered)?);
+    // The leader is asked second, so that it is never behind a standby that streams from it.
+    let leader = session.identify_system().await.map_err(unanswered)?;
+    let history = session.timeline_history(leader.timeline).await;
+    let history: Vec<HistoryEntry> = history
+        .map_err(unanswered)?
+        .into_iter()
+        .map(Into::into)
+        .collect();
+    let leaders = Lineage::new(&history, leader.timeline);
+    let files = |local: &Local| LocalWal::of(settings, version, &control, local.position.timeline);
+    let fork = |local: &Local| files(local).lineage().parting(&leaders).at;
+    // A standby may have received more WAL than it will replay.
+    if local.is_received && local.position.lsn > fork(&local).unwrap_or(leader.position) {
+        let replayed = replayed_position(settings, version).await;
+        local =
+            replayed.map_err(|error| format!("the local server could not be asked: {error}"))?;
+    }
+    let (position, wal) = (local.position, files(&local));
+    log(&position, leader.timeline, &history);
+    let common = position.lsn.min(fork(&local).unwrap_or(leader.position));
+    let content = match mixed_at(&wal, version, server, local.end) {
+        Some(at) => Content::Differs(at),
+        None => {
+            let ends = places_to_compare(&wal, version, common, local.end);
+            content(session, &wal, &leaders, &ends)
+                .await
+                .map_err(unanswered)?
         }
-        Err(_) => &[],
     };
+    let segment = |lsn: Lsn| lsn.0 / wal.segment_bytes();
+    Ok(Compared {
+        verdict: judge(
+            &position,
+            wal.lineage(),
+            (&leaders, leader.position),
+            content,
+        ),
+        is_segments_behind: segment(position.lsn) < segment(leader.position),
+    })
+}
+
+fn log(position: &LocalPosition, timeline: Timeline, history: &[HistoryEntry]) {
+    tracing::info!("Local timeline={} lsn={}", position.timeline, position.lsn);
+    tracing::info!("primary_timeline={timeline}");
     // Log only the entries around the fork. An old cluster has hundreds.
     for entry in history
         .iter()
@@ -255,45 +273,155 @@ fn compare(settings: &Settings, version: PgVersion, local: &Local, leader: &Lead
             entry.reason
         );
     }
-    let file = history_file(settings, version, position.timeline);
-    let own = read_history(&file).unwrap_or_default();
-    judge(position, &own, timeline, Some(history))
 }
 
-/// Where this node's history ends, and which kind of position that is.
+/// The place where the local WAL does not continue what was replayed before it. That is what PostgreSQL reports as an incorrect link or an
+/// invalid record, again and again.
+fn mixed_at(wal: &LocalWal, version: PgVersion, server: Server, end: Option<End>) -> Option<Lsn> {
+    let (end, replayed) = match server {
+        Server::Running { replayed: Some(at) } if version >= records::READABLE_SINCE => {
+            (records::end_near(wal, at)?, at)
+        }
+        Server::Running { .. } | Server::Stopped { .. } => (end?, end?.last.next),
+    };
+    let is_inside_a_record = replayed < end.last.end;
+    (is_inside_a_record || (end.is_link_broken && replayed == end.last.next)).then_some(replayed)
+}
+
+/// The positions before which the WAL is compared: the end of the last record up to `common`, and of the last one with the time of day.
+fn places_to_compare(
+    wal: &LocalWal,
+    version: PgVersion,
+    common: Lsn,
+    end: Option<End>,
+) -> Vec<Lsn> {
+    let near = || (version >= records::READABLE_SINCE).then(|| records::end_near(wal, common))?;
+    let end = end.filter(|end| end.last.next <= common).or_else(near);
+    let last = end.map_or(common, |end| end.last.end.min(common));
+    let dated = end.and_then(|end| end.last_dated).map(|record| record.end);
+    let dated = dated.filter(|dated| *dated <= wal.window(last).start);
+    [last]
+        .into_iter()
+        .chain(dated)
+        .filter(|at| *at > Lsn::ZERO)
+        .collect()
+}
+
+/// Compares the WAL before each of `ends`. The first of them decides whether it counts as the same.
+async fn content(
+    leader: Session,
+    wal: &LocalWal,
+    leaders: &Lineage,
+    ends: &[Lsn],
+) -> Result<Content, SqlError> {
+    let mut upstream = UpstreamWal::over(leader).await?;
+    let mut found = Content::Unknown;
+    for end in ends {
+        let window = wal.window(*end);
+        let Some(mine) = wal.read(&window) else { break };
+        match upstream
+            .read(leaders.timeline_before(*end), &window)
+            .await?
+        {
+            None => break,
+            Some(theirs) if theirs == mine => found = Content::Same,
+            Some(_) => {
+                found = Content::Differs(*end);
+                break;
+            }
+        }
+    }
+    upstream.close().await;
+    Ok(found)
+}
+
+/// Where this node's history ends, and how that is known.
 struct Local {
     position: LocalPosition,
     /// The position is what a running standby has received, which is an upper bound of what it has replayed.
     is_received: bool,
+    /// The end of a stopped server's WAL, if its records could be read.
+    end: Option<End>,
 }
 
 async fn local_position(
     settings: &Settings,
     version: PgVersion,
-    running: bool,
+    server: Server,
     control: &ControlData,
 ) -> Result<Local, String> {
-    if running {
+    if let Server::Running { .. } = server {
         match running_position(settings, version).await {
             Ok(position) => return Ok(position),
             Err(error) => tracing::debug!(
-                "the running server does not tell its position, reading the control file: {error}"
+                "the running server does not tell its position, reading its files: {error}"
             ),
         }
     }
-    let mut position = stopped_position(control).ok_or_else(|| {
-        format!(
-            "the control file of a server that was {:?} does not tell where its history ends",
-            control.state
-        )
-    })?;
-    if position.former_primary.is_some() {
-        position.former_primary = Some(checkpoint_end(settings, control, version).await);
+    if settings.data_dir.join("backup_label").exists() && !is_of_standby(control) {
+        return Err("the data is a base backup that has yet to be recovered".to_owned());
     }
+    let end = end_of_wal(settings, version, control).map(|(_, end)| end);
+    let replays_all = server
+        == Server::Stopped {
+            delays_replay: false,
+        };
     Ok(Local {
-        position,
+        position: stopped_position(control, end, replays_all),
         is_received: false,
+        end,
     })
+}
+
+fn is_of_standby(control: &ControlData) -> bool {
+    matches!(
+        control.state,
+        ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery
+    )
+}
+
+/// Reads a stopped server's WAL from its last checkpoint to the end. Returns `None` if the checkpoint cannot be read.
+#[must_use]
+pub fn end_of_wal(
+    settings: &Settings,
+    version: PgVersion,
+    control: &ControlData,
+) -> Option<(LocalWal, End)> {
+    if version < records::READABLE_SINCE {
+        return None;
+    }
+    let of = |timeline| LocalWal::of(settings, version, control, timeline);
+    let own = control.latest_timeline();
+    // A standby follows the newest timeline that continues its own. Its control file learns of that only later.
+    let reached = control.min_recovery_end.max(Lsn(control.checkpoint.0 + 1));
+    let newer = newest_timeline(settings, version).filter(|it| *it > own && is_of_standby(control));
+    let newer = newer
+        .map(of)
+        .filter(|it| it.lineage().timeline_before(reached) == own);
+    let wal = newer.unwrap_or_else(|| of(own));
+    let end = records::end_from(&wal, control.checkpoint)?;
+    Some((wal, end))
+}
+
+/// Where the history of a stopped server ends. With `replays_all`, a standby's history includes the WAL that it has yet to replay.
+fn stopped_position(control: &ControlData, end: Option<End>, replays_all: bool) -> LocalPosition {
+    let is_own = !is_of_standby(control);
+    // The checkpoint record begins at that position, so the WAL extends beyond it.
+    let applied = (
+        control.latest_timeline(),
+        control.min_recovery_end.max(Lsn(control.checkpoint.0 + 1)),
+    );
+    let (timeline, lsn) = match end.map(|end| (end.last.timeline, end.last.next)) {
+        Some(end) if is_own || replays_all => end.max(applied),
+        // A primary whose WAL cannot be read may have written any amount.
+        None if is_own => (applied.0, Lsn(u64::MAX)),
+        Some(_) | None => applied,
+    };
+    LocalPosition {
+        timeline,
+        lsn,
+        is_own,
+    }
 }
 
 /// The position of a running standby. Where possible this is the received position, which needs only one connection and usually settles the
@@ -313,9 +441,10 @@ async fn running_position(settings: &Settings, version: PgVersion) -> Result<Loc
         position: LocalPosition {
             timeline: identity.timeline,
             lsn: identity.position,
-            former_primary: None,
+            is_own: false,
         },
         is_received: true,
+        end: None,
     })
 }
 
@@ -350,9 +479,10 @@ async fn replayed_position(settings: &Settings, version: PgVersion) -> Result<Lo
         position: LocalPosition {
             timeline,
             lsn,
-            former_primary: None,
+            is_own: false,
         },
         is_received: false,
+        end: None,
     })
 }
 
@@ -384,22 +514,14 @@ pub async fn timeline_of(settings: &Settings, server: &Upstream) -> Result<Timel
     Ok(session.identify_system().await?.timeline)
 }
 
-/// The leader's timeline, position and history.
-struct Leader {
-    timeline: Timeline,
-    lsn: Lsn,
-    /// The history of the leader's timeline. It is required if that timeline is higher than this node's.
-    history: Result<Vec<HistoryEntry>, SqlError>,
-}
-
-/// Queries the leader. Fails for another cluster's server, which may have taken over the leader's address. Also fails for a server in recovery, whose
+/// Opens a replication connection to the leader. Fails for another cluster's server, which may have taken over the leader's address. Also fails for a server in recovery, whose
 /// timeline may still change.
-async fn leader_history(
+async fn connect_to_leader(
     settings: &Settings,
     version: PgVersion,
     leader: &Upstream,
     control: &ControlData,
-) -> Result<Leader, SqlError> {
+) -> Result<Session, SqlError> {
     let session = Target::remote(leader, &settings.database, &settings.replication)
         .replication()
         .of_system(Some(control.system_id.clone()))
@@ -414,86 +536,7 @@ async fn leader_history(
         let target = Target::remote(leader, &settings.database, credentials);
         drop(target.writable().connect().await?);
     }
-    let identity = session.identify_system().await?;
-    let history = session.timeline_history(identity.timeline).await;
-    Ok(Leader {
-        timeline: identity.timeline,
-        lsn: identity.position,
-        history: history.map(|it| it.into_iter().map(HistoryEntry::from).collect()),
-    })
-}
-
-/// The position of a stopped server, or `None` if its control file has none because it crashed and must recover first. The control file does not hold
-/// the end of a shutdown checkpoint; use [`checkpoint_end`] for that.
-#[must_use]
-pub fn stopped_position(control: &ControlData) -> Option<LocalPosition> {
-    let primary = Some(LocalPosition {
-        timeline: control.timeline,
-        lsn: control.checkpoint,
-        former_primary: Some(None),
-    });
-    match control.state {
-        ControlState::ShutDown => primary,
-        ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery => match (
-            control.min_recovery_end.known(),
-            control.min_recovery_timeline,
-        ) {
-            (Some(lsn), Some(timeline)) if timeline.0 != 0 => Some(LocalPosition {
-                timeline,
-                lsn,
-                former_primary: None,
-            }),
-            _ => primary,
-        },
-        _ => None,
-    }
-}
-
-/// The end of the latest checkpoint record. If it cannot be read directly from the WAL file, pg_waldump is asked for two records, and its error shows
-/// where the second one would begin.
-pub async fn checkpoint_end(
-    settings: &Settings,
-    control: &ControlData,
-    version: PgVersion,
-) -> Option<Lsn> {
-    if let Some(end) = control::checkpoint_end(settings, control, version) {
-        return Some(end);
-    }
-    let name = if version.at_least(10) {
-        "pg_waldump"
-    } else {
-        "pg_xlogdump"
-    };
-    let wal = if version.at_least(10) {
-        "pg_wal"
-    } else {
-        "pg_xlog"
-    };
-    let mut command = settings.tool(name);
-    command
-        .args([
-            "-t",
-            &control.timeline.to_string(),
-            "-s",
-            &control.checkpoint.to_string(),
-            "-n",
-            "2",
-        ])
-        .arg("-p")
-        .arg(settings.data_dir.join(wal))
-        .env("PGDATA", &settings.data_dir);
-    let output = binaries::run(command).await.ok()?;
-    parse_record_end(&output.stderr)
-}
-
-/// Extracts the second position from `… error in WAL record at 0/3000028: invalid record length at 0/30000A0: wanted 24, got 0`.
-fn parse_record_end(text: &str) -> Option<Lsn> {
-    let (_, after) = text.split_once("invalid record length at ")?;
-    let position: String = after
-        .chars()
-        .take_while(|c| c.is_ascii_hexdigit() || *c == '/')
-        .collect();
-    position.parse().ok()
+    Ok(session)
 }
 
 #[cfg(test)]
@@ -533,97 +576,104 @@ mod tests {
         assert_eq!(parse_history("").unwrap(), []);
     }
 
+    fn judged(
+        own: (&str, u32, &str),
+        is_own: bool,
+        leader: (&str, u32),
+        content: Content,
+    ) -> &'static str {
+        let lineage =
+            |history, timeline| Lineage::new(&parse_history(history).unwrap(), Timeline(timeline));
+        let local = LocalPosition {
+            timeline: Timeline(own.1),
+            lsn: lsn(own.2),
+            is_own,
+        };
+        let leaders = lineage(leader.0, leader.1);
+        match judge(
+            &local,
+            &lineage(own.0, own.1),
+            (&leaders, lsn("0/900")),
+            content,
+        ) {
+            Verdict::Same { .. } => "same",
+            Verdict::Diverged {
+                is_rewindable: true,
+                ..
+            } => "rewind",
+            Verdict::Diverged { .. } => "clone",
+            Verdict::Undecided { .. } => "undecided",
+        }
+    }
+
+    const SECOND: &str = "1\t0/500\tx\n";
+    const THIRD: &str = "1\t0/500\tx\n2\t0/700\tx\n";
+
     #[test]
     fn only_a_proven_prefix_is_the_same() {
-        let history = parse_history(HISTORY).unwrap();
-        let standby = |timeline, at| (timeline, at, None);
-        let primary = |timeline, at, end: Option<&str>| (timeline, at, Some(end.map(lsn)));
+        use Content::{Same, Unknown};
+        let (standby, primary) = (false, true);
+        let fourth = format!("{THIRD}3\t0/800\tx\n");
         let cases = [
-            (standby(4, "0/1"), 3, "diverged"),
-            (standby(3, "0/9000000"), 3, "same"),
-            (standby(2, "0/7000060"), 3, "same"),
-            (standby(2, "0/7000061"), 3, "diverged"),
-            (standby(1, "0/4000000"), 3, "same"),
-            (primary(2, "0/7000060", Some("0/70000D8")), 3, "diverged"),
-            (primary(2, "0/7000000", Some("0/7000060")), 3, "same"),
-            (primary(2, "0/6000000", Some("0/6000070")), 3, "diverged"),
-            (primary(2, "0/7000000", None), 3, "diverged"),
+            ((fourth.as_str(), 4, "0/810"), standby, Same, "rewind"),
+            ((THIRD, 3, "0/900"), standby, Same, "same"),
+            ((THIRD, 3, "0/908"), standby, Same, "clone"),
+            ((SECOND, 2, "0/700"), standby, Same, "same"),
+            ((SECOND, 2, "0/708"), standby, Same, "rewind"),
+            (("", 1, "0/400"), standby, Unknown, "same"),
+            ((SECOND, 2, "0/708"), primary, Same, "rewind"),
+            ((SECOND, 2, "0/708"), primary, Unknown, "rewind"),
+            ((SECOND, 2, "0/700"), primary, Unknown, "same"),
+            // Disks from a snapshot.
+            ((SECOND, 2, "0/600"), primary, Same, "same"),
+            ((SECOND, 2, "0/600"), primary, Unknown, "clone"),
+            ((THIRD, 3, "0/800"), primary, Same, "same"),
+            ((THIRD, 3, "0/800"), primary, Unknown, "clone"),
         ];
-        for ((timeline, at, former_primary), leader, expected) in cases {
-            let local = LocalPosition {
-                timeline: Timeline(timeline),
-                lsn: lsn(at),
-                former_primary,
-            };
-            let verdict = match judge(&local, &[], Timeline(leader), Some(&history)) {
-                Verdict::Same { .. } => "same",
-                Verdict::Diverged { .. } => "diverged",
-                Verdict::Undecided { .. } => "undecided",
-            };
-            assert_eq!(verdict, expected, "{local:?}");
-        }
-        let local = LocalPosition {
-            timeline: Timeline(2),
-            lsn: lsn("0/1"),
-            former_primary: None,
-        };
-        assert!(matches!(
-            judge(&local, &[], Timeline(3), None),
-            Verdict::Undecided { .. }
-        ));
-        // A restore with timeline 3 as its target ended on timeline 1, at 0/3.
-        let restored = parse_history("1\t0/5\tx\n2\t0/7\ty\n3\t0/3\tbefore a time\n").unwrap();
-        for (timeline, at, is_prefix) in [(1, "0/3", true), (1, "0/4", false), (2, "0/6", false)] {
-            let local = LocalPosition {
-                timeline: Timeline(timeline),
-                lsn: lsn(at),
-                former_primary: None,
-            };
-            let verdict = judge(&local, &[], Timeline(4), Some(&restored));
+        for (own, is_own, content, expected) in cases {
             assert_eq!(
-                matches!(verdict, Verdict::Same { .. }),
-                is_prefix,
-                "{verdict:?}"
+                judged(own, is_own, (THIRD, 3), content),
+                expected,
+                "{own:?} {is_own} {content:?}"
             );
         }
-        let other_branch = parse_history("1\t0/5\tx\n3\t0/6\ty\n").unwrap();
-        assert!(matches!(
-            judge(&local, &[], Timeline(4), Some(&other_branch)),
-            Verdict::Diverged { .. }
-        ));
-        assert!(matches!(
-            judge(&local, &[], Timeline(4), Some(&[])),
-            Verdict::Diverged { .. }
-        ));
+        // A restore with timeline 3 as its target ended on timeline 1, at 0/300.
+        let restored = format!("{THIRD}3\t0/300\tbefore a time\n");
+        for (own, expected) in [(("", 1, "0/300"), "same"), (("", 1, "0/400"), "rewind")] {
+            assert_eq!(judged(own, standby, (&restored, 4), Same), expected);
+        }
+        assert_eq!(
+            judged((SECOND, 2, "0/600"), standby, (&restored, 4), Same),
+            "rewind"
+        );
+        // The leader's history leaves out timeline 2.
+        assert_eq!(
+            judged((SECOND, 2, "0/508"), standby, ("1\t0/600\tx\n", 3), Same),
+            "rewind"
+        );
     }
 
     #[test]
     fn two_timelines_of_one_number_are_two() {
-        let history = parse_history(HISTORY).unwrap();
-        let twin = parse_history(&HISTORY.replace("2\t0/7000060", "2\t0/7000000")).unwrap();
-        let local = LocalPosition {
-            timeline: Timeline(3),
-            lsn: lsn("0/7000100"),
-            former_primary: None,
-        };
-        let judged = |own, leader| judge(&local, own, Timeline(leader), Some(&history));
-        assert!(matches!(judged(&history, 3), Verdict::Same { .. }));
-        let Verdict::Diverged { reason } = judged(&twin, 3) else {
-            panic!("{:?}", judged(&twin, 3));
-        };
+        let earlier = "1\t0/400\tx\n";
         assert_eq!(
-            reason,
-            "timeline 2 was left at 0/7000000 here and at 0/7000060 on the leader"
+            judged((earlier, 2, "0/600"), false, (SECOND, 2), Content::Same),
+            "clone"
         );
-    }
-
-    #[test]
-    fn waldump_tells_where_a_record_ends() {
-        let text = "pg_waldump: error: error in WAL record at 0/3000028: invalid record length at 0/30000A0: wanted 24, got 0\n";
-        assert_eq!(parse_record_end(text), Some(lsn("0/30000A0")));
         assert_eq!(
-            parse_record_end("pg_waldump: error: could not find a valid record"),
-            None
+            judged((earlier, 2, "0/600"), false, (THIRD, 3), Content::Same),
+            "clone"
         );
+        for end in ["0/600", "0/800"] {
+            let differs = Content::Differs(lsn("0/600"));
+            assert_eq!(
+                judged((SECOND, 2, end), false, (SECOND, 2), differs),
+                "clone"
+            );
+            assert_eq!(
+                judged((SECOND, 2, end), false, (THIRD, 3), differs),
+                "clone"
+            );
+        }
     }
 }

@@ -14,6 +14,7 @@ pub use crate::ha::observation::ControlState;
 use crate::postgres::process::binaries::{ToolError, run_checked};
 use crate::postgres::process::watch::Watch;
 use crate::types::{Lsn, PgVersion, SystemId, Timeline};
+pub(super) use crc32c::crc32c;
 use record::{Kind, RecordHeader};
 
 /// The contents of the control file. A setting is `None` if this release does not record it.
@@ -255,15 +256,6 @@ pub fn wal_file(timeline: Timeline, lsn: Lsn, segment_size: u32) -> String {
     )
 }
 
-/// CRC-32C (Castagnoli), as PostgreSQL computes it. The input is only a few hundred bytes, so no lookup table is needed.
-pub(super) fn crc32c(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(u32::MAX, |crc, byte| {
-        (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
-            (crc >> 1) ^ (0x82F6_3B78 & (crc & 1).wrapping_neg())
-        })
-    })
-}
-
 /// Parses the untranslated output of `pg_controldata` from PostgreSQL 9.3 to 18.
 ///
 /// # Errors
@@ -378,16 +370,6 @@ pub async fn shutdown_positions(
     }))
 }
 
-/// The end of the latest checkpoint record, if it can be read directly from the WAL file.
-#[must_use]
-pub fn checkpoint_end(
-    settings: &Settings,
-    control: &ControlData,
-    version: PgVersion,
-) -> Option<Lsn> {
-    record::head(&settings.data_dir, control, control.checkpoint, version)?.end
-}
-
 async fn wal_record(
     settings: &Settings,
     control: &ControlData,
@@ -434,7 +416,6 @@ fn parse_wal_record(line: &str) -> Option<RecordHeader> {
     Some(RecordHeader {
         kind,
         previous: previous.parse().ok()?,
-        end: None,
     })
 }
 

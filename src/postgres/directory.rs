@@ -5,6 +5,7 @@
 pub(in crate::postgres) mod clone_locations;
 pub mod cut;
 pub mod exchange;
+mod filling;
 pub mod former_primary;
 pub mod lock;
 pub mod outside;
@@ -12,12 +13,14 @@ pub mod promotion;
 mod removal;
 pub mod roles;
 mod set_aside;
+pub mod unusable;
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use crate::ha::observation::Unusable;
 use crate::postgres::files::write::{FileError, sync_directory};
 use crate::types::{PgVersion, SystemId};
 
@@ -38,13 +41,9 @@ pub enum DirectoryError {
     /// The directory was emptied or removed since it was last checked.
     #[error("{} is empty; not starting PostgreSQL there", path.display())]
     Emptied { path: PathBuf },
-    /// An unfinished rewind left a mix of the source's files and the old ones. PostgreSQL would not notice.
-    #[error("pg_rewind did not finish in {}, as {} says; not starting PostgreSQL there", path.display(), mark.display())]
-    HalfRewound {
-        path: PathBuf,
-        /// The marker file that [`half_rewound`] found.
-        mark: PathBuf,
-    },
+    /// The directory's files do not belong together. PostgreSQL would not notice.
+    #[error("not starting PostgreSQL in {}: {}", path.display(), why.damage)]
+    Unusable { path: PathBuf, why: Unusable },
     /// The directory belongs to another user, so PostgreSQL would refuse it.
     #[error("{} belongs to user {owner}, but PostgreSQL runs as user {me}; change its owner (chown -R {me})", path.display())]
     WrongOwner {
@@ -177,6 +176,13 @@ impl FillMethod {
             FillMethod::Clone => "clone",
         }
     }
+
+    fn of_word(word: &str) -> FillMethod {
+        match word {
+            "bootstrap" => FillMethod::Bootstrap,
+            _ => FillMethod::Clone,
+        }
+    }
 }
 
 /// Determines what the directory contains.
@@ -221,26 +227,30 @@ pub fn is_empty(data_dir: &Path) -> Result<bool, DirectoryError> {
         let name = entry
             .map_err(FileError::wrap("read", data_dir))?
             .file_name();
-        let name = name.to_string_lossy();
-        if !name.starts_with('.') && name != "lost+found" {
+        if is_content(&name.to_string_lossy()) {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
+/// Whether an entry with this name keeps a directory from counting as empty.
+fn is_content(name: &str) -> bool {
+    !name.starts_with('.') && name != "lost+found"
+}
+
 /// Checks that a server may start in the directory. Call it before writing anything for a start, because our own files in an emptied directory would
 /// later be taken for foreign content.
 ///
 /// # Errors
-/// The directory is empty ([`DirectoryError::Emptied`]), has an unfinished rewind ([`DirectoryError::HalfRewound`]), or cannot be read.
+/// The directory is empty ([`DirectoryError::Emptied`]), is marked as unusable ([`DirectoryError::Unusable`]), or cannot be read.
 pub fn check_startable(data_dir: &Path) -> Result<(), DirectoryError> {
     let path = data_dir.to_owned();
     if is_empty(data_dir)? {
         return Err(DirectoryError::Emptied { path });
     }
-    match half_rewound(data_dir) {
-        Some(mark) => Err(DirectoryError::HalfRewound { path, mark }),
+    match unusable::read(data_dir) {
+        Some(why) => Err(DirectoryError::Unusable { path, why }),
         None => Ok(()),
     }
 }
@@ -248,7 +258,8 @@ pub fn check_startable(data_dir: &Path) -> Result<(), DirectoryError> {
 /// The major version that created the directory, or `None` if `PG_VERSION` is missing or unreadable.
 #[must_use]
 pub fn major_version(data_dir: &Path) -> Option<PgVersion> {
-    PgVersion::from_major(&fs::read_to_string(data_dir.join("PG_VERSION")).ok()?).ok()
+    let text = fs::read_to_string(data_dir.join("PG_VERSION")).ok()?;
+    PgVersion::from_major(text.lines().next()?).ok()
 }
 
 /// Whether the directory has a signal file or `recovery.conf`, so that its server is a standby or recovers without taking writes.
@@ -259,21 +270,29 @@ pub fn is_standby(data_dir: &Path) -> bool {
         .any(|name| data_dir.join(name).exists())
 }
 
-/// Writes the marker file which says that we are filling the directory. The directory must exist.
+/// Durably writes the marker file which says that we are filling or deleting the directory. The directory must exist.
 ///
 /// # Errors
 /// The marker could not be written.
 pub fn mark_incomplete(data_dir: &Path, filling: FillMethod) -> Result<(), FileError> {
     let path = data_dir.join(INCOMPLETE_MARKER);
-    fs::write(&path, filling.word()).map_err(FileError::wrap("write", &path))
+    let write = || {
+        // The file counts even if a full disk leaves it empty.
+        let mut file = fs::File::create(&path)?;
+        let _ = io::Write::write_all(&mut file, filling.word().as_bytes());
+        file.sync_all()?;
+        sync_directory(data_dir)
+    };
+    write().map_err(FileError::wrap("write", &path))
 }
 
-/// Removes the marker, because the directory is complete. Also removes any rewind markers, which refer to the previous content.
+/// Removes the marker, because the directory is complete. Also removes other marks, which refer to the previous content.
 ///
 /// # Errors
 /// A marker could not be removed. The directory would later be taken for incomplete.
 pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
-    clear_rewind_markers(data_dir)?;
+    unusable::clear(data_dir)?;
+    filling::clear(data_dir).map_err(FileError::wrap("write", data_dir))?;
     let path = data_dir.join(INCOMPLETE_MARKER);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -283,52 +302,45 @@ pub fn mark_complete(data_dir: &Path) -> Result<(), FileError> {
     }
 }
 
-/// What was filling the directory, or `None` if it does not carry our marker.
+/// What was filling the directory, or `None` if the content is not our unfinished work.
 #[must_use]
 pub fn incomplete(data_dir: &Path) -> Option<FillMethod> {
-    match fs::read_to_string(data_dir.join(INCOMPLETE_MARKER))
-        .ok()?
-        .trim()
-    {
-        "bootstrap" => Some(FillMethod::Bootstrap),
-        _ => Some(FillMethod::Clone),
+    match fs::read(data_dir.join(INCOMPLETE_MARKER)) {
+        Ok(word) => Some(FillMethod::of_word(String::from_utf8_lossy(&word).trim())),
+        Err(_) => filling::read(data_dir),
     }
 }
 
-/// A guard for a directory that a tool is filling for us. A cancelled job is dropped while it waits for the tool, and the partial content would then
-/// be taken for foreign files, or even for a complete cluster. So the guard marks the directory as incomplete if it is dropped before
-/// [`IncompleteGuard::disarm`].
+/// A guard for a directory that a tool is filling for us. Its partial content would be taken for foreign files, or even for a complete cluster.
+///
+/// While the guard exists, a record outside the directory says that the content is unfinished ([`filling`]). A cancelled job is dropped while it
+/// waits for the tool, so the guard writes the marker file if it is dropped before [`IncompleteGuard::disarm`].
 #[derive(Debug)]
 pub(in crate::postgres) struct IncompleteGuard<'a> {
     data_dir: &'a Path,
     filling: FillMethod,
     is_ours: bool,
+    _record: Option<filling::Record>,
 }
 
 impl<'a> IncompleteGuard<'a> {
-    /// Creates the guard, before the tool starts. A directory that already has content which is not ours is not marked, unless the caller uses
-    /// [`IncompleteGuard::cover_existing_content`].
-    ///
-    /// # Errors
-    /// The directory exists and cannot be read.
-    pub(in crate::postgres) fn begin(
-        data_dir: &'a Path,
-        filling: FillMethod,
-    ) -> Result<Self, DirectoryError> {
-        let found = contents(data_dir)?;
-        Ok(IncompleteGuard {
+    /// Creates the guard, before the tool starts. Whatever the directory holds counts as unfinished from here on.
+    pub(in crate::postgres) fn begin(data_dir: &'a Path, filling: FillMethod) -> Self {
+        let record = filling::Record::begin(data_dir, filling).inspect_err(|error| {
+            tracing::warn!(
+                "cannot record that {} is being filled: {error}; if this member is killed meanwhile, empty that directory by hand",
+                data_dir.display()
+            );
+        });
+        IncompleteGuard {
             data_dir,
             filling,
-            is_ours: matches!(found, Contents::Empty | Contents::Incomplete(_)),
-        })
+            is_ours: true,
+            _record: record.ok(),
+        }
     }
 
-    /// Extends the guard to content that the tool is allowed to overwrite. Returns whether the directory had such content.
-    pub(in crate::postgres) fn cover_existing_content(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_ours, true)
-    }
-
-    /// Disarms the guard after the tool has ended. The caller decides how to mark the directory.
+    /// Disarms the guard after the tool has ended. The caller has marked the directory if it is to stay incomplete.
     pub(in crate::postgres) fn disarm(mut self) {
         self.is_ours = false;
     }
@@ -344,71 +356,6 @@ impl Drop for IncompleteGuard<'_> {
             tracing::error!(%error, "the unfinished data directory cannot be marked; remove it by hand");
         }
     }
-}
-
-/// The suffix of the marker for a data directory in which pg_rewind is running or did not finish. The marker is next to the directory, because
-/// pg_rewind removes every file inside it that the source does not have.
-const REWINDING_SUFFIX: &str = ".rewinding";
-
-/// Marks an unfinished rewind inside the directory, once pg_rewind has ended. The mark beside it may be lost, or may never have been written.
-const HALF_REWOUND_MARKER: &str = ".howdah-half-rewound";
-
-fn rewind_marks(data_dir: &Path) -> [PathBuf; 2] {
-    [
-        with_suffix(data_dir, REWINDING_SUFFIX),
-        data_dir.join(HALF_REWOUND_MARKER),
-    ]
-}
-
-/// Marks the directory as being changed by pg_rewind. pg_rewind may be interrupted at any time, and the directory then still has the old control
-/// file, so a server would start from it.
-///
-/// # Errors
-/// The marker could not be written next to the directory.
-pub fn mark_rewinding(data_dir: &Path) -> Result<(), FileError> {
-    write_marker(&with_suffix(data_dir, REWINDING_SUFFIX))
-}
-
-/// Writes a marker inside the directory, after pg_rewind has ended without finishing.
-///
-/// # Errors
-/// The marker could not be written.
-pub fn mark_half_rewound(data_dir: &Path) -> Result<(), FileError> {
-    write_marker(&data_dir.join(HALF_REWOUND_MARKER))
-}
-
-fn write_marker(path: &Path) -> Result<(), FileError> {
-    fs::File::create(path)
-        .and_then(|file| file.sync_all())
-        .and_then(|()| path.parent().map_or(Ok(()), sync_directory))
-        .map_err(FileError::wrap("write", path))
-}
-
-/// The marker file, if pg_rewind has begun to change this directory and has not finished. No server may start there, and the directory can only be
-/// replaced by a new copy.
-#[must_use]
-pub fn half_rewound(data_dir: &Path) -> Option<PathBuf> {
-    // A directory that is being filled again no longer holds the half-rewound data.
-    if incomplete(data_dir).is_some() {
-        return None;
-    }
-    rewind_marks(data_dir)
-        .into_iter()
-        .find(|mark| mark.exists())
-}
-
-/// Removes the rewind markers, after a rewind has succeeded or has changed nothing.
-///
-/// # Errors
-/// A marker could not be removed. No server will start while it exists.
-pub fn clear_rewind_markers(data_dir: &Path) -> Result<(), FileError> {
-    // Check for existence first, because on a read-only file system removing even a missing file fails.
-    for mark in rewind_marks(data_dir).iter().filter(|mark| mark.exists()) {
-        fs::remove_file(mark)
-            .and_then(|()| mark.parent().map_or(Ok(()), sync_directory))
-            .map_err(FileError::wrap("remove", mark))?;
-    }
-    Ok(())
 }
 
 /// Checks the owner and permissions as PostgreSQL does at start-up, so that the error can say what to do. `user` is the user that PostgreSQL will run
@@ -583,22 +530,32 @@ mod tests {
     fn nothing_starts_in_a_half_rewound_directory_until_it_is_filled_anew() {
         let root = tempfile::tempdir().unwrap();
         let data = cluster(root.path());
-        let beside = root.path().join("data.rewinding");
-        // A trailing slash in the configured path makes no difference.
-        mark_rewinding(&data.join("")).unwrap();
-        assert_eq!(half_rewound(&data), Some(beside.clone()));
+        let version = fs::read(data.join("PG_VERSION")).unwrap();
+        unusable::mark(&data, crate::ha::observation::Damage::HalfRewound).unwrap();
         let error = check_startable(&data).unwrap_err().to_string();
-        assert!(error.contains("data.rewinding says"), "{error}");
-        clear_rewind_markers(&data).unwrap();
+        assert!(error.contains("pg_rewind did not finish"), "{error}");
+        assert!(matches!(contents(&data), Ok(Contents::Cluster(_))));
+        unusable::clear(&data).unwrap();
         check_startable(&data).unwrap();
+        assert_eq!(
+            fs::read(data.join("PG_VERSION")).unwrap().trim_ascii(),
+            version.trim_ascii()
+        );
 
-        mark_half_rewound(&data).unwrap();
-        mark_rewinding(&data).unwrap();
-        mark_incomplete(&data, FillMethod::Clone).unwrap();
-        assert_eq!(half_rewound(&data), None);
-        mark_complete(&data).unwrap();
-        assert_eq!(half_rewound(&data), None);
-        assert!(!beside.exists());
+        // Released versions have left these files.
+        for mark in [
+            root.path().join("data.rewinding"),
+            data.join(".howdah-half-rewound"),
+        ] {
+            fs::write(&mark, "").unwrap();
+            // A trailing slash in the configured path makes no difference.
+            assert!(check_startable(&data.join("")).is_err());
+            mark_incomplete(&data, FillMethod::Clone).unwrap();
+            assert_eq!(unusable::read(&data), None);
+            mark_complete(&data).unwrap();
+            assert_eq!(unusable::read(&data), None);
+            assert!(!mark.exists());
+        }
     }
 
     #[test]

@@ -175,6 +175,18 @@ impl Process {
         Stat::read(self.pid()).is_some_and(|stat| stat.state == 'T')
     }
 
+    /// Whether SIGTERM or SIGQUIT has been sent to the process, and it has yet to handle it.
+    #[must_use]
+    pub fn is_told_to_end(&self) -> bool {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
+        let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+        let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        let is_pending =
+            |signal: Signal| pending.is_some_and(|mask| mask >> (signal.as_raw() - 1) & 1 == 1);
+        is_pending(Signal::TERM) || is_pending(Signal::QUIT)
+    }
+
     /// The live children of the process.
     #[must_use]
     pub fn children(&self) -> Vec<Process> {

@@ -11,7 +11,6 @@ use crate::postgres::process::watch::Watch;
 use crate::postgres::wire;
 pub use crate::postgres::wire::{Address, Ping};
 use crate::postgres::{LocalHost, Settings, local_tcp_host};
-use crate::types::PgVersion;
 
 /// How a wait for readiness ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,8 +102,7 @@ async fn look(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness>
 
 /// Whether this release writes its progress into `postmaster.pid`. If so, a file without a status is not complete yet.
 fn writes_status(settings: &Settings) -> bool {
-    std::fs::read_to_string(settings.data_dir.join("PG_VERSION"))
-        .is_ok_and(|text| PgVersion::from_major(&text).is_ok_and(|version| version.at_least(10)))
+    super::directory::major_version(&settings.data_dir).is_some_and(|version| version.at_least(10))
 }
 
 /// Waits until the start-up has an outcome. That may take for ever, so use a timeout. Dropping the future has no effect on the server.

@@ -15,7 +15,8 @@ use super::files::conninfo::{Conninfo, Upstream};
 use super::session_settings;
 use super::sql::{SqlError, Target};
 use crate::config::Secret;
-use crate::postgres::directory;
+use crate::ha::observation::Damage;
+use crate::postgres::directory::{self, unusable};
 use crate::postgres::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
 use crate::postgres::files::write::{FileError, write_passwords};
 use crate::postgres::process::binaries::{self, ToolError, ToolOutput};
@@ -80,12 +81,15 @@ pub enum RewindError {
         output: String,
         /// WAL that pg_rewind needs is missing from this directory and there is no archive, so no later attempt can succeed.
         is_permanent: bool,
-        /// pg_rewind may have changed files, so no server may start there ([`directory::half_rewound`]).
+        /// pg_rewind may have changed files, so no server may start there ([`unusable`]).
         may_have_changed_files: bool,
     },
     /// The source has another cluster's data. The directory is unchanged.
     #[error("no rewind of {}: another cluster's server has the address of the source", data_dir.display())]
     OtherSystem { data_dir: PathBuf },
+    /// pg_rewind found no WAL beyond the fork. The directory is unchanged, and has diverged nonetheless.
+    #[error("pg_rewind finds nothing to undo in {}, although its history is not the source's", data_dir.display())]
+    NothingFound { data_dir: PathBuf },
     /// There is not enough space for what pg_rewind would copy. The directory is unchanged.
     #[error("no room for pg_rewind: it needs {needed_mb} MB and {free_mb} MB are free in {}", data_dir.display())]
     NoRoom {
@@ -123,14 +127,7 @@ pub async fn run(
     }
     let mut cancelled = std::pin::pin!(cancelled);
     check_free_space(request, cancelled.as_mut()).await?;
-    // A rewind without this marker is still better than none. It goes unnoticed only if it is interrupted together with this process.
-    if let Err(error) = directory::mark_rewinding(&settings.data_dir) {
-        tracing::warn!(
-            "{error}; should this node go down while pg_rewind runs, nothing will tell that its data directory is unusable"
-        );
-    }
-    // If the future is dropped, pg_rewind is killed first and this guard is dropped after it.
-    let mut unfinished = UnfinishedRewindGuard(Some(&settings.data_dir));
+    unusable::mark(&settings.data_dir, Damage::HalfRewound)?;
     let result = rewind(request, cancelled).await;
     let may_have_changed_files = match &result {
         Err(RewindError::Failed {
@@ -143,28 +140,14 @@ pub async fn run(
             RewindError::NotRun(_)
             | RewindError::OtherSystem { .. }
             | RewindError::NoRoom { .. }
+            | RewindError::NothingFound { .. }
             | RewindError::File(_),
         ) => false,
     };
     if !may_have_changed_files {
-        unfinished.0 = None;
-        directory::clear_rewind_markers(&settings.data_dir)?;
+        unusable::clear(&settings.data_dir)?;
     }
     result
-}
-
-/// A guard that also writes a marker inside the directory if a rewind does not finish, even if its job is dropped. The marker next to the directory
-/// may be lost, as it is with a container in which only the data directory is a volume.
-struct UnfinishedRewindGuard<'a>(Option<&'a Path>);
-
-impl Drop for UnfinishedRewindGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(data_dir) = self.0
-            && let Err(error) = directory::mark_half_rewound(data_dir)
-        {
-            tracing::error!("{error}; the data directory is unusable: reinitialize this member");
-        }
-    }
 }
 
 /// Runs pg_rewind. WAL that is missing locally is fetched with `restore_command`, by pg_rewind itself where it can (PostgreSQL 13 and later), and
@@ -185,6 +168,14 @@ async fn rewind(
         let output = binaries::run_until(command, cancelled.as_mut()).await?;
         tracing::info!(status = %output.status, stdout = in_message(&output.stdout), stderr = in_message(&output.stderr), "pg_rewind");
         if output.status.success() {
+            // PostgreSQL 9.5 to 11 print this to standard output.
+            if [&output.stdout, &output.stderr]
+                .iter()
+                .any(|text| text.to_lowercase().contains("no rewind required"))
+            {
+                let data_dir = settings.data_dir.clone();
+                return Err(RewindError::NothingFound { data_dir });
+            }
             break;
         }
         // This is pg_rewind's first check, before it changes anything.
@@ -417,11 +408,13 @@ mod tests {
         fs::create_dir(&programs).unwrap();
         let program = programs.join("pg_rewind");
         settings.bin_dir = Some(programs);
-        let mark = root.path().join("data.rewinding");
+        let mark = settings.data_dir.join("PG_VERSION");
+        fs::write(&mark, "15\n").unwrap();
         let begun = "echo 'pg_rewind: rewinding from last common checkpoint at 0/2000060 on timeline 1' >&2";
         let unread = "echo 'pg_rewind: error: could not read WAL record at 0/3000000' >&2";
         let cases = [
             ("exit 0".to_owned(), false),
+            ("echo 'pg_rewind: no rewind required' >&2".to_owned(), false),
             ("echo 'no connection' >&2; exit 1".to_owned(), false),
             (format!("{begun}; {unread}; exit 1"), false),
             (format!("{begun}; echo 'connection lost' >&2; exit 1"), true),
@@ -430,7 +423,8 @@ mod tests {
         for (ends, may_have_changed_files) in cases {
             // The script checks that the marker exists before anything is changed.
             let mark = mark.display();
-            let script = format!("#!/bin/sh\ntest -e {mark} || {{ {begun}; exit 1; }}\n{ends}\n");
+            let script =
+                format!("#!/bin/sh\ngrep -q unusable {mark} || {{ {begun}; exit 1; }}\n{ends}\n");
             fs::write(&program, script).unwrap();
             fs::set_permissions(
                 &program,
@@ -447,21 +441,22 @@ mod tests {
             };
             let result = run(&request, std::future::pending()).await;
             assert_eq!(result.is_ok(), ends == "exit 0", "{result:?}");
-            let found = directory::half_rewound(&settings.data_dir);
+            let found = unusable::read(&settings.data_dir);
             assert_eq!(
                 found.is_some(),
                 may_have_changed_files,
                 "{ends}: {result:?}"
             );
-            directory::clear_rewind_markers(&settings.data_dir).unwrap();
+            unusable::clear(&settings.data_dir).unwrap();
         }
     }
 
-    /// Cancelling a job drops its future in the same way. The marker next to the directory is then lost with the container.
+    /// Cancelling a job drops its future in the same way.
     #[tokio::test]
     async fn a_rewind_that_is_dropped_leaves_its_mark_in_the_directory() {
         let root = tempfile::tempdir().unwrap();
         let mut settings = settings_in(root.path());
+        fs::write(settings.data_dir.join("PG_VERSION"), "15\n").unwrap();
         settings.bin_dir = Some(root.path().to_owned());
         let (program, begun) = (root.path().join("pg_rewind"), root.path().join("begun"));
         let script = format!("#!/bin/sh\ntouch {}\nsleep 600\n", begun.display());
@@ -485,8 +480,7 @@ mod tests {
             ended = run(&request, std::future::pending()) => panic!("{ended:?}"),
             begun = tokio::time::timeout(std::time::Duration::from_secs(20), has_begun) => begun.unwrap(),
         }
-        fs::remove_file(root.path().join("data.rewinding")).unwrap();
-        assert!(directory::half_rewound(&settings.data_dir).is_some());
+        assert!(unusable::read(&settings.data_dir).is_some());
     }
 
     #[test]

@@ -1,32 +1,99 @@
-//! Fetches the history files of timelines that a promotion skipped because another server had already used their numbers in the archive.
+//! The history files of timeline numbers that a promotion skips, because the store or the archive says that they are taken.
 //!
-//! A standby that has not yet switched to the new timeline asks its upstream for the history file of every number up to that one
-//! (`WalRcvFetchTimeLineHistoryFiles` in PostgreSQL's `walreceiver.c`). If one is missing, it receives no WAL.
+//! PostgreSQL gives a promotion the first number for which it finds no history file, so each number to skip gets a *placeholder*: a history file
+//! without entries. No timeline descends from it, so a running standby that finds one only logs that.
+//!
+//! Every skipped number must keep a file. A standby asks its upstream for each number up to the new one (`WalRcvFetchTimeLineHistoryFiles` in
+//! PostgreSQL's `walreceiver.c`), and a restore looks for the latest timeline only up to the first number that the archive lacks.
 
 use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::time::Duration;
 
 use crate::postgres::Settings;
-use crate::postgres::comparison::{history_file, read_history};
+use crate::postgres::comparison::{history_file, newest_timeline, read_history};
+use crate::postgres::files::write::sync_directory;
 use crate::postgres::process::binaries::ToolError;
 use crate::postgres::wal::archive;
 use crate::types::{PgVersion, Timeline};
 
-/// The timelines between the newest local timeline and its parent that have no local history file.
-fn skipped(settings: &Settings, version: PgVersion) -> Vec<Timeline> {
-    let wal = fs::read_dir(archive::wal_dir(settings, version));
-    let names = wal.into_iter().flatten().filter_map(|entry| {
-        let name = entry.ok()?.file_name().into_string().ok()?;
-        u32::from_str_radix(name.strip_suffix(".history")?, 16).ok()
-    });
-    let Some(newest) = names.max() else {
-        return Vec::new();
-    };
-    let history = read_history(&history_file(settings, version, Timeline(newest)));
-    let parent = history.and_then(|entries| Some(entries.last()?.timeline.0));
-    (parent.unwrap_or(newest) + 1..newest)
-        .map(Timeline)
-        .filter(|number| !history_file(settings, version, *number).exists())
-        .collect()
+const PLACEHOLDER: &str = "# This number was given to another promotion.\n";
+/// How long the archiver may take for a placeholder. It looks for work once a minute.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(150);
+
+fn is_placeholder(settings: &Settings, version: PgVersion, number: Timeline) -> bool {
+    let text = fs::read_to_string(history_file(settings, version, number));
+    text.is_ok_and(|text| text == PLACEHOLDER)
+}
+
+/// Makes the promotion of a standby on timeline `current` take the number `reserved`, or a higher one if the archive has that.
+///
+/// # Errors
+/// A file cannot be written.
+pub fn skip_to(
+    settings: &Settings,
+    version: PgVersion,
+    current: Timeline,
+    reserved: Timeline,
+) -> io::Result<()> {
+    let wal = archive::wal_dir(settings, version);
+    let paths =
+        (current.0 + 1..reserved.0).map(|number| history_file(settings, version, Timeline(number)));
+    for path in paths.filter(|path| !path.exists()) {
+        let new = wal.join("howdah.history.new");
+        let mut file = File::create(&new)?;
+        file.write_all(PLACEHOLDER.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(new, path)?;
+        sync_directory(&wal)?;
+    }
+    Ok(())
+}
+
+/// Removes the placeholders of a promotion that did not happen. A standby would take the last of them for its target, and refuse to start.
+///
+/// # Errors
+/// A file cannot be removed.
+pub fn remove_unused(settings: &Settings, version: PgVersion) -> io::Result<()> {
+    while let Some(number) =
+        newest_timeline(settings, version).filter(|it| is_placeholder(settings, version, *it))
+    {
+        fs::remove_file(history_file(settings, version, number))?;
+    }
+    Ok(())
+}
+
+/// The numbers between the newest local timeline and its parent.
+fn skipped(settings: &Settings, version: PgVersion) -> impl Iterator<Item = Timeline> + use<> {
+    let newest = newest_timeline(settings, version).unwrap_or(Timeline(1));
+    let history = read_history(&history_file(settings, version, newest));
+    let parent = history.and_then(|entries| Some(entries.last()?.timeline));
+    (parent.unwrap_or(newest).0 + 1..newest.0).map(Timeline)
+}
+
+/// Passes a primary's placeholders to its archiver, once the archive has taken the history file of its own timeline. If the archive then refuses a
+/// placeholder, it has the real file. The placeholder is withdrawn, because it would hold up all WAL.
+///
+/// # Errors
+/// A status file cannot be written.
+pub fn archive_placeholders(settings: &Settings, version: PgVersion) -> io::Result<()> {
+    let statuses = archive::wal_dir(settings, version).join("archive_status");
+    let status =
+        |number: Timeline, word: &str| statuses.join(format!("{:08X}.history.{word}", number.0));
+    let is_archive_behind =
+        newest_timeline(settings, version).is_some_and(|it| status(it, "ready").exists());
+    for number in skipped(settings, version).filter(|it| !status(*it, "done").exists()) {
+        match fs::metadata(status(number, "ready")).and_then(|it| it.modified()) {
+            Ok(since) if since.elapsed().is_ok_and(|it| it > ARCHIVE_TIMEOUT) => {
+                fs::rename(status(number, "ready"), status(number, "done"))?;
+            }
+            Err(_) if !is_archive_behind && is_placeholder(settings, version, number) => {
+                File::create(status(number, "ready"))?;
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Copies the history files of skipped timelines from the archive into the WAL directory of a new primary. Returns how many were copied.
@@ -41,9 +108,15 @@ pub async fn supply(
     let mut brought = 0;
     for timeline in skipped(settings, version) {
         let path = history_file(settings, version, timeline);
+        // A placeholder has to go to the archive only if that lacks the real file.
+        let real = path.with_extension("fetched");
         let name = format!("{:08X}.history", timeline.0);
         let never = std::future::pending::<()>();
-        if !archive::fetch(settings, restore_command, &name, &path, never).await? {
+        let is_known = path.exists() && !is_placeholder(settings, version, timeline);
+        if is_known
+            || !archive::fetch(settings, restore_command, &name, &real, never).await?
+            || fs::rename(real, path).is_err()
+        {
             continue;
         }
         // Mark the file as archived, since it came from the archive.
@@ -60,6 +133,34 @@ pub async fn supply(
 mod tests {
     use super::*;
     use crate::postgres::files::write::tests::settings_in;
+
+    #[test]
+    fn placeholders_stay_and_are_archived_only_below_a_real_timeline() {
+        let dir = tempfile::tempdir().unwrap();
+        let (settings, version) = (settings_in(dir.path()), PgVersion(150_000));
+        let wal = archive::wal_dir(&settings, version);
+        fs::create_dir_all(wal.join("archive_status")).unwrap();
+        skip_to(&settings, version, Timeline(1), Timeline(2)).unwrap();
+        assert_eq!(newest_timeline(&settings, version), None);
+        skip_to(&settings, version, Timeline(1), Timeline(4)).unwrap();
+        assert_eq!(newest_timeline(&settings, version), Some(Timeline(3)));
+        remove_unused(&settings, version).unwrap();
+        assert_eq!(newest_timeline(&settings, version), None);
+
+        skip_to(&settings, version, Timeline(1), Timeline(3)).unwrap();
+        fs::write(wal.join("00000003.history"), "1\t0/2000000\tx\n").unwrap();
+        remove_unused(&settings, version).unwrap();
+        let status = |name: &str| wal.join("archive_status").join(name);
+        fs::write(status("00000003.history.ready"), "").unwrap();
+        archive_placeholders(&settings, version).unwrap();
+        assert!(!status("00000002.history.ready").exists());
+        fs::remove_file(status("00000003.history.ready")).unwrap();
+        archive_placeholders(&settings, version).unwrap();
+        let ready = File::open(status("00000002.history.ready")).unwrap();
+        ready.set_modified(std::time::UNIX_EPOCH).unwrap();
+        archive_placeholders(&settings, version).unwrap();
+        assert!(status("00000002.history.done").exists());
+    }
 
     #[tokio::test]
     async fn histories_between_the_parent_and_the_newest_timeline_are_brought() {

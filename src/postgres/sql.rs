@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row, SimpleQueryMessage};
@@ -276,19 +277,28 @@ impl Target {
         {
             config.ssl_negotiation(tokio_postgres::config::SslNegotiation::Direct);
         }
-        let stream = Replication::new(address.connect().await?, self.replication);
-        let limit = self.statement_limit;
-        match address {
+        let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
+        let stream = Replication::new(address.connect().await?, heir);
+        let (client, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
                 let connector = Connector::new(&self.credentials, host)?;
                 let (client, connection) = config.connect_raw(stream, connector).await?;
-                Ok(Session::new(client, tokio::spawn(drive(connection)), limit))
+                (client, tokio::spawn(drive(connection)))
             }
             _ => {
                 let (client, connection) = config.connect_raw(stream, NoTls).await?;
-                Ok(Session::new(client, tokio::spawn(drive(connection)), limit))
+                (client, tokio::spawn(drive(connection)))
             }
-        }
+        };
+        Ok(Session {
+            refused: None,
+            client,
+            driver,
+            limit: self
+                .statement_limit
+                .map(|limit| limit + CLIENT_TIMEOUT_MARGIN),
+            stream_after_driver,
+        })
     }
 
     fn options(&self) -> String {
@@ -316,7 +326,7 @@ pub(super) fn operating_system_user() -> Option<String> {
 }
 
 /// Drives a connection until either side closes it. Errors are reported through the client.
-async fn drive<T>(connection: tokio_postgres::Connection<Replication<Box<dyn Stream>>, T>)
+async fn drive<T>(connection: tokio_postgres::Connection<Replication, T>)
 where
     T: tokio_postgres::tls::TlsStream + Unpin,
 {
@@ -473,6 +483,8 @@ pub struct Session {
     driver: JoinHandle<()>,
     /// The client-side timeout for an answer.
     limit: Option<Duration>,
+    /// Receives a replication connection once the driver has ended.
+    stream_after_driver: Option<oneshot::Receiver<Box<dyn Stream>>>,
 }
 
 impl Drop for Session {
@@ -504,13 +516,14 @@ pub struct Ancestor {
 }
 
 impl Session {
-    fn new(client: Client, driver: JoinHandle<()>, statement_limit: Option<Duration>) -> Session {
-        Session {
-            refused: None,
-            client,
-            driver,
-            limit: statement_limit.map(|limit| limit + CLIENT_TIMEOUT_MARGIN),
-        }
+    /// Ends the driver and returns the connection, which must be an idle replication connection.
+    pub(super) async fn into_stream(mut self) -> Result<Box<dyn Stream>, SqlError> {
+        self.driver.abort();
+        let stream = match self.stream_after_driver.take() {
+            Some(stream) => stream.await.ok(),
+            None => None,
+        };
+        stream.ok_or_else(|| SqlError::Unexpected("this is no replication connection".to_owned()))
     }
 
     /// The driver's client, for operations that have no method here.

@@ -201,33 +201,30 @@ fn verifier(
 }
 
 /// A TLS session on a connection. [`Replication`] wraps it again, because the startup message is sent inside the session.
-pub(super) struct Session<S>(Replication<tokio_rustls::client::TlsStream<S>>);
+pub(super) struct Session(Replication);
 
-impl<S> TlsConnect<Replication<S>> for Connector
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    type Stream = Session<Replication<S>>;
+impl TlsConnect<Replication> for Connector {
+    type Stream = Session;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Stream>> + Send>>;
 
-    fn connect(self, stream: Replication<S>) -> Self::Future {
+    fn connect(self, mut stream: Replication) -> Self::Future {
         Box::pin(async move {
-            let wanted = stream.wanted();
+            let heir = stream.take_heir();
             let connector = tokio_rustls::TlsConnector::from(self.config);
             let session = connector.connect(self.name, stream).await?;
-            Ok(Session(Replication::new(session, wanted)))
+            Ok(Session(Replication::new(Box::new(session), heir)))
         })
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Session<S> {
+impl TlsStream for Session {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Session<S> {
+impl AsyncRead for Session {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -237,7 +234,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Session<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Session<S> {
+impl AsyncWrite for Session {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,12 +1,16 @@
-//! The write-ahead log beyond one server: the archive, missing WAL, and the slots that retain WAL.
+//! The write-ahead log beyond one server: its content, the archive, missing WAL, and the slots that retain WAL.
 
 pub mod archive;
 pub mod archiver;
 pub mod consumers;
+pub mod content;
 pub mod logical;
 pub mod missing_wal;
 pub mod older_wal;
+pub mod records;
+pub mod replayed;
 pub mod senders;
 pub mod silent_archive;
 pub mod slot_copy;
 pub mod slots;
+pub mod upstream;

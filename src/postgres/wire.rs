@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::oneshot;
 
 /// Protocol 3.0, the one every supported server speaks.
 const PROTOCOL: [u8; 4] = [0, 3, 0, 0];
@@ -77,7 +78,7 @@ pub(super) async fn ping(address: &Address, parameters: &[(&str, &str)]) -> Ping
 }
 
 /// The SQLSTATE in the body of an error message.
-fn error_code(body: &[u8]) -> Option<&str> {
+pub(super) fn error_code(body: &[u8]) -> Option<&str> {
     body.split(|byte| *byte == 0)
         .find(|field| field.first() == Some(&b'C'))
         .and_then(|field| std::str::from_utf8(field.get(1..)?).ok())
@@ -102,26 +103,44 @@ fn framed(body: &[u8]) -> Vec<u8> {
 
 /// A stream that adds `replication=true` to the driver's startup message, because the driver has no option for it. Everything else passes unchanged,
 /// including a preceding TLS request.
-pub(super) struct Replication<S> {
-    inner: S,
+///
+/// The driver cannot stream WAL either, so the connection is passed on when the driver lets go of it.
+pub(super) struct Replication {
+    inner: Box<dyn Stream>,
     /// The unsent part of the rewritten startup message.
     pending: Vec<u8>,
     wanted: bool,
+    heir: Option<Heir>,
 }
 
-impl<S> Replication<S> {
-    /// Wraps a stream. The startup message is changed only if `wanted` is true.
-    pub(super) fn new(inner: S, wanted: bool) -> Self {
+/// Receives a connection from a driver that has ended.
+pub(super) type Heir = oneshot::Sender<Box<dyn Stream>>;
+
+impl Replication {
+    /// Wraps a stream. It is a replication connection only if there is an `heir`.
+    pub(super) fn new(inner: Box<dyn Stream>, heir: Option<Heir>) -> Self {
         Replication {
             inner,
             pending: Vec::new(),
-            wanted,
+            wanted: heir.is_some(),
+            heir,
         }
     }
 
-    /// Whether a startup message has yet to be rewritten.
-    pub(super) fn wanted(&self) -> bool {
-        self.wanted
+    /// Takes the heir away, for a layer that encrypts this stream.
+    pub(super) fn take_heir(&mut self) -> Option<Heir> {
+        self.heir.take()
+    }
+}
+
+impl Drop for Replication {
+    fn drop(&mut self) {
+        if let Some(heir) = self.heir.take() {
+            let _ = heir.send(std::mem::replace(
+                &mut self.inner,
+                Box::new(tokio::io::empty()),
+            ));
+        }
     }
 }
 
@@ -136,7 +155,7 @@ fn with_replication(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(framed(&[body, b"replication\0true\0\0"].concat()))
 }
 
-impl<S: AsyncWrite + Unpin> Replication<S> {
+impl Replication {
     fn poll_pending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.pending.is_empty() {
             let sent = ready!(Pin::new(&mut self.inner).poll_write(context, &self.pending))?;
@@ -149,7 +168,7 @@ impl<S: AsyncWrite + Unpin> Replication<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Replication<S> {
+impl AsyncRead for Replication {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -159,7 +178,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Replication<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Replication<S> {
+impl AsyncWrite for Replication {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -349,6 +349,9 @@ impl Forwarder {
         let Some(asking) = self.remove_session(key, CloseReason::Client) else {
             return;
         };
+        if self.routes.drops_cancels && asking.port == Port::Primary {
+            return;
+        }
         let named = self.routes.in_use(asking.port).iter();
         let mut servers: Vec<Vec<SocketAddr>> =
             named.map(|place| place.addresses.clone()).collect();

@@ -34,6 +34,8 @@ pub struct Availability {
     pub runs: bool,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
+    /// The member leads, hears nobody, and may have been replaced.
+    pub isolated: bool,
     /// The bytes of WAL that the member has not replayed.
     pub lag: u64,
 }
@@ -97,6 +99,7 @@ fn listed(cluster: &Cluster, member: &Member) -> ListedMember {
                 && member.role == Some(Role::Replica),
             runs,
             draining: false,
+            isolated: false,
             lag: replayed.map_or(0, |replayed| lag::behind_optime(cluster, replayed)),
         },
     }
@@ -120,6 +123,8 @@ struct AvailabilityDocument {
     runs: bool,
     #[serde(default)]
     draining: bool,
+    #[serde(default)]
+    isolated: bool,
     lag: u64,
 }
 
@@ -149,6 +154,7 @@ impl From<Availability> for AvailabilityDocument {
             replica,
             runs,
             draining,
+            isolated,
             lag,
         } = availability;
         AvailabilityDocument {
@@ -156,6 +162,7 @@ impl From<Availability> for AvailabilityDocument {
             replica,
             runs,
             draining,
+            isolated,
             lag,
         }
     }
@@ -168,6 +175,7 @@ impl From<AvailabilityDocument> for Availability {
             replica,
             runs,
             draining,
+            isolated,
             lag,
         } = document;
         Availability {
@@ -175,6 +183,7 @@ impl From<AvailabilityDocument> for Availability {
             replica,
             runs,
             draining,
+            isolated,
             lag,
         }
     }
@@ -259,6 +268,7 @@ mod tests {
             replica: false,
             runs: true,
             draining: true,
+            isolated: false,
             lag: 7,
         };
         let mut report = Report {

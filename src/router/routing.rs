@@ -59,6 +59,8 @@ pub(super) struct Routes {
     pub(super) replicas: Vec<Backend>,
     /// Every running server of the cluster. Used for cancel requests, which name no server.
     servers: Vec<Backend>,
+    /// A leader may have been replaced without knowing it. A commit that is cancelled there would report success and be lost.
+    pub(super) drops_cancels: bool,
     /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
     writers: Option<BTreeSet<MemberName>>,
     /// The members on which read-only sessions may stay, or `None` if nothing is known yet.
@@ -470,6 +472,7 @@ impl RoutingState {
             primary: primary.and_then(backend),
             replicas,
             servers,
+            drops_cancels: seen.members.iter().any(|it| availability(it).isolated),
             writers: Some(writers),
             readers: Some(members.chain(heard).collect()),
         }

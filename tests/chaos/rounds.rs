@@ -292,7 +292,7 @@ impl<'a> Run<'a> {
             ));
         }
         self.written_off.extend(&lost);
-        self.judge_standbys(until)?;
+        self.judge_standbys()?;
         Ok(lost.len())
     }
 
@@ -311,9 +311,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Checks that each standby has every row acknowledged before `until`, and no row that the leader lacks.
-    fn judge_standbys(&self, until: Moment) -> Result<(), String> {
-        let (leader, _) = self.rows_of_the_leader()?;
+    /// Checks that each standby holds exactly the leader's rows, acknowledged or not: all that the leader had before, and none that it lacks afterwards.
+fn judge_standbys(&self) -> Result<(), String> { let (leader, before) = self.rows_of_the_leader()?;
         for standby in self.field.cluster.others(leader) {
             let end = clock::now() + Duration::from_secs(15);
             let theirs = loop {
@@ -325,12 +324,8 @@ impl<'a> Run<'a> {
                         continue;
                     }
                 };
-                let old = self.acks.iter().filter(|ack| ack.acknowledged < until);
-                let behind = missing(
-                    old.filter(|ack| !self.written_off.contains(&ack.id)),
-                    &theirs,
-                );
-                if behind.is_empty() {
+                let behind = before.beyond(&theirs);
+if behind.is_empty() {
                     break theirs;
                 }
                 if clock::now() > end {

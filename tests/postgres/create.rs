@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use howdah::postgres::bootstrap;
 use howdah::postgres::clone::{self, CloneError, CloneRequest, Method, Progress, Source};
-use howdah::postgres::comparison::{self, Verdict};
+use howdah::postgres::comparison::{self, Server, Verdict};
 use howdah::postgres::control;
 use howdah::postgres::directory::{self, Contents, Removal};
 use howdah::postgres::files::changes;
@@ -754,7 +754,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         .batch_execute("CHECKPOINT; SELECT pg_create_physical_replication_slot('node_2')")
         .await
         .unwrap();
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), false)
+    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
         .verdict;
     assert!(matches!(verdict, Verdict::Same { .. }), "{verdict:?}");
@@ -772,7 +772,7 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
         .batch_execute("INSERT INTO t VALUES (2)")
         .await
         .unwrap();
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), false)
+    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
         .verdict;
     assert!(matches!(verdict, Verdict::Diverged { .. }), "{verdict:?}");
@@ -823,11 +823,11 @@ async fn a_former_primary_rejoins_directly_or_by_rewind_as_its_history_demands()
     let arguments = configure(&first, Some(&second));
     let postmaster = start(&first.settings, &arguments).await;
     let first_admin = client(&first).await;
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), true)
+    let verdict = comparison::check(&first.settings, version, &upstream(&second), RUNNING)
         .await
         .verdict;
     assert!(matches!(verdict, Verdict::Same { .. }), "{verdict:?}");
-    let verdict = comparison::check(&second.settings, version, &upstream(&first), true)
+    let verdict = comparison::check(&second.settings, version, &upstream(&first), RUNNING)
         .await
         .verdict;
     assert!(
@@ -887,13 +887,20 @@ async fn two_timelines_of_one_number_are_told_apart() {
 
     halt(&first, &postmaster).await;
 
-    let verdict = comparison::check(&first.settings, version, &upstream(&second), false)
+    let verdict = comparison::check(&first.settings, version, &upstream(&second), STOPPED)
         .await
         .verdict;
-    let Verdict::Diverged { reason } = &verdict else {
+    let Verdict::Diverged {
+        reason,
+        is_rewindable: false,
+    } = &verdict
+    else {
         panic!("{verdict:?}");
     };
-    assert!(reason.starts_with("timeline 1 was left at 0/"), "{reason}");
+    assert!(
+        reason.contains("different timelines of the same number"),
+        "{reason}"
+    );
     halt(&second, &second_postmaster).await;
 }
 
@@ -906,7 +913,7 @@ async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
     let (version, there) = (major(&ours), upstream(&theirs));
     let mine = control::read(&ours.settings).await.unwrap().system_id;
     halt(&ours, &our_postmaster).await;
-    let verdict = comparison::check(&ours.settings, version, &there, false)
+    let verdict = comparison::check(&ours.settings, version, &there, STOPPED)
         .await
         .verdict;
     let Verdict::Undecided { reason } = verdict else {
@@ -940,7 +947,7 @@ async fn another_clusters_server_tells_no_history_and_hands_out_no_data() {
         matches!(rewound, Err(rewind::RewindError::OtherSystem { .. })),
         "{rewound:?}"
     );
-    assert_eq!(directory::half_rewound(&ours.settings.data_dir), None);
+    assert_eq!(directory::unusable::read(&ours.settings.data_dir), None);
     let copy = empty_node();
     let methods = [Method::BaseBackup(vec!["--no-sync".into()])];
     let copied = clone_for(Some(&mine), &theirs, &copy, &methods, None).await;
@@ -982,7 +989,7 @@ async fn a_standby_compares_histories_on_one_connection_to_the_leader() {
     let second_postmaster = start(&second.settings, &arguments).await;
 
     let (leader, connections) = counted(first.settings.port).await;
-    let compared = comparison::check(&second.settings, version, &leader, true).await;
+    let compared = comparison::check(&second.settings, version, &leader, RUNNING).await;
     assert!(
         matches!(compared.verdict, Verdict::Same { .. }),
         "{compared:?}"
@@ -991,3 +998,8 @@ async fn a_standby_compares_histories_on_one_connection_to_the_leader() {
     halt(&second, &second_postmaster).await;
     halt(&first, &first_postmaster).await;
 }
+
+const STOPPED: Server = Server::Stopped {
+    delays_replay: false,
+};
+const RUNNING: Server = Server::Running { replayed: None };

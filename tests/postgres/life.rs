@@ -139,7 +139,7 @@ async fn the_shutdown_checkpoint_is_found_among_empty_wal_files() {
     let positions = control::shutdown_positions(settings, &control, version).await;
     let positions = positions.unwrap().expect("it is one");
     assert_eq!(positions.checkpoint, control.checkpoint);
-    let end = comparison::checkpoint_end(settings, &control, version).await;
+    let end = comparison::end_of_wal(settings, version, &control).map(|(_, end)| end.last.next);
     let end = format!("invalid record length at {}:", end.expect("it has one"));
     assert!(said.contains(&end), "{end} {said}");
 }

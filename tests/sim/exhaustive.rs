@@ -604,7 +604,7 @@ impl Model {
             }
             Step::RereadStore
             | Step::AskFailsafe { .. }
-            | Step::ReleasePromises
+            | Step::ReleasePromises | Step::AskToStepDown { .. } | Step::Knock { .. }
             | Step::CancelJob
             | Step::Kill
             | Step::ArmWatchdog
@@ -668,7 +668,11 @@ impl Model {
                 self.cluster.history = Some(History { entries });
                 Outcome::Done
             }
-            Write::DropSync => {
+            Write::Primaries(primaries) => {
+self.cluster.primaries = primaries;
+Outcome::Done
+}
+Write::DropSync => {
                 self.cluster.sync = SyncState::default();
                 Outcome::Done
             }
@@ -689,9 +693,11 @@ impl Model {
     fn work(&mut self, node: usize, job: &Job) {
         let now = self.now;
         let branch = self.next_revision().0;
-        let pg = &mut self.nodes[node].pg;
+        let reserved = self.nodes[node].memory.reserved_timeline();
+let pg = &mut self.nodes[node].pg;
         match job {
             Job::Promote => {
+pg.reserved = reserved.map_or(0, |it| it.0);
                 pg.open_timeline(branch);
                 self.promoted(node);
             }
@@ -717,7 +723,7 @@ impl Model {
                     } else {
                         Divergence::Diverged {
                             from: of,
-                            detail: "forked".to_owned(),
+                            detail: "forked".to_owned(), is_rewindable: true,
                         }
                     };
                 }

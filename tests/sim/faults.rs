@@ -4,6 +4,7 @@ mod alone;
 mod disk;
 mod impairment;
 mod lost_data;
+mod resume;
 mod room;
 mod upgrade;
 mod watchdog;

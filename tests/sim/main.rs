@@ -321,6 +321,16 @@ fn planted_relaxed_names_are_found() {
 }
 
 #[test]
+fn planted_timeline_without_reservation_is_found() {
+    is_found_as("twin timelines", 2000, planted::reserves_no_timeline, |_| {});
+}
+
+#[test]
+fn planted_election_beside_a_paused_primary_is_found() {
+    is_found_as("S1", 1000, planted::forgets_the_paused_primary, |_| {});
+}
+
+#[test]
 fn planted_leader_without_votes_is_found() {
     is_found_as("S2", 500, planted::leads_without_votes, |_| {});
 }

@@ -417,3 +417,21 @@ pub(crate) fn gives_up_without_killing(obs: &Observation, memory: &Memory) -> De
         _ => decision,
     }
 }
+
+/// Promotes under the next number that it knows of, without asking the store for one.
+pub(crate) fn reserves_no_timeline(obs: &Observation, memory: &Memory) -> Decision {
+    let mut decision = decide(obs, memory);
+    if let Why::ReservingTimeline { .. } = decision.why {
+        decision.step = Step::Start(Job::Promote);
+    }
+    decision
+}
+
+/// Takes the key after a pause, although the last primary may not know that the pause is over.
+pub(crate) fn forgets_the_paused_primary(obs: &Observation, memory: &Memory) -> Decision {
+    let mut obs = obs.clone();
+    if let StoreView::Fresh(cluster) = &mut obs.store {
+        Arc::make_mut(cluster).primaries.unleased.retain(|name, _| *name == obs.me);
+    }
+    decide(&obs, memory)
+}

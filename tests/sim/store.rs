@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use howdah::cluster::{
     Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
-    Schedule, SyncState,
+    Primaries, Schedule, SyncState, Waypoint,
 };
 use howdah::ha::decision::Write;
 use howdah::ha::observation::{Outcome, Synchronous};
@@ -52,6 +52,7 @@ pub(crate) enum Op {
     Renew {
         session: u64,
         publish: Option<Lsn>,
+waypoint: Option<Box<Waypoint>>,
     },
     Release {
         session: u64,
@@ -258,14 +259,12 @@ impl Store {
                 }
                 same
             }
-            Op::Renew {
-                session: lease,
-                publish,
-            } => {
+            Op::Renew { session: lease, publish, waypoint } => {
                 let mine = owns(self, lease);
                 if mine {
                     session = self.session(node, lease, now, ttl);
                     self.publish(publish);
+if publish.is_some() { self.changing().status.waypoint = waypoint.map(|it| *it); }
                 }
                 mine
             }
@@ -384,8 +383,8 @@ impl Store {
             Write::History if seen.history_revision != self.cluster.history_revision => false,
             Write::History => {
                 let mut entries = history;
-                if let Some(last) = entries.last_mut() {
-                    last.timestamp = Some("now".to_owned());
+                let opened_at = entries.iter().rposition(|it| !it.is_skipped()).unwrap_or(0);
+for last in &mut entries[opened_at..] { last.timestamp = Some("now".to_owned());
                     last.new_leader = Some(node.clone());
                 }
                 let old = self.changing().history.take().unwrap_or_default().entries;
@@ -434,7 +433,14 @@ impl Store {
                 }
                 same
             }
-            Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
+            Write::Primaries(primaries) => {
+let same = primaries.revision == self.cluster.primaries.revision;
+if same {
+self.changing().primaries = Primaries { revision: Some(revision), ..primaries };
+}
+same
+}
+Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
             Write::Failsafe(topology) => {
                 let same = seen.failsafe_revision == self.cluster.failsafe_revision;
                 if same {
@@ -468,14 +474,18 @@ impl Store {
 pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry> {
     segments
         .windows(2)
-        .map(|pair| HistoryEntry {
-            timeline: Timeline(pair[0].timeline),
-            lsn: Lsn(pair[1].start),
-            reason: "no recovery target specified".to_owned(),
-            timestamp: None,
-            new_leader: None,
-        })
-        .collect()
+        .flat_map(|pair| {
+let entry = HistoryEntry {
+timeline: Timeline(pair[0].timeline),
+lsn: Lsn(pair[1].start),
+reason: "no recovery target specified".to_owned(),
+timestamp: None,
+new_leader: None,
+};
+let skipped: Vec<_> = entry.skipped_before(Timeline(pair[1].timeline)).collect();
+[entry].into_iter().chain(skipped)
+})
+.collect()
 }
 
 /// Returns the system identifier of the data with this `Pg::edition`.

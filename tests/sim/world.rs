@@ -17,10 +17,12 @@ mod room;
 mod server;
 mod slots;
 mod turn;
+mod unleased;
 mod upgrade;
 mod variety;
 mod view;
 mod watchdog;
+mod waypoint;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::mem::Discriminant;
@@ -176,8 +178,8 @@ pub(crate) struct World {
     pub(crate) reasons: BTreeSet<String>,
     /// The variants of `Why` seen so far. Discriminants are cheaper to compare than the names in `reasons`.
     whys: HashSet<Discriminant<Why>>,
-    /// The number and start position of every timeline opened so far.
-    opened: BTreeSet<(u32, u64)>,
+    /// The edition and number of every timeline opened so far.
+    opened: BTreeSet<(u64, u32)>,
     pub(crate) core: Core,
 }
 
@@ -200,7 +202,8 @@ impl World {
         };
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         let mut plan = Plan::new(&mut rng, count);
-        plan.without_store(&mut Rng::new(seed ^ STREAM), count);
+        plan.resume(&mut Rng::new(seed ^ (17 * STREAM)));
+plan.without_store(&mut Rng::new(seed ^ STREAM), count);
         plan.leader_alone(&mut Rng::new(seed ^ (2 * STREAM)));
         plan.impairment(&mut Rng::new(seed ^ (3 * STREAM)), count);
         allowed.watchdog = plan.watchdogs(&mut Rng::new(seed ^ (4 * STREAM)), count);

@@ -19,12 +19,14 @@
 )]
 
 mod picture;
+mod primaries;
 mod tenure;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use howdah::ha::decision::Write;
 use howdah::ha::{Decision, Memory, Step, Why, decide, explain, passed_over};
 use picture::Picture;
 
@@ -64,8 +66,7 @@ fn tell(text: &str, file: &str) -> (String, BTreeSet<String>) {
             writeln!(out, "~> {said}").unwrap();
             continue;
         } else if line.starts_with("->") {
-            let decision = decide(&picture.obs, &memory);
-            memory = decision.memory.clone();
+            let decision = picture.decide(&memory); memory = decision.memory.clone();
             seen.insert(reason(&decision));
             last = decision.why.clone();
             writeln!(out, "-> {}", answer(&decision)).unwrap();
@@ -126,7 +127,12 @@ fn step(step: &Step) -> String {
             .collect();
         return format!("{verb} {}", names.join(" "));
     }
-    let mut text = format!("{step:?}");
+    if let Step::Write(Write::Primaries(it)) = step {
+let reserved: Vec<u32> = it.timelines.values().map(|timeline| timeline.0).collect();
+let unleased: Vec<&str> = it.unleased.keys().map(|name| name.as_str()).collect();
+return format!("Write(Primaries reserved {reserved:?} unleased {unleased:?} failsafe {:?})", it.failsafe_ttl);
+}
+let mut text = format!("{step:?}");
     for name in ["a", "b", "c"] {
         text = text.replace(
             &format!("Member {{ name: MemberName(\"{name}\"), conn_url: \"postgres://{name}\" }}"),

@@ -8,8 +8,8 @@ use howdah::cluster::{
     Cluster, ConfigDocument, FailoverRequest, History, HistoryEntry, Initialize, Leader, Member,
     Schedule, SyncState, Tags, WalLink,
 };
-use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose};
-use howdah::ha::lease_term;
+use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
+use howdah::ha::{Decision, Memory, Step, decide, lease_term};
 use howdah::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
     FailsafeView, Heard, JobEnd, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
@@ -26,7 +26,8 @@ pub(crate) struct Picture {
     cluster: Cluster,
     silent: bool,
     refuses: bool,
-}
+/// The story shows the writes of `primaries`. Otherwise the store applies them unseen.
+pub(crate) shows_primaries: bool, }
 
 type Change = Result<(), String>;
 
@@ -51,11 +52,11 @@ fn stopped_at(commits: &str, checkpoint: &str) -> Result<JobEnd, String> {
     }))
 }
 
-fn system_id(text: &str) -> SystemId {
+pub(crate) fn system_id(text: &str) -> SystemId {
     text.parse().expect("digits")
 }
 
-const MINE: &str = "7000000000000000001";
+pub(crate) const MINE: &str = "7000000000000000001";
 const OTHER: &str = "7000000000000000002";
 
 fn member(who: &str, role: Role) -> Member {
@@ -193,7 +194,9 @@ impl Picture {
                 standby_configured: true,
                 was_primary_on: None,
                 opener: None,
-                half_rewound: None,
+                unusable: None,
+                lacks: None,
+                awaits_standbys: false,
                 position: Some(Position::Standby {
                     timeline: Some(Timeline(1)),
                     received: Lsn(1000),
@@ -219,6 +222,7 @@ impl Picture {
             },
             requests: Vec::new(),
             stopping: false,
+            asked_to_step_down: false,
             failsafe: FailsafeView::default(),
             heard: Heard::default(),
             agent_since: Moment(Duration::ZERO),
@@ -233,11 +237,23 @@ impl Picture {
             obs,
             cluster,
             silent: false,
-            refuses: false,
-        }
-    }
+            refuses: false, shows_primaries: false, } }
 
-    /// Applies one line.
+    /// Calls the core. A write of `primaries` that the story does not show succeeds, and the core is called again.
+pub(crate) fn decide(&mut self, memory: &Memory) -> Decision {
+let decision = decide(&self.obs, memory);
+let (Step::Write(Write::Primaries(primaries)), false) = (&decision.step, self.shows_primaries) else {
+return decision;
+};
+self.cluster.primaries = primaries.clone();
+self.obs.store = StoreView::Fresh(Arc::new(self.cluster.clone()));
+let before = self.obs.tried.write.replace(Outcome::Done);
+let decision = self.decide(&decision.memory);
+self.obs.tried.write = before;
+decision
+}
+
+/// Applies one line.
     pub(crate) fn change(&mut self, line: &str) -> Change {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (verb, rest) = words.split_first().ok_or("an empty line")?;
@@ -279,8 +295,12 @@ impl Picture {
                 self.obs.postgres.opener = Some((timeline, name));
             }
             "half-rewound" => {
-                let mark = "/data.rewinding".to_owned();
-                self.obs.postgres.half_rewound = (rest != ["no", "more"]).then_some(mark);
+                let file = Some("/data.rewinding".to_owned());
+                let mark = howdah::ha::observation::Unusable {
+                    damage: howdah::ha::observation::Damage::HalfRewound,
+                    file,
+                };
+                self.obs.postgres.unusable = (rest != ["no", "more"]).then_some(mark);
             }
             "succeeds" => {
                 self.obs.postgres.succeeds = Some(system_id(OTHER));
@@ -339,7 +359,8 @@ impl Picture {
             "request" => self.failover(rest)?,
             "asked" => {
                 self.obs.requests = match rest {
-                    ["restart"] => vec![Request::Restart {
+                    ["to", "step", "down"] => { self.obs.asked_to_step_down = true; Vec::new() }
+["restart"] => vec![Request::Restart {
                         timeout: None,
                         data: Data::Present,
                     }],
@@ -391,7 +412,9 @@ impl Picture {
             "silence" => self.silence(rest)?,
             "container" => self.death(rest)?,
             "tenure" => crate::tenure::change(&mut self.obs, &mut self.cluster, rest)?,
-            "cut" => {
+            "primaries" => self.shows_primaries = true,
+"unleased" | "reserved" | "waypoint" | "knock" => crate::primaries::change(&mut self.obs, &mut self.cluster, &words)?,
+"cut" => {
                 self.obs.postgres.cut = match rest {
                     ["from", revision, how @ ..] => Some(Cut {
                         from: Revision(number(revision)?),
@@ -649,9 +672,9 @@ impl Picture {
             ["prefix", "of", who] => Divergence::Prefix {
                 of: upstream(who).source().ok_or("nobody")?,
             },
-            ["diverged", "from", who] => Divergence::Diverged {
+            ["diverged", "from", who, how @ ..] => Divergence::Diverged {
                 from: upstream(who).source().ok_or("nobody")?,
-                detail: "forked at 0/3E8".to_owned(),
+                detail: "forked at 0/3E8".to_owned(), is_rewindable: how != ["within", "a", "timeline"],
             },
             ["rewind", "failed", "from", who, is_permanent @ ..] => Divergence::RewindFailed {
                 from: upstream(who).source().ok_or("nobody")?,
@@ -744,7 +767,7 @@ impl Picture {
 
     /// Parses "peers b=standby@900 c=none d=stopped e=starting". In place of `standby`, a peer can be:
     ///
-    /// - `primary`, `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
+    /// - `primary`, `running-primary` (its agent reports its state too), `nofailover`, `preferred`, `ailing` (cannot serve) or `replaying`
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
     /// - `heir` (has the WAL of `b`)
@@ -762,7 +785,7 @@ impl Picture {
                         _ => {}
                     }
                     Some(PeerAnswer {
-                        in_recovery: kind != "primary",
+                        in_recovery: !kind.ends_with("primary"),
                         lsn: Lsn(number(lsn)?),
                         timeline: Some(Timeline(match kind {
                             _ if kind.ends_with("newer") => 3,
@@ -802,6 +825,7 @@ impl Picture {
                     "stopped" => Some(PgState::Stopped),
                     "starting" => Some(PgState::Starting),
                     "failed" => Some(PgState::StartFailed),
+_ if what.starts_with("running") => Some(PgState::Running),
                     _ => None,
                 },
             });
@@ -835,6 +859,7 @@ impl Picture {
                 "names" => tried.names = outcome,
                 "cut-off" => tried.cut_off = outcome,
                 "kill" => tried.killed = outcome,
+"step-down" => tried.step_down = outcome,
                 "failsafe" => tried.failsafe = outcome,
                 other => return Err(format!("tried {other}?")),
             }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tokio::runtime::Handle;
 
-use crate::ha::observation::{Control, Directory};
+use crate::ha::observation::{Control, Directory, Unusable};
 use crate::postgres::control::{self, ControlData};
 use crate::postgres::directory::{self, Contents};
 use crate::postgres::process::Postmaster;
@@ -31,8 +31,7 @@ pub(in crate::agent) struct Files {
     pub(in crate::agent) succeeds: Option<SystemId>,
     /// The data was upgraded, and no server has been started on it since.
     pub(in crate::agent) unused: bool,
-    /// The path of the marker file of an unfinished rewind.
-    pub(in crate::agent) half_rewound: Option<String>,
+    pub(in crate::agent) unusable: Option<Unusable>,
     /// The timeline on which this member was a primary, if it has since been started for reads only.
     pub(in crate::agent) was_primary_on: Option<Timeline>,
     /// The last timeline that was opened in the data's history, and the member that opened it.
@@ -59,7 +58,7 @@ impl Files {
             major: None,
             succeeds: None,
             unused: false,
-            half_rewound: None,
+            unusable: None,
             was_primary_on: None,
             opener: None,
             standby: false,
@@ -96,7 +95,7 @@ impl Files {
             major: directory::major_version(data_dir),
             succeeds: marks::predecessor(data_dir),
             unused: marks::is_unused(data_dir),
-            half_rewound: directory::half_rewound(data_dir).map(|it| it.display().to_string()),
+            unusable: directory::unusable::read(data_dir),
             was_primary_on: former_primary::read(data_dir, me),
             opener: former_primary::read_opener(data_dir),
             standby: directory::is_standby(data_dir),

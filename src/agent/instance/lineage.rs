@@ -62,7 +62,9 @@ fn newest(
     };
     // Data that went beyond the point where the cluster left its timeline has diverged, and cannot follow the later timelines.
     let belongs = |left: &&HistoryEntry| {
-        left.timeline == here.timeline && here.reached.is_some_and(|reached| reached <= left.lsn)
+        left.timeline == here.timeline
+            && !left.is_skipped()
+            && here.reached.is_some_and(|reached| reached <= left.lsn)
     };
     let last = led.or_else(|| {
         let entries = &history?.entries;

@@ -23,6 +23,8 @@ use super::effective::Effective;
 use super::refusals::{Refusals, without_refused};
 
 pub(super) const WAL_INIT_ZERO: &str = "wal_init_zero";
+/// The setting that shows, to people and to the next agent, that `default_transaction_read_only` is on for [`Plan::awaits_standbys`].
+pub(super) const AWAITS_STANDBYS: &str = "howdah.awaits_standbys";
 
 /// Everything jobs and observation need to know about this node's PostgreSQL.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,6 +42,10 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) refused: Arc<Refusals>,
     /// Synchronous mode is on.
     pub(in crate::agent) synchronous: bool,
+    /// The cluster is paused.
+    pub(in crate::agent) is_paused: bool,
+    /// Clients may not write until the synchronous standbys have the end of the WAL (`ha::admission`).
+    pub(in crate::agent) awaits_standbys: bool,
     /// The core's decision about `synchronous_standby_names`, or `None` if there has been none since the agent started.
     pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
@@ -158,6 +164,19 @@ impl Plan {
         });
         if self.sparse_wal && matches!(way, StartAs::Standby(_) | StartAs::AnyStandby) {
             server.parameters.set(WAL_INIT_ZERO, "off");
+        }
+        if self.awaits_standbys {
+            server.parameters.set("default_transaction_read_only", "on");
+            server.parameters.set(AWAITS_STANDBYS, "on");
+        }
+        // A postmaster that recovers by itself would admit clients at once. In a pause, nothing else would start it.
+        let is_primary = matches!(way, StartAs::Primary | StartAs::RunningPrimary);
+        if self.synchronous
+            && !self.is_paused
+            && is_primary
+            && configured.get("restart_after_crash").is_none()
+        {
+            server.parameters.set("restart_after_crash", "off");
         }
         let mut problems = refused;
         problems.extend(server.problems.iter().map(ToString::to_string));

@@ -218,7 +218,8 @@ impl JobContext {
         }
         // An unfinished copy or rewind has torn WAL segments, which must not be archived.
         let data_dir = &self.settings().data_dir;
-        if directory::incomplete(data_dir).is_none() && directory::half_rewound(data_dir).is_none()
+        if directory::incomplete(data_dir).is_none()
+            && directory::unusable::read(data_dir).is_none()
         {
             self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::lineage::remote_timeline;
@@ -12,7 +12,7 @@ use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;
 use crate::ha::observation::{ControlState, JobEnd, Upstream};
-use crate::postgres::control;
+use crate::mutex::lock;
 use crate::postgres::directory;
 use crate::postgres::directory::exchange::contents;
 use crate::postgres::files::conninfo;
@@ -25,10 +25,12 @@ use crate::postgres::process::start::{self, StartError};
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::upgrade::marks;
+use crate::postgres::wal::{content::LocalWal, records, replayed::Replayed};
+use crate::postgres::{comparison, control, skipped_history};
 use crate::postgres::{directory::former_primary, files::write, process::single_user};
 use crate::types::Timeline;
 
-use super::{JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
+use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 
 impl JobContext {
     /// Writes the files and starts the server; returns when it accepts connections.
@@ -129,6 +131,8 @@ impl JobContext {
             false => None,
         };
         write::limit_histories(settings, newest)?;
+        skipped_history::remove_unused(settings, self.version)
+            .context("remove an unused history file")?;
         // Copy the generated passwords into the data directory: a rewind removes that copy, and the volume may be all that survives this container.
         if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
             tracing::warn!("the passwords that were made are not kept with the data: {error}");
@@ -165,7 +169,37 @@ impl JobContext {
         }
     }
 
+    /// Refuses data that lacks WAL which this server has sent to a standby, as a disk does that has come back from a snapshot.
+    async fn check_has_what_it_sent(&self) -> anyhow::Result<()> {
+        let Some(sent) = self
+            .sent_to_standbys
+            .filter(|_| self.version >= records::READABLE_SINCE)
+        else {
+            return Ok(());
+        };
+        let control = control::read(self.settings()).await?;
+        let wal = LocalWal::of(
+            self.settings(),
+            self.version,
+            &control,
+            control.latest_timeline(),
+        );
+        let has = |end: records::End| end.reach >= sent;
+        if sent <= control.checkpoint || records::end_near(&wal, sent).is_some_and(has) {
+            return Ok(());
+        }
+        // The search near that position finds nothing within a record that is longer than a segment.
+        if !records::end_from(&wal, control.checkpoint).is_some_and(has) {
+            bail!(
+                "a standby has WAL up to {sent} that this data directory lacks, so it may be from a snapshot; not starting PostgreSQL as a primary. \
+                 If no member takes over, choose one with `patronictl failover`"
+            );
+        }
+        Ok(())
+    }
+
     pub(super) async fn start_primary(&self, limit: Duration) -> anyhow::Result<Ended> {
+        self.check_has_what_it_sent().await?;
         let raised = self.start(&StartAs::Primary, limit).await?;
         Ok(Ended {
             raised: Some(raised),
@@ -181,7 +215,12 @@ impl JobContext {
             }
             (Upstream::Nobody, None) => {}
             (Upstream::Member { .. } | Upstream::Remote { .. }, _) => {
+                // A standby does not archive what a crash has left.
+                if !directory::is_standby(data_dir) {
+                    self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
+                }
                 former_primary::remove(data_dir)?;
+                self.remember_end_of_wal().await;
             }
         }
         if self.plan.bootstrap.is_alone && matches!(of, Upstream::Nobody) {
@@ -194,6 +233,15 @@ impl JobContext {
             follows: Some(of.clone()),
             ..JobEnd::Done.into()
         })
+    }
+
+    /// Remembers the WAL that the stopped server is going to replay, before an upstream can overwrite it.
+    async fn remember_end_of_wal(&self) {
+        let control = control::read(self.settings()).await.ok();
+        let control = control.filter(|_| !self.settings().data_dir.join("backup_label").exists());
+        let end = control.and_then(|it| comparison::end_of_wal(self.settings(), self.version, &it));
+        let replayed = end.and_then(|(wal, end)| Replayed::up_to(wal, end.last.next, true));
+        *lock(&self.last_replayed) = replayed;
     }
 
     /// Lowers limits such as `max_connections` in the control file. Even a lone member starts as a standby before it leads again, so lower limits

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::StartAs;
@@ -50,7 +50,9 @@ impl JobContext {
             .await?;
         }
         // With nothing left to receive or replay, a reload would only make every process parse the files while clients wait.
-        let is_at_end = self.is_caught_up && promote::receivers(&postmaster).is_empty();
+        let is_at_end = self.is_caught_up
+            && !self.plan.awaits_standbys
+            && promote::receivers(&postmaster).is_empty();
         let cutting = async {
             match is_at_end {
                 true => Ok(()),
@@ -61,6 +63,10 @@ impl JobContext {
         cut?;
         // Allow all history files, because the new timeline needs a number that the archive does not have yet.
         write::limit_histories(settings, None)?;
+        if let Some((current, reserved)) = self.reserved {
+            skipped_history::skip_to(settings, self.version, current, reserved)
+                .with_context(|| format!("make PostgreSQL take timeline {reserved}"))?;
+        }
         // The point of no return. Nothing may come between these checks and the signal.
         if !self.gate.pass() {
             bail!("cancelled; not promoting");
@@ -129,10 +135,21 @@ impl JobContext {
 
     /// Stops the WAL receiver first, so that the promotion does not wait for it. This needs version 13 or later.
     async fn stop_wal_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
+        let settings = self.settings();
         if !self.version.at_least(13) {
+            if self.plan.awaits_standbys {
+                let limits = control::read(settings).await.ok().map(|it| it.limits);
+                write::write(
+                    settings,
+                    &self
+                        .plan
+                        .layout(self.version, &StartAs::AnyStandby, limits)
+                        .wanted,
+                )?;
+                process::reload(postmaster)?;
+            }
             return Ok(());
         }
-        let settings = self.settings();
         let mut layout = self.plan.layout(
             self.version,
             &StartAs::Standby(&Upstream::Nobody),

@@ -5,13 +5,13 @@ use anyhow::{anyhow, bail};
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
-use crate::ha::observation::{Divergence, JobEnd, Source, Upstream};
-use crate::postgres::comparison::{self, Verdict};
-use crate::postgres::directory;
+use crate::ha::observation::{ControlState, Divergence, JobEnd, Source, Upstream};
+use crate::postgres::comparison::{self, Server, Verdict};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::missing_wal::{self, MissingWal};
+use crate::postgres::{control, directory};
 use crate::postgres::{files::write, process::single_user};
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
@@ -31,17 +31,29 @@ impl JobContext {
         let address = address_of(with)
             .ok_or_else(|| anyhow!("{name} has no address to compare histories with"))?;
         let running = self.postmaster().is_some();
-        let compared = comparison::check(self.settings(), self.version, &address, running).await;
+        let server = match running {
+            true => Server::Running {
+                replayed: self.replayed,
+            },
+            false => Server::Stopped {
+                delays_replay: self.delays_replay(with),
+            },
+        };
+        let compared = comparison::check(self.settings(), self.version, &address, server).await;
         let divergence = match compared.verdict {
             Verdict::Same { reason } => {
                 tracing::info!(leader = %name, "histories agree: {reason}");
                 Divergence::Prefix { of: name }
             }
-            Verdict::Diverged { reason } => {
+            Verdict::Diverged {
+                reason,
+                is_rewindable,
+            } => {
                 tracing::warn!(leader = %name, "histories have diverged: {reason}");
                 Divergence::Diverged {
                     from: name,
                     detail: reason,
+                    is_rewindable,
                 }
             }
             Verdict::Undecided { reason } => {
@@ -58,6 +70,12 @@ impl JobContext {
             missing_wal,
             ..JobEnd::Done.into()
         })
+    }
+
+    fn delays_replay(&self, of: &Upstream) -> bool {
+        let (recovery, _) = self.plan.recovery(self.version.first_of_major(), of);
+        let delay = recovery.parameters.get("recovery_min_apply_delay");
+        delay.is_some_and(|delay| delay.contains(|digit| matches!(digit, '1'..='9')))
     }
 
     /// Checks whether the upstream has removed the WAL that this standby needs next. Histories are compared while a standby does not stream, and
@@ -144,7 +162,21 @@ impl JobContext {
             restore_command: restore_command.as_deref(),
         };
         tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
-        match rewind::run(&request, std::future::pending::<()>()).await {
+        let never = std::future::pending::<()>;
+        let mut rewound = rewind::run(&request, never()).await;
+        // pg_rewind ignores the WAL that a standby has received and its control file does not show as replayed. The next start would replay it.
+        let state = control::read(settings).await.map(|it| it.state);
+        if matches!(
+            (&rewound, state),
+            (
+                Err(RewindError::NothingFound { .. }),
+                Ok(ControlState::ShutDownInRecovery)
+            )
+        ) {
+            single_user::recover(settings, self.version, never()).await?;
+            rewound = rewind::run(&request, never()).await;
+        }
+        match rewound {
             Ok(()) => {
                 let of = self.source_of(from)?;
                 Ok(Ended {
@@ -159,7 +191,14 @@ impl JobContext {
                 | RewindError::NotRun(_)
                 | RewindError::File(_)),
             ) => Err(error.into()),
-            Err(error @ RewindError::Failed { is_permanent, .. }) => {
+            Err(error @ (RewindError::Failed { .. } | RewindError::NothingFound { .. })) => {
+                let is_permanent = !matches!(
+                    error,
+                    RewindError::Failed {
+                        is_permanent: false,
+                        ..
+                    }
+                );
                 let from = self.source_of(from)?;
                 Ok(Ended {
                     divergence: Some(Divergence::RewindFailed { from, is_permanent }),

@@ -433,7 +433,12 @@ impl Agent {
     }
 
     fn extend_by_agreement(&mut self, sent: Moment) {
-        let until = sent + self.settings.ttl;
+        // A member whose agent is restarted goes by the published length, which may not have been raised yet.
+        let published = self
+            .last_cluster
+            .as_ref()
+            .and_then(|it| it.primaries.failsafe_ttl);
+        let until = sent + self.settings.ttl.min(published.unwrap_or(Duration::MAX));
         let Some(held) = self.lead.held() else {
             return;
         };

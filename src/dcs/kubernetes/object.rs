@@ -201,7 +201,9 @@ pub(super) enum Part {
 pub(super) fn part_of(document: Document) -> Option<Part> {
     match document {
         Document::Status | Document::Failsafe => Some(Part::Leader),
-        Document::Initialize | Document::Config | Document::History => Some(Part::Config),
+        Document::Initialize | Document::Config | Document::History | Document::Primaries => {
+            Some(Part::Config)
+        }
         Document::Failover => Some(Part::Failover),
         // A cluster uses only one of these two documents at a time, so they can share an object and its version.
         Document::Sync | Document::Tenure => Some(Part::Sync),
@@ -215,12 +217,13 @@ fn names(document: Document) -> &'static [&'static str] {
     match document {
         Document::Initialize => &["initialize"],
         Document::Config => &["config"],
-        Document::Status => &["optime", "slots", "retain_slots"],
+        Document::Status => &["optime", "slots", "retain_slots", "waypoint"],
         Document::Sync => &["leader", "sync_standby", "quorum", "edition"],
         Document::Failover => &["leader", "member", "scheduled_at"],
         Document::History => &["history"],
         Document::Failsafe => &["failsafe"],
         Document::Tenure => &["tenure"],
+        Document::Primaries => &["primaries"],
         Document::LegacyOptime => &[],
     }
 }
@@ -243,7 +246,11 @@ pub(super) fn holds(object: &Object, document: Document) -> bool {
 /// Fails if a document that is split into several annotations is not a JSON object.
 pub(super) fn split(document: Document, value: &str) -> Result<Annotations, String> {
     match document {
-        Document::Initialize | Document::Config | Document::History | Document::Tenure => {
+        Document::Initialize
+        | Document::Config
+        | Document::History
+        | Document::Tenure
+        | Document::Primaries => {
             let name = names(document)[0];
             Ok(Annotations::from([(name, Some(value.to_owned()))]))
         }
@@ -404,7 +411,12 @@ impl Names {
                     add(Document::Failsafe, text.to_owned(), object);
                 }
             } else if is(Part::Config) {
-                for document in [Document::Config, Document::Initialize, Document::History] {
+                for document in [
+                    Document::Config,
+                    Document::Initialize,
+                    Document::History,
+                    Document::Primaries,
+                ] {
                     if let Some(text) = object.annotation(names(document)[0]) {
                         add(document, text.to_owned(), object);
                     }

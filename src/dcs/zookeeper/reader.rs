@@ -48,7 +48,7 @@ pub(super) struct Reader {
 }
 
 /// Every key of a cluster that is not a member's.
-const DOCUMENTS: [&str; 10] = [
+const DOCUMENTS: [&str; 11] = [
     "leader",
     "initialize",
     "config",
@@ -58,6 +58,7 @@ const DOCUMENTS: [&str; 10] = [
     "history",
     "failsafe",
     "tenure",
+    "primaries",
     "optime/leader",
 ];
 

@@ -106,7 +106,7 @@ pub(in crate::ha) fn restores_the_same(
 /// A known divergence from the leader.
 pub(in crate::ha) struct Diverged {
     pub(in crate::ha) detail: String,
-    /// Both timelines have the same number. pg_rewind compares timelines by number, so it would find nothing to do.
+    /// The histories differ within a timeline of the same number. pg_rewind compares timelines by number, so it would miss that.
     pub(in crate::ha) same_number: bool,
 }
 
@@ -131,7 +131,7 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
     }
     let detail = match &turn.obs.postgres.divergence {
         _ if turn.memory.comparison.has_streamed_since => None,
-        Divergence::Diverged { from, detail } if *from == leader.name => Some(detail.clone()),
+        Divergence::Diverged { from, detail, .. } if *from == leader.name => Some(detail.clone()),
         Divergence::RewindFailed { from, .. } if *from == leader.name => {
             Some("pg_rewind failed".to_owned())
         }
@@ -144,7 +144,14 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
     let number = turn
         .my_timeline()
         .or_else(|| turn.control().map(|control| control.timeline));
-    let same_number = number.is_some() && number == leader.timeline;
+    let is_hidden = matches!(
+        turn.obs.postgres.divergence,
+        Divergence::Diverged {
+            is_rewindable: false,
+            ..
+        }
+    );
+    let same_number = is_hidden || (number.is_some() && number == leader.timeline);
     same_timeline(turn, cluster).or_else(|| {
         detail.map(|detail| Diverged {
             detail,
@@ -192,6 +199,9 @@ pub(in crate::ha) fn are_shared(obs: &Observation, memory: &Memory, cluster: &Cl
 /// The member that opened this timeline, according to the history document.
 pub(in crate::ha) fn opener_of(cluster: &Cluster, timeline: Timeline) -> Option<&MemberName> {
     let history = cluster.history.as_ref()?;
+    if (history.entries.iter()).any(|it| it.timeline == timeline && it.is_skipped()) {
+        return None;
+    }
     history
         .entries
         .iter()
@@ -243,14 +253,16 @@ pub(in crate::ha) fn lag(turn: &Turn<'_>, cluster: &Cluster) -> u64 {
 /// cluster has written no more than that since, because the members with that WAL may be gone permanently. Divergence from a standby cluster's
 /// remote primary only lets others go first ([`crate::ha::serving`]), because a standby cluster takes no writes.
 pub(in crate::ha) fn must_not_lead(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
-    // The server was started by hand after an unfinished rewind. Not even an operator's failover makes that directory consistent.
-    if let Some(mark) = turn.obs.postgres.half_rewound.clone() {
-        return Some(Why::HalfRewound { mark });
+    // Not even an operator's failover makes that directory consistent.
+    if let Some(mark) = turn.obs.postgres.unusable.clone() {
+        return Some(Why::Unusable { mark });
     }
     if turn.memory.has_diverged_from_remote() {
         return None;
     }
-    let from = turn.memory.history.diverged.clone()?;
+    let history = &turn.memory.history;
+    let differs = history.differs_from.clone().map(Source::Member);
+    let from = history.diverged.clone().or(differs)?;
     let is_tolerable = election::electorate(turn, cluster).is_none()
         && left_at(turn, cluster).is_some()
         && lag(turn, cluster) <= turn.obs.settings.maximum_lag_on_failover;

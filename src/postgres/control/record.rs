@@ -15,7 +15,6 @@ const PAGE_BYTES: u64 = 8192;
 /// The size of a record header from 9.5 on. It holds the length, the transaction ID, the previous record's position, two bytes for the type, and a
 /// checksum.
 const HEADER_BYTES: usize = 24;
-const ALIGNMENT: u64 = 8;
 
 /// The record types that matter for finding the end of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,8 +29,6 @@ pub(super) enum Kind {
 pub(super) struct RecordHeader {
     pub(super) kind: Kind,
     pub(super) previous: Lsn,
-    /// Where the next record begins, or `None` if that is not on the same page.
-    pub(super) end: Option<Lsn>,
 }
 
 /// Reads the header of the record at this position on the control file's timeline. Returns `None` if it cannot be read directly, so that the caller
@@ -67,12 +64,7 @@ fn decode(bytes: &[u8; HEADER_BYTES], at: Lsn) -> Option<RecordHeader> {
         (0, 0x40) => Kind::Switch,
         _ => Kind::Other,
     };
-    let end = (at.0 + length).next_multiple_of(ALIGNMENT);
-    Some(RecordHeader {
-        kind,
-        previous,
-        end: (end / PAGE_BYTES == at.0 / PAGE_BYTES).then_some(Lsn(end)),
-    })
+    Some(RecordHeader { kind, previous })
 }
 
 #[cfg(test)]
@@ -88,12 +80,12 @@ mod tests {
     }
 
     #[test]
-    fn a_head_tells_what_the_record_is_and_where_it_ends() {
+    fn a_head_tells_what_the_record_is() {
         let at = Lsn(0x150_0718);
         let found = decode(&record(114, 0x150_06A0, 0, 0), at).unwrap();
         assert_eq!(found.kind, Kind::ShutdownCheckpoint);
         assert_eq!(found.previous, Lsn(0x150_06A0));
-        assert_eq!(found.end, Some(Lsn(0x150_0790)));
+
         let kind = |info, manager| decode(&record(30, 1, info, manager), at).unwrap().kind;
         assert_eq!(kind(0x40, 0), Kind::Switch);
         assert_eq!(
@@ -102,11 +94,6 @@ mod tests {
             "a checkpoint of a running server"
         );
         assert_eq!(kind(0x00, 1), Kind::Other, "a commit");
-        // The next record begins after a page header.
-        assert_eq!(
-            decode(&record(114, 1, 0, 0), Lsn(0x150_1F90)).unwrap().end,
-            None
-        );
         assert_eq!(decode(&[0; HEADER_BYTES], at), None);
     }
 }

@@ -90,7 +90,7 @@ fn own_versions(data_dir: &Path, place: &Path) -> Result<Vec<PathBuf>, FileError
     let Ok(major) = fs::read_to_string(data_dir.join("PG_VERSION")) else {
         return Ok(Vec::new());
     };
-    let major = format!("PG_{}_", major.trim());
+    let major = format!("PG_{}_", major.lines().next().unwrap_or_default().trim());
     if let Some(catalog) = control::catalog_version(data_dir) {
         let own = place.join(format!("{major}{catalog}"));
         return Ok(own.exists().then_some(own).into_iter().collect());

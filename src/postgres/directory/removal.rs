@@ -6,8 +6,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::outside;
-use crate::postgres::files::write::FileError;
+use super::{FillMethod, INCOMPLETE_MARKER, outside};
+use crate::postgres::files::write::{FileError, sync_directory};
 
 /// Why data may be deleted. Only `OwnUnfinished`, `Reinitialise` and `Configured` delete the member's data directory under its own name, and
 /// they appear in the log.
@@ -85,7 +85,9 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
     if !data_dir.exists() {
         return Ok(());
     }
-    for part in outside::parts(data_dir)? {
+    let parts = outside::parts(data_dir)?;
+    mark_deleting(data_dir)?;
+    for part in parts {
         let is_wal = part.link.parent() == Some(data_dir);
         let mut own = part.own.iter();
         let removed = own.try_for_each(|own| match *own == part.place {
@@ -105,7 +107,21 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
     }
 }
 
-/// Removes everything in a directory except `lost+found`.
+/// Marks the directory as incomplete before the first file goes. PostgreSQL starts without a tablespace or most of its tables, and streams.
+fn mark_deleting(data_dir: &Path) -> Result<(), FileError> {
+    if matches!(super::is_empty(data_dir), Ok(true)) {
+        return Ok(());
+    }
+    super::mark_incomplete(data_dir, FillMethod::Clone).or_else(|error| {
+        // A volume may be too full for another file, which is a common reason to delete the directory.
+        let spare = data_dir.join("postgresql.auto.conf");
+        fs::rename(spare, data_dir.join(INCOMPLETE_MARKER))
+            .and_then(|()| sync_directory(data_dir))
+            .map_err(|_| error)
+    })
+}
+
+/// Removes everything in a directory except `lost+found`. The marker of an incomplete directory goes last.
 fn empty_directory(directory: &Path) -> Result<(), FileError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -114,7 +130,7 @@ fn empty_directory(directory: &Path) -> Result<(), FileError> {
     };
     for entry in entries {
         let entry = entry.map_err(FileError::wrap("read", directory))?;
-        if entry.file_name() == "lost+found" {
+        if entry.file_name() == "lost+found" || entry.file_name() == INCOMPLETE_MARKER {
             continue;
         }
         let path = entry.path();
@@ -128,6 +144,12 @@ fn empty_directory(directory: &Path) -> Result<(), FileError> {
             fs::remove_file(&path)
         };
         removed.map_err(FileError::wrap("remove", &path))?;
+    }
+    let marker = directory.join(INCOMPLETE_MARKER);
+    if marker.exists() {
+        sync_directory(directory)
+            .and_then(|()| fs::remove_file(&marker))
+            .map_err(FileError::wrap("remove", &marker))?;
     }
     Ok(())
 }

@@ -7,7 +7,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{Removal, exchange, free_space, outside, remove, size, with_suffix};
+use super::{Removal, exchange, free_space, outside, remove, size, unusable, with_suffix};
+use crate::ha::observation::Damage;
 use crate::postgres::files::write::FileError;
 
 /// Moves a failed data directory to `<data_dir>.failed`, along with its external WAL directory and tablespaces. The server must be stopped. An older
@@ -84,7 +85,11 @@ fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), S
             return Err("it is a link, and the new copy would land outside its volume".to_owned());
         }
         let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
-        let places = parts.into_iter().map(|part| part.place);
+        // A part that is missing has been renamed by an attempt that was killed.
+        let places = parts
+            .into_iter()
+            .filter(|part| part.own.iter().any(|own| own.exists()))
+            .map(|part| part.place);
         let mut names = places
             .chain([data_dir.to_owned()])
             .map(|place| with_suffix(&place, UNREWINDABLE_SUFFIX));
@@ -150,7 +155,16 @@ pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
     let kept = with_suffix(data_dir, DIVERGED_SUFFIX);
     let takes_space = kept.exists() && !kept.is_symlink();
     if takes_space {
-        remove(&kept, Removal::Configured)?;
+        // An agent that was killed while it set the directory aside has left links to places that are in use again.
+        let is_renamed = |part: &outside::Part| {
+            let name = part.place.as_os_str().as_encoded_bytes();
+            name.ends_with(DIVERGED_SUFFIX.as_bytes()) || part.place.starts_with(&kept)
+        };
+        let why = match outside::parts(&kept)?.iter().all(is_renamed) {
+            true => Removal::Configured,
+            false => Removal::OlderSetAside,
+        };
+        remove(&kept, why)?;
     }
     Ok(takes_space)
 }
@@ -186,6 +200,13 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
     }
     let kept = with_suffix(data_dir, suffix);
     renames.push((data_dir.to_owned(), kept.clone()));
+    // Between two renames, the directory lacks its WAL or a tablespace.
+    let needs_mark = renames.len() > 1
+        && super::major_version(data_dir).is_some()
+        && unusable::read(data_dir).is_none();
+    if needs_mark {
+        unusable::mark(data_dir, Damage::HalfMoved)?;
+    }
     for (done, (old, new)) in renames.iter().enumerate() {
         let renamed = remove(new, Removal::OlderSetAside)
             .and_then(|()| {
@@ -201,6 +222,9 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
             for container in &containers {
                 let _ = fs::remove_dir(container);
             }
+            if needs_mark {
+                unusable::clear(data_dir)?;
+            }
             return Err(error);
         }
     }
@@ -212,6 +236,9 @@ fn rename_with_links(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError
             fs::remove_file(&link).map_err(FileError::wrap("remove", &link))?;
             std::os::unix::fs::symlink(new, &link).map_err(FileError::wrap("link", &link))?;
         }
+    }
+    if unusable::read(&kept).is_some_and(|it| it.damage == Damage::HalfMoved) {
+        unusable::clear(&kept)?;
     }
     Ok(kept)
 }

@@ -62,6 +62,7 @@ impl Router {
                     replica: at > 0,
                     runs: true,
                     draining: false,
+                    isolated: false,
                     lag: 0,
                 },
             }

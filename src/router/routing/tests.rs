@@ -11,6 +11,7 @@ const PRIMARY: Availability = Availability {
     replica: false,
     runs: true,
     draining: false,
+    isolated: false,
     lag: 0,
 };
 const REPLICA: Availability = Availability {
@@ -18,6 +19,7 @@ const REPLICA: Availability = Availability {
     replica: true,
     runs: true,
     draining: false,
+    isolated: false,
     lag: 0,
 };
 const STOPS: Availability = Availability {
@@ -25,6 +27,7 @@ const STOPS: Availability = Availability {
     replica: false,
     runs: false,
     draining: false,
+    isolated: false,
     lag: 0,
 };
 

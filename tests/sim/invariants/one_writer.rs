@@ -15,9 +15,9 @@ pub(crate) fn at_most_one(world: &mut World) {
     }
 }
 
-/// Checks that a commit was acknowledged under a lease. A paused cluster does not enforce leases.
+/// Checks that a commit was acknowledged under a lease. A primary that has seen a pause and not its end needs none.
 pub(super) fn committed(world: &mut World, node: usize) {
-    if world.store.dynamic.pause {
+    if world.store.dynamic.pause || world.nodes[node].cached.pause {
         return;
     }
     let covered = world.nodes[node]

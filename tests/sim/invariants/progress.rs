@@ -31,9 +31,7 @@ pub(super) fn at_the_end(world: &mut World) {
         if world.data_was_lost && !world.nodes.iter().any(|node| node.pg.present) {
             return;
         }
-        if only_an_operator_can_choose(world) {
-            return;
-        }
+        
         let reasons: Vec<String> = world
             .nodes
             .iter()
@@ -47,19 +45,6 @@ pub(super) fn at_the_end(world: &mut World) {
     };
     everybody_follows(world, leader);
     commits_are_done(world, leader);
-}
-
-/// Whether a forced failover has opened a second timeline with the same number while a voter is further ahead on the first. That voter's WAL looks
-/// like commits that the last leader has lost, and voters without data cannot resolve the doubt. S2 takes precedence over S6.
-fn only_an_operator_can_choose(world: &World) -> bool {
-    let sync = &world.store.cluster.sync;
-    let pg = |name| world.index(name).map(|node| &world.nodes[node].pg);
-    let Some(last) = sync.leader.as_ref().and_then(pg) else {
-        return false;
-    };
-    let voters = || sync.standbys.iter().filter_map(pg);
-    voters().any(|voter| !voter.present)
-        && voters().any(|it| it.present && it.has_twin_timeline(last) && it.end > last.end)
 }
 
 fn only_writer(world: &World) -> Option<usize> {

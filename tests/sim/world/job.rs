@@ -91,7 +91,12 @@ impl World {
             }
             // An earlier agent has requested the promotion, so this job only waits for it to finish.
             Job::Promote if self.nodes[node].pg.promoting => {}
-            Job::Promote => self.stage(node, id, 1, 5, 20),
+            Job::Promote => {
+let agent = self.nodes[node].agent.as_ref();
+let reserved = agent.and_then(|it| it.memory.reserved_timeline());
+self.nodes[node].pg.reserved = reserved.map_or(0, |it| it.0);
+self.stage(node, id, 1, 5, 20);
+}
             Job::Stop {
                 mode,
                 bound,
@@ -334,7 +339,7 @@ impl World {
         (!pg.recovery).then(|| pg.clone())
     }
 
-    /// Compares histories by timeline numbers and positions only, which is all that `pg_controldata`, `IDENTIFY_SYSTEM` and `TIMELINE_HISTORY` show.
+    /// Compares the content of two histories.
     pub(super) fn compare(&mut self, node: usize, with: &Upstream) {
         let Some(theirs) = self.primary_at(node, with) else {
             self.finish(
@@ -344,38 +349,16 @@ impl World {
             return;
         };
         let (mine, theirs) = (&self.nodes[node].pg, &theirs);
-        let known = match mine.control {
-            howdah::ha::observation::ControlState::InProduction if mine.server != Server::Up => {
-                mine.checkpoint
-            }
-            _ => mine.end,
-        };
-        let at = theirs
-            .history
-            .iter()
-            .position(|segment| segment.timeline == mine.timeline());
-        let number = |segment: &crate::postgres::Segment| (segment.timeline, segment.start);
-        let forked = mine
-            .history
-            .iter()
-            .zip(&theirs.history)
-            .any(|(a, b)| number(a) != number(b));
-        let diverged = match at {
-            None => true,
-            Some(_) if forked => true,
-            Some(at) => theirs
-                .history
-                .get(at + 1)
-                .is_some_and(|next| known > next.start),
-        };
-        let Some(name) = with.source() else {
+        let diverged = !mine.is_prefix_of(theirs);
+let is_rewindable = !mine.has_twin_timeline(theirs);
+let Some(name) = with.source() else {
             return;
         };
         let source = name.clone();
         let verdict = if diverged {
             Divergence::Diverged {
                 from: name,
-                detail: "timelines forked".to_owned(),
+                detail: "timelines forked".to_owned(), is_rewindable,
             }
         } else {
             Divergence::Prefix { of: name }

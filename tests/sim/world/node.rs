@@ -50,7 +50,7 @@ pub(crate) struct Node {
     pub(crate) leads_until: Option<Moment>,
     pub(crate) slow: bool,
     /// The dynamic settings that are cached in the data directory.
-    pub(super) cached: Dynamic,
+    pub(crate) cached: Dynamic,
     /// The standby stays connected but receives no WAL until then.
     pub(crate) lags_until: Moment,
     /// The server may be brought back even in a paused cluster. A switchover stopped it or an operator asked for it, and it has not run since.

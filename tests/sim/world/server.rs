@@ -189,13 +189,12 @@ impl World {
             PgEvent::Opened => {
                 self.order += 1;
                 let branch = self.order;
-                // If two members open a timeline with the same number at the same position, nothing in PostgreSQL distinguishes them once their
-                // agents have restarted. `tests/stories` covers what the core can do about that. Here the positions are made to differ by a byte.
-                let number = self.nodes[node].pg.timeline() + 1;
-                while !self.opened.insert((number, self.nodes[node].pg.end)) {
-                    self.nodes[node].pg.end += 1;
-                }
-                self.nodes[node].pg.open_timeline(branch);
+                let pg = &self.nodes[node].pg;
+let number = pg.next_timeline();
+if !self.opened.insert((pg.edition, number)) {
+self.fail("twin timelines", format!("n{node} opens timeline {number} again"));
+}
+self.nodes[node].pg.open_timeline(branch);
                 self.log_max_connections(node);
                 self.say(|| format!("n{node}: opened a timeline"));
                 invariants::promoted(self, node);

@@ -23,6 +23,7 @@ impl World {
             job: agent.job_view(),
             requests: agent.requests.clone(),
             stopping: agent.stopping,
+asked_to_step_down: agent.asked_to_step_down,
             failsafe: self.failsafe_view(node),
             heard: agent.peer_heartbeat.heard(),
             silence: agent.leader_monitor.silence(),
@@ -71,6 +72,7 @@ impl World {
             replication: self.replication(node),
             missing_slots: agent.missing_slots.clone(),
             missing_wal: None,
+lacks: self.lacked_waypoint(node, agent),
             cut: self.cut_of(node),
             received_at: Some(self.nodes[node].clock.read(self.nodes[node].moved)),
             version: Some(if self.allowed.reloads {

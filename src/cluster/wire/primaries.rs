@@ -1,0 +1,72 @@
+//! The `primaries` document, and the waypoint in `status`. Patroni has neither.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+
+use crate::cluster::{Addresses, Primaries, Waypoint};
+use crate::types::{Lsn, MemberName, Revision, Timeline};
+
+fn timeline(value: &Value) -> Option<Timeline> {
+    Some(Timeline(value.as_u64()?.try_into().ok()?))
+}
+
+/// Reads `primaries`. An entry that cannot be read is left out.
+#[must_use]
+pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
+    let data: Value = serde_json::from_str(text).unwrap_or_default();
+    let entries = |name: &str| data[name].as_object().into_iter().flatten();
+    let addresses = |value: &Value| {
+        Some(Addresses {
+            conn_url: value["conn_url"].as_str()?.to_owned(),
+            api_url: value["api_url"].as_str()?.to_owned(),
+        })
+    };
+    Primaries {
+        revision: Some(revision),
+        failsafe_ttl: data["failsafe_ttl"].as_u64().map(Duration::from_secs),
+        timelines: entries("timelines")
+            .filter_map(|(id, number)| Some((id.parse().ok()?, timeline(number)?)))
+            .collect(),
+        unleased: entries("unleased")
+            .filter_map(|(name, at)| Some((MemberName::new(name.as_str()).ok()?, addresses(at)?)))
+            .collect(),
+    }
+}
+
+#[must_use]
+pub fn primaries_text(primaries: &Primaries) -> String {
+    let timelines: Map<_, _> = (primaries.timelines.iter())
+        .map(|(id, number)| (id.to_string(), number.0.into()))
+        .collect();
+    let unleased: Map<_, _> = (primaries.unleased.iter())
+        .map(|(name, at)| {
+            let at = json!({"conn_url": at.conn_url, "api_url": at.api_url});
+            (name.to_string(), at)
+        })
+        .collect();
+    let failsafe_ttl = primaries.failsafe_ttl.map(|ttl| ttl.as_secs());
+    json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl}).to_string()
+}
+
+pub(super) fn parse_waypoint(value: &Value) -> Option<Waypoint> {
+    Some(Waypoint {
+        by: MemberName::new(value["by"].as_str()?).ok()?,
+        system_id: value["system_id"].as_str()?.parse().ok()?,
+        timeline: timeline(&value["timeline"])?,
+        lsn: Lsn(value["lsn"].as_u64()?),
+        digest: value["digest"].as_u64()?.try_into().ok()?,
+        synchronous: value["synchronous"].as_bool()?,
+    })
+}
+
+pub(super) fn waypoint_value(waypoint: &Waypoint) -> Value {
+    json!({
+        "by": waypoint.by.as_str(),
+        "system_id": waypoint.system_id.as_str(),
+        "timeline": waypoint.timeline.0,
+        "lsn": waypoint.lsn.0,
+        "digest": waypoint.digest,
+        "synchronous": waypoint.synchronous,
+    })
+}

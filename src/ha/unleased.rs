@@ -1,0 +1,196 @@
+//! Keeps a pause from ending with two primaries (S1).
+//!
+//! A primary that has seen a pause takes writes without a lease, until it sees the pause end. If it is cut off meanwhile, it never does, and the
+//! expiry of its key proves nothing. So it lists itself in the store before it stops counting on its lease, and takes itself off the list
+//! afterwards. No standby takes the key while another member is listed. Others take that member off the list only with proof that it has stopped,
+//! or when an operator asks for a failover.
+
+use std::time::Duration;
+
+use crate::cluster::{Addresses, Cluster};
+use crate::types::MemberName;
+
+use super::death;
+use super::decision::{Job, PeerTarget, Step, StopMode, StopPurpose, Why, Write};
+use super::facts::peers::MEMBER_TIMEOUT;
+use super::facts::{histories, lease};
+use super::observation::{JobView, Observation, Outcome, Position, Process};
+use super::turn::{Choice, PASS, Turn, stop};
+
+const POLL_INTERVAL_MILLIS: u64 = 500;
+/// How long a primary that another member has asked to stop may take for a clean shutdown, which sends its last commits to the standbys.
+const CLEAN_STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether PostgreSQL may go on when the lease ends, because the cluster is paused and the store says so to the other members.
+#[must_use]
+pub fn is_lease_waived(obs: &Observation) -> bool {
+    let is_listed = |cluster: &Cluster| cluster.primaries.unleased.contains_key(&obs.me);
+    obs.settings.pause && (obs.lease.is_none() || obs.last_known().is_some_and(is_listed))
+}
+
+fn without(cluster: &Cluster, is_out: impl Fn(&MemberName) -> bool) -> Step {
+    let mut primaries = cluster.primaries.clone();
+    primaries.unleased.retain(|name, _| !is_out(name));
+    Step::Write(Write::Primaries(primaries))
+}
+
+/// Keeps the list true for this member, and for a leader whose container it has seen end.
+pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let (obs, listed) = (turn.obs, &cluster.primaries.unleased);
+    let (is_listed, may_write) = (listed.contains_key(&obs.me), lease::may_write(turn));
+    let was_listed = std::mem::replace(&mut turn.memory.unleased.is_listed, is_listed);
+    turn.memory.unleased.is_overruled = may_write
+        && !turn.leads
+        && (turn.memory.unleased.is_overruled || (was_listed && !is_listed));
+    if turn.memory.unleased.is_overruled
+        && let Some(leader) = cluster.leader.as_ref().filter(|it| it.name != obs.me)
+    {
+        let why = Why::SomebodyElseLeads {
+            leader: leader.name.clone(),
+        };
+        return (!is_stopping(turn))
+            .then(|| (stop(StopMode::Immediate, StopPurpose::LostLease), why));
+    }
+    if turn.writes_fail() {
+        if is_listed != (turn.paused() && may_write) {
+            turn.wake_in(POLL_INTERVAL_MILLIS);
+        }
+        return PASS;
+    }
+    if turn.paused() && may_write && !is_listed && cluster.system_id().is_some() {
+        let member = cluster.members.get(&obs.me)?;
+        let (conn_url, api_url) = member.conn_url.clone().zip(member.api_url.clone())?;
+        let mut primaries = cluster.primaries.clone();
+        (primaries.unleased).insert(obs.me.clone(), Addresses { conn_url, api_url });
+        return Some((Step::Write(Write::Primaries(primaries)), Why::WaivingLease));
+    }
+    let has_lease = turn.leads && turn.deadline().is_some_and(|it| obs.now < it);
+    let is_primary = matches!(obs.postgres.position, Some(Position::Primary { .. }));
+    // In a pause, an operator may start a stopped primary again while it cannot reach the store.
+    let stays_down = !turn.paused() || obs.stopping || obs.postgres.standby_configured;
+    let dead = obs.death.as_ref().filter(|_| death::is_proven(obs));
+    let is_out = |name: &MemberName| match *name == obs.me {
+        true => (!may_write && stays_down) || (has_lease && !turn.paused()),
+        // Once another member is the primary, the list has nothing left to prevent.
+        false => {
+            dead.is_some_and(|it| it.of == *name) || (has_lease && is_primary && !turn.paused())
+        }
+    };
+    let member = listed.keys().find(|name| is_out(name))?.clone();
+    let step = without(cluster, is_out);
+    turn.memory.unleased.is_listed &= member != obs.me;
+    Some((step, Why::EndingWaiver { member }))
+}
+
+fn is_stopping(turn: &Turn<'_>) -> bool {
+    matches!(
+        turn.obs.job,
+        JobView::Running {
+            job: Job::Stop { .. },
+            ..
+        }
+    )
+}
+
+/// Stops a primary without a lease when the member that is to replace it has asked for that.
+pub(super) fn stop_on_request(turn: &Turn<'_>) -> Choice {
+    let has_lease = turn.obs.lease.is_some_and(|it| turn.obs.now < it.expires);
+    let is_due =
+        turn.obs.asked_to_step_down && !has_lease && lease::may_write(turn) && !is_stopping(turn);
+    let job = Job::Stop {
+        mode: StopMode::Fast,
+        bound: Some(CLEAN_STOP_TIMEOUT),
+        checkpoint: false,
+        purpose: StopPurpose::LostLease,
+    };
+    is_due.then_some((Step::Start(job), Why::AskedToStepDown))
+}
+
+fn other<'a>(turn: &Turn<'_>, cluster: &'a Cluster) -> Option<(&'a MemberName, &'a Addresses)> {
+    let mut listed = cluster.primaries.unleased.iter();
+    listed.find(|(name, _)| **name != turn.obs.me)
+}
+
+/// Keeps a standby from taking a key early whose holder may not know that the pause is over.
+pub(super) fn bar_takeover(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    (step, why): (Step, Why),
+) -> (Step, Why) {
+    match other(turn, cluster) {
+        Some((member, _)) if step == Step::TakeOver => (
+            Step::Rest,
+            Why::AwaitingUnleased {
+                member: member.clone(),
+            },
+        ),
+        Some(_) | None => (step, why),
+    }
+}
+
+/// Holds a standby back from a free key while another member is listed, and looks for proof that this member has stopped.
+pub(super) fn await_end(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let obs = turn.obs;
+    let (member, addresses) = other(turn, cluster)?;
+    if obs.postgres.process != Process::Up
+        || (turn.memory.election.overrules.as_ref() == Some(member)
+            && histories::is_forced(turn, cluster))
+    {
+        return PASS;
+    }
+    turn.wake_in(POLL_INTERVAL_MILLIS);
+    let waiting = Why::AwaitingUnleased {
+        member: member.clone(),
+    };
+    let target = PeerTarget {
+        name: member.clone(),
+        api_url: addresses.api_url.clone(),
+        time_limit: MEMBER_TIMEOUT,
+    };
+    let Some(peer) = obs.peers.iter().flatten().find(|peer| peer.name == *member) else {
+        return Some((
+            Step::AskPeers {
+                targets: vec![target],
+            },
+            Why::AskingPeers,
+        ));
+    };
+    let is_forced = histories::is_forced(turn, cluster);
+    let has_ended = match (peer.state, obs.tried.knock) {
+        (Some(_), _) => peer.is_no_primary(),
+        (None, None) => {
+            return Some((
+                Step::Knock {
+                    conn_url: addresses.conn_url.clone(),
+                },
+                waiting,
+            ));
+        }
+        // A firewall can refuse connections too, so that alone is no proof.
+        (None, Some(knock)) => knock.is_refused && (knock.is_on_this_host || knock.has_shut_down),
+    };
+    if has_ended && !turn.writes_fail() {
+        let why = Why::EndingWaiver {
+            member: member.clone(),
+        };
+        return Some((without(cluster, |name| name == member), why));
+    }
+    // A primary that reaches the store takes the key again by itself.
+    let since = *turn.memory.election.unleased_awaited.get_or_insert(obs.now);
+    let is_due = is_forced || obs.now.since(since) >= obs.settings.ttl;
+    let will_stop = match obs.tried.step_down {
+        _ if peer.state.is_none() || has_ended => false,
+        None if is_due => return Some((Step::AskToStepDown { target }, waiting)),
+        outcome => outcome != Some(Outcome::Refused),
+    };
+    if is_forced && !will_stop {
+        turn.memory.election.overrules = Some(member.clone());
+        return PASS;
+    }
+    Some((Step::Rest, waiting))
+}
+
+/// The member that this one replaces on an operator's word, although it may still take writes.
+pub(super) fn overruled(turn: &Turn<'_>, cluster: &Cluster) -> Option<MemberName> {
+    other(turn, cluster).map(|(name, _)| name.clone())
+}

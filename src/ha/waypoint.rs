@@ -1,0 +1,166 @@
+//! Keeps data from leading that lacks WAL which a leader has published, as a disk does that has come back from a snapshot.
+//!
+//! The leader publishes a [`Waypoint`] with each renewal, and every member looks for it in its own WAL. Names and the synchronous state say what a
+//! member once had. The waypoint shows what it has.
+
+use crate::cluster::{Cluster, Waypoint};
+use crate::types::{Lsn, MemberName};
+
+use super::decision::{Data, Job, Step, StopMode, StopPurpose, Why};
+use super::facts::election;
+use super::memory::Memory;
+use super::observation::{JobView, Observation, PeerAnswer, Position, Synchronous};
+use super::sync;
+use super::turn::{Choice, PASS, Turn, stop};
+
+/// A server flushes and sends whole records or whole pages. So a position is the end of a record unless it is a multiple of this.
+const SMALLEST_PAGE_BYTES: u64 = 1024;
+
+/// The published waypoint, unless a restore has taken the data back on purpose.
+#[must_use]
+pub fn valid<'a>(obs: &'a Observation, memory: &Memory) -> Option<&'a Waypoint> {
+    let published = obs.last_known()?.status.waypoint.as_ref();
+    published.filter(|it| memory.void_waypoint.as_ref() != Some(it))
+}
+
+/// The waypoint that this primary should publish in place of the present one. The caller fills in the digest.
+#[must_use]
+pub fn next(obs: &Observation, memory: &Memory) -> Option<Waypoint> {
+    let turn = Turn::new(obs, memory);
+    let cluster = obs.cluster()?;
+    let Some(Position::Primary { timeline, lsn }) = obs.postgres.position else {
+        return None;
+    };
+    let lsn = sync::acknowledged(obs.postgres.replication.as_ref()?, lsn)?;
+    // A standby that has only WAL from before the promotion is still on the previous timeline.
+    let begin = match cluster.history.as_ref().and_then(|it| it.entries.last()) {
+        _ if timeline.0 == 1 => Lsn::ZERO,
+        Some(left) if cluster.timeline() == Some(timeline) => left.lsn,
+        Some(_) | None => return None,
+    };
+    let next = Waypoint {
+        by: obs.me.clone(),
+        system_id: turn.system_id()?.clone(),
+        timeline,
+        lsn,
+        digest: 0,
+        synchronous: obs.settings.synchronous != Synchronous::Off
+            && cluster.sync.leader.as_ref() == Some(&obs.me),
+    };
+    let is_old = valid(obs, memory).is_some_and(|it| {
+        *it == Waypoint {
+            digest: it.digest,
+            ..next.clone()
+        }
+    });
+    let is_record_end = !lsn.0.is_multiple_of(SMALLEST_PAGE_BYTES);
+    (lsn > begin && is_record_end && !is_old && lacks_own(&turn, cluster).is_none()).then_some(next)
+}
+
+/// Voids the waypoint during a restore, and notes whether this standby has other WAL in the waypoint's place.
+pub(super) fn note(turn: &mut Turn<'_>) {
+    if let JobView::Running { job, .. } | JobView::Finished { job, .. } = &turn.obs.job
+        && let Job::Restart {
+            data: Data::Restored,
+            ..
+        } = job
+        && let Some(published) = valid(turn.obs, &turn.memory)
+    {
+        turn.memory.void_waypoint = Some(published.clone());
+    }
+    let is_standby = matches!(turn.obs.postgres.position, Some(Position::Standby { .. }));
+    let is_passed = |it: &&Waypoint| {
+        is_standby && turn.my_timeline() == Some(it.timeline) && turn.my_lsn() >= it.lsn
+    };
+    turn.memory.history.differs_from = lacked(turn).filter(is_passed).map(|it| it.by.clone());
+}
+
+fn lacked<'a>(turn: &Turn<'a>) -> Option<&'a Waypoint> {
+    // The positions in a standby cluster are the remote primary's.
+    let published =
+        valid(turn.obs, &turn.memory).filter(|_| turn.obs.settings.standby_cluster.is_none());
+    published.filter(|it| turn.obs.postgres.lacks.as_ref() == Some(it))
+}
+
+/// The slots of the other members that the cluster has had lately, whether or not they are in the store.
+fn others(turn: &Turn<'_>, cluster: &Cluster) -> Vec<String> {
+    let members = cluster.members.keys().chain(&cluster.sync.standbys);
+    let slots = members.map(|name| slot_of(cluster, name));
+    let mine = slot_of(cluster, &turn.obs.me);
+    slots
+        .chain(cluster.status.retain_slots.clone())
+        .filter(|slot| *slot != mine)
+        .collect()
+}
+
+fn slot_of(cluster: &Cluster, name: &MemberName) -> String {
+    let member = cluster.members.get(name);
+    member.map_or_else(|| name.slot_name(), |it| it.slot_name())
+}
+
+/// The waypoint that this member has published and lacks. A member without others has nothing better than its data.
+fn lacks_own<'a>(turn: &Turn<'a>, cluster: &Cluster) -> Option<&'a Waypoint> {
+    lacked(turn).filter(|it| it.by == turn.obs.me && !others(turn, cluster).is_empty())
+}
+
+fn why(waypoint: &Waypoint) -> Why {
+    Why::LacksPublishedWal {
+        by: waypoint.by.clone(),
+        timeline: waypoint.timeline,
+        lsn: waypoint.lsn,
+    }
+}
+
+/// Keeps a member out of an election if it lacks commits that were acknowledged in a synchronous mode.
+pub(super) fn lacks_commits(turn: &Turn<'_>, cluster: &Cluster) -> Option<Why> {
+    election::electorate(turn, cluster)?;
+    let lacked = lacked(turn).filter(|it| it.synchronous && !others(turn, cluster).is_empty());
+    lacked.map(why)
+}
+
+/// Keeps a member that lacks its own WAL out of an election until all others have answered, because any of them may have that WAL.
+pub(super) fn awaits_others(
+    turn: &Turn<'_>,
+    cluster: &Cluster,
+    answers: &[(MemberName, PeerAnswer)],
+) -> Option<Why> {
+    let own = lacks_own(turn, cluster)?;
+    let never_lead = cluster.members.values().filter(|it| it.tags.never_leads());
+    let heard = answers
+        .iter()
+        .map(|(name, _)| name)
+        .chain(never_lead.map(|it| &it.name));
+    let heard: Vec<String> = heard.map(|name| slot_of(cluster, name)).collect();
+    others(turn, cluster)
+        .iter()
+        .any(|slot| !heard.contains(slot))
+        .then(|| why(own))
+}
+
+/// Stops a running primary that lacks its own WAL. It was started by hand, or its machine was reverted together with its memory.
+pub(super) fn stop_if_behind(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let own = lacks_own(turn, cluster).filter(|it| turn.my_timeline() == Some(it.timeline))?;
+    turn.memory.stepping_down = true;
+    Some((stop(StopMode::Immediate, StopPurpose::CannotLead), why(own)))
+}
+
+/// Decides whether the leader's stopped server may start as the primary again. If this agent has not seen it run, the standbys are asked what they
+/// have received, because that is more recent than the waypoint. The job that starts the server checks their answer against the WAL.
+pub(super) fn before_start(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    if let Some(own) = lacks_own(turn, cluster) {
+        return Some((Step::Release { publish: None }, why(own)));
+    }
+    if turn.memory.history.has_run {
+        return PASS;
+    }
+    let members = cluster.members.values();
+    let targets: Vec<_> = members.filter_map(|it| turn.asked(it, true)).collect();
+    let Some(answers) = turn.answers(&targets) else {
+        return Some((Step::AskPeers { targets }, Why::AskingPeers));
+    };
+    let timeline = turn.control().map(|it| it.timeline);
+    let answers = answers.iter().map(|(_, answer)| answer);
+    let same = answers.filter(|it| it.in_recovery && it.timeline == timeline);
+    turn.memory.history.sent_to_standbys = same.map(|it| it.lsn).max();
+    PASS
+}

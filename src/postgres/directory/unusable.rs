@@ -1,0 +1,105 @@
+//! The mark of a data directory whose files do not belong together. PostgreSQL would start there and notice nothing, so no server may (S3).
+//!
+//! The mark is a second line in `PG_VERSION`, of which PostgreSQL reads only the first word. That is the one file that pg_rewind leaves alone, and
+//! it is on the data's own volume. The mark needs no free space, and it goes away with the data when an operator puts other data there.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use super::with_suffix;
+use crate::ha::observation::{Damage, Unusable};
+use crate::postgres::files::write::{FileError, sync_directory};
+
+const FILE: &str = "PG_VERSION";
+
+/// The mark's line. It is short, because some of PostgreSQL's programs refuse a file of more than 64 bytes.
+fn line(damage: Damage) -> &'static str {
+    match damage {
+        Damage::HalfRewound => "unusable: half rewound",
+        Damage::HalfMoved => "unusable: half moved",
+        Damage::TwoHistories => "unusable: two histories",
+    }
+}
+
+/// The files with which versions up to `f936d37` marked an unfinished rewind.
+fn released_marks(data_dir: &Path) -> [std::path::PathBuf; 2] {
+    [
+        with_suffix(data_dir, ".rewinding"),
+        data_dir.join(".howdah-half-rewound"),
+    ]
+}
+
+/// Durably marks the directory. Call it before the first change.
+///
+/// # Errors
+/// `PG_VERSION` cannot be written.
+pub fn mark(data_dir: &Path, damage: Damage) -> Result<(), FileError> {
+    let path = data_dir.join(FILE);
+    let write = || {
+        let mut file = without_mark_at(&path)?;
+        writeln!(file, "{}", line(damage))?;
+        file.sync_all()
+    };
+    match read_own(data_dir) {
+        Some(_) => Ok(()),
+        None => write().map_err(FileError::wrap("write", &path)),
+    }
+}
+
+/// Opens the file for appending after its first line, and drops what followed that line.
+fn without_mark_at(path: &Path) -> io::Result<File> {
+    let text = fs::read(path)?;
+    let mut file = OpenOptions::new().append(true).open(path)?;
+    let Some(end) = text.iter().position(|byte| *byte == b'\n') else {
+        file.write_all(b"\n")?;
+        return Ok(file);
+    };
+    file.set_len(end as u64 + 1)?;
+    Ok(file)
+}
+
+fn read_own(data_dir: &Path) -> Option<Damage> {
+    let text = fs::read_to_string(data_dir.join(FILE)).ok()?;
+    let all = [Damage::HalfRewound, Damage::HalfMoved, Damage::TwoHistories];
+    let second = text.lines().nth(1)?;
+    all.into_iter().find(|damage| line(*damage) == second)
+}
+
+/// Why no server may start in the directory, if that is so. It can then only be replaced by a new copy.
+#[must_use]
+pub fn read(data_dir: &Path) -> Option<Unusable> {
+    // A directory that is being filled again has lost the marked data.
+    if super::incomplete(data_dir).is_some() {
+        return None;
+    }
+    let released = released_marks(data_dir).into_iter().find(|it| it.exists());
+    let released = released.map(|file| Unusable {
+        damage: Damage::HalfRewound,
+        file: Some(file.display().to_string()),
+    });
+    released.or_else(|| {
+        let damage = read_own(data_dir)?;
+        Some(Unusable { damage, file: None })
+    })
+}
+
+/// Removes the mark, after the last change or when nothing was changed.
+///
+/// # Errors
+/// The mark could not be removed. No server will start while it exists.
+pub fn clear(data_dir: &Path) -> Result<(), FileError> {
+    // Check for existence first, because on a read-only file system removing even a missing file fails.
+    for mark in released_marks(data_dir).iter().filter(|it| it.exists()) {
+        fs::remove_file(mark)
+            .and_then(|()| mark.parent().map_or(Ok(()), sync_directory))
+            .map_err(FileError::wrap("remove", mark))?;
+    }
+    if read_own(data_dir).is_none() {
+        return Ok(());
+    }
+    let path = data_dir.join(FILE);
+    without_mark_at(&path)
+        .and_then(|file| file.sync_all())
+        .map_err(FileError::wrap("write", &path))
+}

@@ -22,6 +22,7 @@ pub mod sample;
 pub mod secrets;
 pub mod sections;
 pub mod server_files;
+mod slips;
 pub mod store_table;
 mod stores;
 pub mod superusers;
@@ -613,6 +614,7 @@ fn build(source: Source, mut faults: Vec<Fault>) -> Result<Loaded, Faults> {
     };
     warnings.extend(foreign.iter().map(ToString::to_string));
     warnings.extend(ignored::of_layers(&layers));
+    warnings.extend(slips::of_files(&layers));
     warnings.append(&mut reader.warnings);
     let notes = reader.notes;
     match config {

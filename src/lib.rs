@@ -140,3 +140,6 @@ mod tests {
         assert_eq!(written.expect("a thread is free").unwrap(), "written");
     }
 }
+
+#[cfg(all(test, feature = "node"))]
+mod properties;

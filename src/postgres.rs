@@ -81,6 +81,8 @@ pub struct Settings {
     pub rewind: Option<Credentials>,
     /// `postgresql.pgpass`.
     pub pgpass: PathBuf,
+    /// The password file that all members of this user share, for scripts. It is kept only if `postgresql.pgpass` is not set.
+    pub shared_pgpass: Option<PathBuf>,
     /// `postgresql.krbsrvname`.
     pub krbsrvname: Option<String>,
     /// `postgresql.pg_ctl_timeout`: how long a start may take.
@@ -157,6 +159,7 @@ impl Settings {
             replication: Credentials::default(),
             rewind: None,
             pgpass: "/nonexistent/pgpass".into(),
+            shared_pgpass: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
         }

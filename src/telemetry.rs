@@ -87,7 +87,11 @@ impl Settings {
             loggers: log
                 .loggers
                 .iter()
-                .map(|(module, level)| (loggers::module_path(module), word(*level)))
+                .flat_map(|(name, level)| {
+                    loggers::module_paths(name)
+                        .into_iter()
+                        .map(move |module| (module, word(*level)))
+                })
                 .collect(),
             static_fields: log.static_fields.clone(),
             max_queue_size: log.max_queue_size,

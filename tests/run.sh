@@ -17,7 +17,7 @@ if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories postgres pid1 agent archive demo sim form"
     export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6} ARCHIVE_ON_HOST=1
     # Skip backups, copies and second sites. Their tests are the slowest, and little else depends on them.
-    export AGENT_WITHOUT="backups bucket copies drivers imports citus standby_cluster subscribers"
+    export AGENT_WITHOUT="backups bucket copies drivers imports citus standby_cluster subscribers releases versions"
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
 elif [ -n "${CI:-}" ]; then
@@ -134,6 +134,7 @@ packages() {
         missing /sbin/mkfs.ext4 e2fsprogs
         missing /usr/lib/postgresql/15/bin/postgres postgresql-15
         missing pgbackrest pgbackrest
+        ! wanted agent || missing xz xz-utils
         ! wanted agent || missing /usr/lib/postgresql/15/lib/pg_cron.so postgresql-15-cron
         if with_drivers; then
             missing javac default-jdk-headless

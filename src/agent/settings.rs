@@ -333,27 +333,17 @@ impl Agent {
 
     /// Caches the accepted dynamic configuration in the data directory, for a start without the store's copy (spec/configuration.md §2.3).
     pub(super) async fn cache_configuration(&mut self) {
-        if self.role == Role::Uninitialized
-            || self.applied.cached_document.as_ref() == Some(&self.dynamic.document)
-            || self.job.running().is_some()
-        {
+        if self.role == Role::Uninitialized || self.job.running().is_some() {
+            return;
+        }
+        self.save_arguments().await;
+        if self.applied.cached_document.as_ref() == Some(&self.dynamic.document) {
             return;
         }
         let data_dir = self.instance.plan().effective.settings.data_dir.clone();
-        let path = data_dir.join(DYNAMIC_CACHE_FILE);
-        let shown = path.display().to_string();
+        let shown = data_dir.join(DYNAMIC_CACHE_FILE).display().to_string();
         let text = Value::Object(self.dynamic.document.clone()).to_string();
-        let writing = move || {
-            if !data_dir.join("PG_VERSION").exists() {
-                return Ok(false);
-            }
-            write_atomically(
-                &path,
-                &text,
-                crate::postgres::files::write::file_mode(&data_dir),
-            )?;
-            Ok(true)
-        };
+        let writing = move || write_into_data(&data_dir, DYNAMIC_CACHE_FILE, &text);
         let limit = self.budget(FILE_IO_TIMEOUT);
         let written = self.instance.blocking_worker.run(limit, writing).await;
         match written.and_then(std::convert::identity) {
@@ -362,6 +352,19 @@ impl Agent {
             Err(error) => tracing::warn!("cannot write {shown}: {error}"),
         }
     }
+}
+
+/// Replaces a file in the data directory. Returns `false` if there is no data yet.
+pub(super) fn write_into_data(
+    data_dir: &std::path::Path,
+    name: &str,
+    text: &str,
+) -> std::io::Result<bool> {
+    if !data_dir.join("PG_VERSION").exists() {
+        return Ok(false);
+    }
+    let mode = crate::postgres::files::write::file_mode(data_dir);
+    write_atomically(&data_dir.join(name), text, mode).map(|()| true)
 }
 
 fn write_atomically(path: &std::path::Path, text: &str, mode: u32) -> std::io::Result<()> {

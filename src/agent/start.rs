@@ -136,7 +136,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         anyhow::bail!("the store was opened twice");
     }
     let (mut effective, warnings) = Effective::build(&config, &dynamic, None);
-    let server_files = ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
+    let mut server_files = ServerFiles::read(&effective.settings, effective.custom_conf.as_deref());
     server_files.apply_overrides(&mut effective, &config.bootstrap);
     for warning in warnings {
         tracing::warn!("{warning}");

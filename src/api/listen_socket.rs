@@ -114,7 +114,9 @@ fn is_in_use(error: &anyhow::Error) -> bool {
     cause.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-fn bind(listen: &str, queue: u32) -> anyhow::Result<AsyncFd<TcpListener>> { Ok(watched(listen::bind(listen, queue)?)?) }
+fn bind(listen: &str, queue: u32) -> anyhow::Result<AsyncFd<TcpListener>> {
+    Ok(watched(listen::bind(listen, queue)?)?)
+}
 
 fn watched(listener: TcpListener) -> io::Result<AsyncFd<TcpListener>> {
     if let Err(error) = end_to_end::keep_openings(&listener) {

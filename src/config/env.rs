@@ -271,8 +271,40 @@ pub fn is_for_libpq(name: &OsStr) -> bool {
     LIBPQ_VARIABLES.iter().any(|known| name == *known)
 }
 
-/// The variables in [`LIBPQ_VARIABLES`] that are also defaults for the server's own settings.
-const SERVER_DEFAULT_VARIABLES: [&str; 2] = ["PGCLIENTENCODING", "PGDATESTYLE"];
+/// Whether a variable of libpq could break a standby's connection although that states all its options. libpq sends `PGTZ` and `PGGEQO` as they are,
+/// and refuses every connection if `PGSERVICE` names no service.
+fn cannot_be_overridden(name: &OsStr, all: &[(OsString, OsString)]) -> bool {
+    let get = |name: &str| {
+        all.iter()
+            .find(|it| it.0 == name)
+            .map(|it| PathBuf::from(&it.1))
+    };
+    let has_service = || {
+        let heading = format!("[{}]", get("PGSERVICE").unwrap_or_default().display());
+        let own = get("PGSERVICEFILE").or_else(|| Some(get("HOME")?.join(".pg_service.conf")));
+        let shared = get("PGSYSCONFDIR").unwrap_or_else(|| "/etc/postgresql-common".into());
+        let files = own.into_iter().chain([shared.join("pg_service.conf")]);
+        files
+            .filter_map(|file| std::fs::read_to_string(file).ok())
+            .any(|text| text.lines().any(|line| line.trim() == heading))
+    };
+    name == "PGTZ" || name == "PGGEQO" || (name == "PGSERVICE" && !has_service())
+}
+
+/// The names of libpq's variables that the server inherits.
+#[must_use]
+pub fn libpq_variables_of_server() -> &'static [String] {
+    static NAMES: std::sync::LazyLock<Vec<String>> = std::sync::LazyLock::new(|| {
+        let names = inherited(ChildKind::Server)
+            .into_iter()
+            .map(|(name, _)| name);
+        names
+            .filter(|name| is_for_libpq(name))
+            .filter_map(|name| name.into_string().ok())
+            .collect()
+    });
+    &NAMES
+}
 
 /// The kind of a child process, which decides what it inherits of the environment. No child inherits the agent's own settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -282,8 +314,8 @@ pub enum ChildKind {
     User,
     /// A tool that the agent runs. It does not inherit libpq's variables, because the agent decides how it connects.
     Tool,
-    /// The server and the commands that it would run. They do not inherit `KUBERNETES_*` (spec/configuration.md §2.2), nor libpq's connection
-    /// variables, which a standby's connection would prefer to the password file.
+    /// The server and the commands that it would run. They do not inherit `KUBERNETES_*` (spec/configuration.md §2.2). Subscriptions and
+    /// foreign servers need libpq's variables, so a standby's connection overrides those instead.
     Server,
 }
 
@@ -297,17 +329,18 @@ fn left_to(
     child_kind: ChildKind,
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> Vec<(OsString, OsString)> {
-    let is_default = |name: &OsString| SERVER_DEFAULT_VARIABLES.iter().any(|known| name == known);
-    let mut all = filtered(all);
-    all.retain(|(name, _)| match child_kind {
+    let all = filtered(all);
+    let is_left = |name: &OsStr| match child_kind {
         ChildKind::User => true,
         ChildKind::Tool => !is_for_libpq(name),
         ChildKind::Server => {
-            !name.as_bytes().starts_with(b"KUBERNETES_")
-                && (!is_for_libpq(name) || is_default(name))
+            !name.as_bytes().starts_with(b"KUBERNETES_") && !cannot_be_overridden(name, &all)
         }
-    });
-    all
+    };
+    all.iter()
+        .filter(|(name, _)| is_left(name))
+        .cloned()
+        .collect()
 }
 
 fn filtered(all: impl Iterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
@@ -335,6 +368,8 @@ pub(crate) fn search_path() -> Vec<PathBuf> {
 pub(crate) struct ParsedEnvironment {
     /// `PATRONI_CONFIGURATION`, parsed.
     pub document: Option<Map<String, Value>>,
+    /// How the keys of `document` were written.
+    pub document_keys: Vec<yaml::Written>,
     /// The settings from all variables other than `PATRONI_CONFIGURATION`.
     pub settings: Map<String, Value>,
     /// Which variable set which key.
@@ -358,6 +393,13 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
         foreign: other_images::find(&given),
         ..ParsedEnvironment::default()
     };
+    for name in super::official::FILE_VARIABLES {
+        reading.warnings.extend(
+            given
+                .get(name)
+                .and_then(|text| super::slips::of_variable(name, text)),
+        );
+    }
     given.retain(|name, text| is_setting(name, text));
     for row in variables::table() {
         let (name, text) = match take(row, &mut given, environment) {
@@ -376,6 +418,11 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
         let quoted = in_quotes(&text);
         match parse(row.kind, &text) {
             Ok(value) => {
+                if row.kind == Kind::Text {
+                    reading
+                        .warnings
+                        .extend(super::slips::of_variable(&name, &text));
+                }
                 // A list of one item may well be quoted.
                 if quoted && (row.kind != Kind::List || text.contains(',')) {
                     reading
@@ -385,6 +432,9 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
                 match value {
                     Value::Object(document) if row.key.is_empty() => {
                         reading.document = Some(document);
+                        reading.document_keys = yaml::parse_with_keys(&text)
+                            .map(|(_, keys)| keys)
+                            .unwrap_or_default();
                     }
                     value => {
                         reading.origins.insert(row.key.clone(), name);
@@ -412,6 +462,12 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
             .replace("__", ".");
         if !parameter.is_empty() {
             let key = "bootstrap.dcs.postgresql.parameters";
+            // This one is meant to end with a space.
+            if parameter != "log_line_prefix" {
+                reading
+                    .warnings
+                    .extend(super::slips::of_variable(name, text));
+            }
             if in_quotes(text) {
                 reading
                     .warnings
@@ -991,6 +1047,7 @@ mod tests {
             ("PG_MALLOC_ARENA_MAX", "1"),
             ("PGPASSWORD", "x"),
             ("PGDATESTYLE", "German"),
+            ("PGSERVICE", "absent"),
         ];
         let names = |child_kind: ChildKind| -> Vec<String> {
             let all = all.iter().map(|(k, v)| ((*k).into(), (*v).into()));
@@ -999,9 +1056,9 @@ mod tests {
         };
         let of_tool = ["PATH", "KUBERNETES_SERVICE_HOST", "MALLOC_ARENA_MAX"];
         assert_eq!(names(ChildKind::Tool), of_tool);
-        let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE"]].concat();
+        let of_user = [&of_tool[..], &["PGPASSWORD", "PGDATESTYLE", "PGSERVICE"]].concat();
         assert_eq!(names(ChildKind::User), of_user);
-        let server_variables = ["PATH", "MALLOC_ARENA_MAX", "PGDATESTYLE"];
+        let server_variables = ["PATH", "MALLOC_ARENA_MAX", "PGPASSWORD", "PGDATESTYLE"];
         assert_eq!(names(ChildKind::Server), server_variables);
     }
 }

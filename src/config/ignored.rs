@@ -50,7 +50,14 @@ pub(super) fn of_layers(layers: &Layers) -> Vec<String> {
     search(&layers.local, "", &mut found);
     let tell = |(key, reason): (String, String)| match layers.variable_of(&key) {
         Some(variable) => format!("{variable}: {key} {reason}"),
-        None => format!("{} {reason}", layers.name_of(&key)),
+        None => {
+            let line = layers.line_of(&key).map(|line| format!(" (line {line})"));
+            format!(
+                "{} {reason}{}",
+                layers.name_of(&key),
+                line.unwrap_or_default()
+            )
+        }
     };
     found.into_iter().map(tell).collect()
 }
@@ -185,11 +192,16 @@ fn elsewhere(section: &str, name: &str) -> Option<String> {
         "bootstrap.dcs.postgresql" if LOCAL_ONLY.contains(&name) => LOCAL_CONFIG_HINT,
         "bootstrap.dcs.postgresql" if dynamic("") => TOP_LEVEL_HINT,
         section => {
-            let below = |inner: &&&str| names_in(&format!("{section}.{inner}")).contains(&name);
-            let sections = names_in(section);
-            let mut places = sections.iter().filter(below);
-            return match (places.next(), places.next()) {
-                (Some(only), None) if !section.is_empty() => Some(format!("its section `{only}`")),
+            let below = |inner: &&str| {
+                names_in(format!("{section}.{inner}").trim_start_matches('.')).contains(&name)
+            };
+            let places: Vec<&str> = names_in(section).into_iter().filter(below).collect();
+            return match places[..] {
+                [only] => Some(format!("its section `{only}`")),
+                // A key that has lost its indentation may come from any of them, and most come from this one.
+                _ if section.is_empty() && places.contains(&"postgresql") => {
+                    Some("its section `postgresql`".to_owned())
+                }
                 _ => None,
             };
         }

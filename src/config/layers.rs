@@ -21,6 +21,8 @@ struct Layer {
     /// The layer's name in messages: a file's path, `PATRONI_CONFIGURATION` or `environment`.
     name: String,
     settings: Map<String, Value>,
+    /// The keys of a file, as they were written.
+    written: Vec<yaml::Written>,
 }
 
 impl Provider for Layer {
@@ -54,6 +56,8 @@ pub(crate) struct Layers {
     pub defaults: Map<String, Value>,
     /// Whether a file or `PATRONI_CONFIGURATION` took part.
     pub from_file: bool,
+    /// The keys of each file as they were written, with the name of the file. Later files come last.
+    pub written: Vec<(String, Vec<yaml::Written>)>,
     figment: Figment,
     origins: BTreeMap<String, String>,
 }
@@ -70,6 +74,12 @@ impl Layers {
             }
             _ => key.to_owned(),
         }
+    }
+
+    /// The line on which a file has set this key.
+    pub(crate) fn line_of(&self, key: &str) -> Option<usize> {
+        let mut all = self.written.iter().flat_map(|(_, keys)| keys);
+        all.rfind(|it| it.key == key).map(|it| it.line)
     }
 
     /// The variable that set this key or a section that contains it.
@@ -146,8 +156,12 @@ fn files(path: &Path, faults: &mut Vec<Fault>) -> Vec<Layer> {
                 &name,
                 format!("cannot read the configuration: {error}"),
             )),
-            Ok(text) => match yaml::parse(&text) {
-                Ok(Value::Object(settings)) => layers.push(Layer { name, settings }),
+            Ok(text) => match yaml::parse_with_keys(&text) {
+                Ok((Value::Object(settings), written)) => layers.push(Layer {
+                    name,
+                    settings,
+                    written,
+                }),
                 Ok(_) => faults.push(Fault::new(
                     &name,
                     "invalid config file: it does not contain a map",
@@ -170,12 +184,14 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
         stack.push(Layer {
             name: "PATRONI_CONFIGURATION".to_owned(),
             settings: document.clone(),
+            written: sources.environment.document_keys.clone(),
         });
     }
     let from_file = !stack.is_empty();
     stack.push(Layer {
         name: ENVIRONMENT.to_owned(),
         settings: sources.environment.settings.clone(),
+        written: Vec::new(),
     });
 
     let mut figment = Figment::new();
@@ -195,6 +211,10 @@ pub(crate) fn merge(sources: &Sources, faults: &mut Vec<Fault>) -> Layers {
         defaults: defaults(&local),
         local,
         from_file,
+        written: stack
+            .into_iter()
+            .map(|layer| (layer.name, layer.written))
+            .collect(),
         figment,
         origins: sources.environment.origins.clone(),
     }

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::fs::{self, Metadata, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rand::Rng;
@@ -245,11 +245,11 @@ fn places(data_dir: &Path) -> [PathBuf; 2] {
     ]
 }
 
-/// Refuses a file that other users may have written. Their passwords would give them access to the server, and a wrong name would lock the agent out.
+/// Refuses a file of another user, whose passwords would give that user access to the server. Returns who else may write to the file, if anybody.
 ///
 /// Root reads on behalf of the directory's owner, because it continues as that user. A group-writable file is accepted if this process is in the
 /// group, because `fsGroup` makes every file on a Kubernetes volume group-writable.
-fn check_author(path: &Path, file: &Metadata) -> Result<(), SecretsError> {
+fn check_author(path: &Path, file: &Metadata) -> Result<Option<String>, SecretsError> {
     let me = rustix::process::geteuid().as_raw();
     let directory = path.parent().and_then(|place| fs::metadata(place).ok());
     let on_behalf = directory.filter(|_| me == 0).map(|found| found.uid());
@@ -259,23 +259,35 @@ fn check_author(path: &Path, file: &Metadata) -> Result<(), SecretsError> {
         let others = rustix::process::getgroups().unwrap_or_default();
         own == file.gid() || others.iter().any(|group| group.as_raw() == file.gid())
     };
-    let why = match file.mode() {
-        _ if !is_own => format!("it belongs to user {}", file.uid()),
-        mode if mode & 0o002 != 0 => "everybody may write to it".to_owned(),
-        mode if mode & 0o020 != 0 && !is_member() => {
-            format!("group {} may write to it", file.gid())
-        }
-        _ => return Ok(()),
-    };
-    let path = path.to_owned();
-    Err(SecretsError::Foreign { path, why, me })
+    match file.mode() {
+        _ if !is_own => Err(SecretsError::Foreign {
+            path: path.to_owned(),
+            why: format!("it belongs to user {}", file.uid()),
+            me,
+        }),
+        mode if mode & 0o002 != 0 => Ok(Some("everybody".to_owned())),
+        mode if mode & 0o020 != 0 && !is_member() => Ok(Some(format!("group {}", file.gid()))),
+        _ => Ok(None),
+    }
 }
 
 /// Reads the file of generated secrets. Returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Map<String, Value>>, SecretsError> {
     // Check the owner first, so that another user's unreadable file is reported as such.
-    if let Ok(found) = fs::metadata(path) {
-        check_author(path, &found)?;
+    if let Ok(found) = fs::metadata(path)
+        && let Some(others) = check_author(path, &found)?
+    {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(|error| {
+            SecretsError::Foreign {
+                path: path.to_owned(),
+                why: format!("{others} may write to it, and its mode cannot be changed ({error})"),
+                me: rustix::process::geteuid().as_raw(),
+            }
+        })?;
+        tracing::warn!(
+            "{others} could write to {}, so its mode is set to 600; change the passwords in it if others have access to this volume",
+            path.display()
+        );
     }
     match fs::read_to_string(path) {
         Ok(text) => match serde_json::from_str(&text) {
@@ -366,7 +378,6 @@ pub(crate) fn place(path: &Path, text: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::config::FakeEnvironment;
-    use std::os::unix::fs::PermissionsExt;
 
     fn config(data_dir: &Path, more: &[(&str, &str)]) -> Config {
         let mut variables = vec![
@@ -497,14 +508,9 @@ mod tests {
         assert_eq!(refusal(), None);
         open(0o660).unwrap();
         assert_eq!(refusal(), None, "the group is this process's own");
-        open(0o602).unwrap();
-        let why = refusal().unwrap();
-        assert!(
-            why.contains("everybody may write to it") && why.contains("chmod 600"),
-            "{why}"
-        );
-
-        open(0o600).unwrap();
+        open(0o777).unwrap();
+        assert_eq!(refusal(), None);
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
         let found = fs::metadata(&file).unwrap();
         check_author(&file, &found).unwrap();
         // Only root can create a file that belongs to another user.

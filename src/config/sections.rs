@@ -264,6 +264,8 @@ pub struct LocalPostgres {
     /// The directory of the binaries for data of another major version than `bin_dir` serves. It is not configured: the agent finds it.
     pub programs: Option<PathBuf>,
     pub pgpass: PathBuf,
+    /// Patroni's default password file, unless `postgresql.pgpass` is set.
+    pub shared_pgpass: Option<PathBuf>,
     pub authentication: Authentication,
     /// Whether `secrets` should generate the passwords that are missing.
     pub generate_passwords: bool,
@@ -364,8 +366,8 @@ pub struct Bootstrap {
     /// Whether the member is configured like the image `postgres`. A new cluster then starts as in that image, because clients wait for it in the
     /// same way.
     pub official: bool,
-    /// The cluster-wide PostgreSQL settings that were given as arguments after the image's name. A lone member starts with them, whatever the
-    /// cluster's configuration says.
+    /// The cluster-wide PostgreSQL settings that were given as arguments after the image's name. A lone member starts with them, unless the
+    /// cluster's configuration was changed later.
     pub server_options: BTreeMap<String, Value>,
     /// Whether the member is configured like the image `postgres` and has no other members. It then behaves like that image where a cluster would
     /// apply its own rules.
@@ -1185,6 +1187,8 @@ fn postgres(reader: &mut Reader<'_>, host: &super::Host) -> Option<LocalPostgres
             .map_or_else(|| data_dir.clone(), absolute),
         host_bin_dir: host.bin_dir.clone(),
         programs: None,
+        shared_pgpass: (!reader.is_given("postgresql.pgpass"))
+            .then(|| own_password_file(host.home.as_deref(), &data_dir).with_file_name("pgpass")),
         pgpass: reader
             .path("postgresql.pgpass")
             .unwrap_or_else(|| own_password_file(host.home.as_deref(), &data_dir)),

@@ -138,7 +138,12 @@ fn unquoted(text: &str) -> String {
         match c {
             '\'' if rest.peek() == Some(&'\'') => value.extend(rest.next()),
             '\'' => break,
-            '\\' => value.extend(rest.next()),
+            '\\' => value.extend(rest.next().map(|c| match c {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                other => other,
+            })),
             _ => value.push(c),
         }
     }

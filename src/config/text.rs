@@ -1,14 +1,33 @@
 //! Text files as editors save them: UTF-8 with a byte-order mark or without, UTF-16 with one.
 
-use std::io::{Error, ErrorKind};
+use std::io::{Error, ErrorKind, Read};
 use std::path::Path;
+
+/// The most that is read of a file.
+pub const MAX_BYTES: usize = 16 << 20;
 
 /// The text of a file that a person has written, without its byte-order mark.
 ///
 /// # Errors
-/// Fails if the file cannot be read or is not text. For invalid UTF-8 the error names the line.
+/// Fails if the file cannot be read, is too large or is not text. For invalid UTF-8 the error names the line.
 pub fn read(path: &Path) -> std::io::Result<String> {
-    decode(std::fs::read(path)?)
+    read_from(std::fs::File::open(path)?)
+}
+
+/// Like [`read`], for a stream.
+///
+/// # Errors
+/// As for [`read`].
+pub fn read_from(source: impl Read) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    source.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > MAX_BYTES {
+        return Err(Error::new(
+            ErrorKind::FileTooLarge,
+            format!("is larger than {} MB", MAX_BYTES >> 20),
+        ));
+    }
+    decode(bytes)
 }
 
 /// Like [`read`], for bytes that have been read already.
@@ -48,6 +67,12 @@ fn into_text(bytes: Vec<u8>) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let error = read(Path::new("/dev/zero")).unwrap_err();
+        assert_eq!(error.to_string(), "is larger than 16 MB");
+    }
 
     #[test]
     fn marks_are_no_text() {

@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag};
 use serde_json::{Map, Number, Value};
 
-const MAX_DEPTH: usize = 100;
-/// The maximum number of nodes, counted with aliases expanded.
+/// The limits of a document, with its aliases expanded. A value with an anchor counts twice, because a copy of it is kept.
+pub const MAX_DEPTH: usize = 100;
 const MAX_NODES: usize = 200_000;
+const MAX_BYTES: usize = super::text::MAX_BYTES;
 
 /// Why a text is not YAML, and where.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,23 +24,46 @@ pub struct YamlError {
     pub reason: String,
 }
 
+/// How a key of a document was written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Written {
+    /// The dotted key.
+    pub key: String,
+    pub line: usize,
+    /// The line of the same key earlier in its mapping, whose value is dropped.
+    pub replaces: Option<usize>,
+    /// The value has no quotes, and was read as a number or boolean whose text is different.
+    pub is_respelt: bool,
+}
+
 /// Parses one document; an empty text is null.
 ///
 /// # Errors
 /// Fails, with line and column, on anything that PyYAML's `safe_load` refuses, except for tabs between words.
 pub fn parse(text: &str) -> Result<Value, YamlError> {
+    parse_with_keys(text).map(|(value, _)| value)
+}
+
+/// Like [`parse`], and also tells how each key was written.
+///
+/// # Errors
+/// As for [`parse`].
+pub fn parse_with_keys(text: &str) -> Result<(Value, Vec<Written>), YamlError> {
     // The text may have a byte-order mark if a shell copied a file into a variable.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut builder = Builder {
         parser: Parser::new_from_str(text),
         anchors: HashMap::new(),
-        nodes: 0,
+        size: Size::default(),
+        deepest: 0,
+        path: Vec::new(),
+        written: Vec::new(),
     };
     let mut document = None;
     loop {
         let (event, span) = builder.next()?;
         match event {
-            Event::StreamEnd => return Ok(document.unwrap_or(Value::Null)),
+            Event::StreamEnd => return Ok((document.unwrap_or(Value::Null), builder.written)),
             Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
             other => {
                 if document.is_some() {
@@ -61,8 +85,20 @@ fn at(span: &Span, reason: impl Into<String>) -> YamlError {
 
 struct Builder<'input> {
     parser: Parser<'input, saphyr_parser::StrInput<'input>>,
-    anchors: HashMap<usize, (Value, usize)>,
+    /// Each anchor's value, with its size and the number of levels below it.
+    anchors: HashMap<usize, (Value, Size, usize)>,
+    size: Size,
+    /// The deepest level reached in the node that is being built.
+    deepest: usize,
+    /// The keys of the mappings around that node.
+    path: Vec<String>,
+    written: Vec<Written>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Size {
     nodes: usize,
+    bytes: usize,
 }
 
 impl<'input> Builder<'input> {
@@ -87,13 +123,18 @@ impl<'input> Builder<'input> {
         span: &Span,
         depth: usize,
     ) -> Result<Value, YamlError> {
-        let before = self.nodes;
-        self.nodes += 1;
-        if depth > MAX_DEPTH {
-            return Err(at(span, format!("nested deeper than {MAX_DEPTH} levels")));
-        }
+        let (before, deepest_before) = (self.size, std::mem::take(&mut self.deepest));
+        self.grow(Size { nodes: 1, bytes: 0 }, depth, span)?;
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
+                self.grow(
+                    Size {
+                        nodes: 0,
+                        bytes: text.len(),
+                    },
+                    depth,
+                    span,
+                )?;
                 (scalar(&text, style, tag.as_deref(), span)?, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
@@ -112,27 +153,51 @@ impl<'input> Builder<'input> {
                 (Value::Object(self.mapping(depth)?), anchor)
             }
             Event::Alias(id) => {
-                let (value, size) = self.anchors.get(&id).cloned().ok_or_else(|| {
-                    at(span, "an alias inside its own anchor, or of an unknown one")
-                })?;
-                self.nodes += size;
-                (value, 0)
+                let unknown = || at(span, "an alias inside its own anchor, or of an unknown one");
+                let &(_, size, levels) = self.anchors.get(&id).ok_or_else(unknown)?;
+                self.grow(size, depth + levels, span)?;
+                (self.anchors[&id].0.clone(), 0)
             }
             _ => return Err(at(span, "unexpected end of the document")),
         };
-        if self.nodes > MAX_NODES {
-            return Err(at(span, "the document is too large"));
-        }
         if anchor != 0 {
+            let size = Size {
+                nodes: self.size.nodes - before.nodes,
+                bytes: self.size.bytes - before.bytes,
+            };
+            self.grow(size, depth, span)?;
             self.anchors
-                .insert(anchor, (value.clone(), self.nodes - before));
+                .insert(anchor, (value.clone(), size, self.deepest - depth));
         }
+        self.deepest = self.deepest.max(deepest_before);
         Ok(value)
+    }
+
+    /// Accounts for what is about to be built, which reaches down to `depth`.
+    fn grow(&mut self, by: Size, depth: usize, span: &Span) -> Result<(), YamlError> {
+        self.size.nodes += by.nodes;
+        self.size.bytes += by.bytes;
+        self.deepest = self.deepest.max(depth);
+        let limit = match self.size {
+            _ if depth > MAX_DEPTH => {
+                return Err(at(span, format!("nested deeper than {MAX_DEPTH} levels")));
+            }
+            size if size.nodes > MAX_NODES => format!("{MAX_NODES} values"),
+            size if size.bytes > MAX_BYTES => format!("{} MB", MAX_BYTES >> 20),
+            _ => return Ok(()),
+        };
+        Err(at(
+            span,
+            format!(
+                "the document is too large: with its aliases expanded, it has more than {limit}"
+            ),
+        ))
     }
 
     fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, YamlError> {
         let mut map = Map::new();
         let mut merged = Map::new();
+        let mut lines = HashMap::new();
         loop {
             let (event, span) = self.next()?;
             let (key, merges) = match event {
@@ -149,9 +214,32 @@ impl<'input> Builder<'input> {
                 },
                 _ => return Err(at(&span, "a key must be a plain word")),
             };
+            let line = span.start.line();
+            self.path.push(key.clone());
+            let path = self.path.join(".");
+            self.grow(
+                Size {
+                    nodes: 0,
+                    bytes: path.len(),
+                },
+                depth,
+                &span,
+            )?;
             let (event, span) = self.next()?;
+            let spelling = match &event {
+                Event::Scalar(text, ScalarStyle::Plain, _, None) => Some(text.to_string()),
+                _ => None,
+            };
             let value = self.node(event, &span, depth + 1)?;
+            self.path.pop();
             if !merges {
+                self.written.push(Written {
+                    key: path,
+                    line,
+                    replaces: lines.insert(key.clone(), line),
+                    is_respelt: !value.is_null()
+                        && spelling.is_some_and(|it| it != super::value::text(&value)),
+                });
                 map.insert(key, value);
                 continue;
             }
@@ -565,10 +653,13 @@ mod tests {
                 vec![below; 10].join(",")
             ));
         }
-        assert_eq!(
-            parse(&text).unwrap_err().reason,
-            "the document is too large"
-        );
+        let reason = |text: &str| parse(text).unwrap_err().reason;
+        assert!(reason(&text).ends_with("more than 200000 values"));
+        let nested = |inner: &str| format!("{}{inner}{}", "[".repeat(60), "]".repeat(60));
+        let deep = format!("a: &a {}\nb: {}", nested("x"), nested("*a"));
+        assert_eq!(reason(&deep), "nested deeper than 100 levels");
+        let wide = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(300));
+        assert!(reason(&wide).ends_with("more than 16 MB"));
         assert!(parse(&"[".repeat(5000)).is_err());
     }
 }

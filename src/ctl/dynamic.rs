@@ -305,6 +305,12 @@ impl Session<'_> {
         if value::same_map(&current.data, &data) && members.config_revision.is_some() {
             return self.screen.line("Not changed");
         }
+        // A document that is unreadable already may be repaired one key at a time.
+        if let Some(why) = unreadable(&data).filter(|_| unreadable(&current.data).is_none()) {
+            return error(format!(
+                "the members could not use this configuration: {why}; nothing was changed"
+            ));
+        }
         if !arguments.quiet {
             let diff = unified_diff(&before, &yaml::document(&data.clone().into()));
             let diff = on_terminal(&diff).into_owned();
@@ -628,6 +634,16 @@ fn mapping(text: &str, source: &str) -> Result<Map<String, Value>, Failure> {
     }
 }
 
+/// Why the members would not take this document, if they would not.
+fn unreadable(data: &Map<String, Value>) -> Option<String> {
+    match wire::parse_config(&wire::config_text(data)) {
+        Some(read) => config::Dynamic::read(&read)
+            .err()
+            .map(|error| error.to_string()),
+        None => Some("it is nested too deeply".to_owned()),
+    }
+}
+
 /// Applies `a.b.c=value`; below `postgresql.parameters` the rest of the path is one key.
 fn set(data: &mut Map<String, Value>, setting: &str) -> Done {
     let invalid = || Failure::Error(format!("Invalid parameter setting {setting}"));
@@ -637,7 +653,7 @@ fn set(data: &mut Map<String, Value>, setting: &str) -> Done {
         Some(parameter) => vec!["postgresql", "parameters", parameter],
         None => path.split('.').collect(),
     };
-    if keys.iter().any(|key| key.trim().is_empty()) {
+    if keys.len() > config::yaml::MAX_DEPTH || keys.iter().any(|key| key.trim().is_empty()) {
         return Err(invalid());
     }
     set_path(data, &keys, new);

@@ -116,7 +116,8 @@ impl Session<'_> {
                 self.screen.read_all()?
             }
             (Some(sql), None) => sql.clone(),
-            (None, Some(file)) => text::read(Path::new(file))
+            (None, Some(file)) => std::fs::read(Path::new(file))
+                .and_then(text::decode)
                 .or_else(|why| error(format!("can not read {file}: {why}")))?,
         };
         let variables = self.environment.variables();

@@ -107,11 +107,8 @@ impl Screen {
 
     /// Everything up to the end of standard input.
     pub fn read_all(&mut self) -> Result<String, Failure> {
-        let mut text = String::new();
-        self.input
-            .read_to_string(&mut text)
-            .map_err(|error| Failure::Error(format!("can not read standard input: {error}")))?;
-        Ok(text)
+        crate::config::text::read_from(&mut self.input)
+            .map_err(|error| Failure::Error(format!("can not read standard input: {error}")))
     }
 
     fn read_line(&mut self) -> Result<String, Failure> {

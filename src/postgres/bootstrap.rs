@@ -22,7 +22,7 @@ use crate::config::env::inherited;
 use crate::config::value::{is_truthy, text};
 use crate::postgres::directory::{self, DirectoryError, FillMethod, IncompleteGuard, Removal};
 use crate::postgres::files::options::{self, FORBIDDEN_INITDB, OptionProblem};
-use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_passwords};
+use crate::postgres::files::write::{FileError, ManagedFiles, place_bytes, write_member_passwords};
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::hooks::{self, HookError};
 use crate::postgres::process::output::in_message;
@@ -156,17 +156,29 @@ fn mentions(arguments: &[String], names: &[&str]) -> bool {
 /// Switches a new cluster's Unix socket from `trust` to `peer` authentication. Root and the user that runs PostgreSQL may connect as other roles,
 /// which they could achieve anyway. Other users may connect only as the role of their own name.
 ///
+/// The `local` lines among `own` are moved before these, because the first matching line decides.
+///
 /// Does nothing if this process's user has no name, because PostgreSQL could not identify that user.
 ///
 /// # Errors
 /// A file could not be read or written.
-pub fn identify_local_users(settings: &Settings, version: PgVersion) -> Result<(), FileError> {
+pub fn identify_local_users(
+    settings: &Settings,
+    version: PgVersion,
+    own: &mut Vec<String>,
+) -> Result<(), FileError> {
     let Some(user) = operating_system_user() else {
         return Ok(());
     };
     let files = ManagedFiles::of(settings);
     let read = |path: &Path| fs::read_to_string(path).map_err(FileError::wrap("read", path));
-    let access = identified(&read(&files.hba)?);
+    let is_local = |line: &mut String| line.split_whitespace().next() == Some("local");
+    let first: String = own
+        .extract_if(.., is_local)
+        .map(|line| line + "\n")
+        .collect();
+    let mut access = identified(&read(&files.hba)?);
+    access.insert_str(access.find("\n# TYPE").map_or(0, |at| at + 1), &first);
     let roles = [
         Some(&settings.superuser),
         Some(&settings.replication),
@@ -623,8 +635,8 @@ pub async fn post_bootstrap(
     )];
     if let Some(password) = &settings.superuser.password {
         let user = settings.superuser.username.as_deref().unwrap_or_default();
-        write_passwords(
-            &settings.pgpass,
+        write_member_passwords(
+            settings,
             &crate::postgres::files::render::pgpass(
                 &local.host,
                 &local.port,

@@ -22,7 +22,7 @@ use crate::postgres::directory::{
     self, Contents, DirectoryError, FillMethod, IncompleteGuard, Removal,
 };
 use crate::postgres::files::options::{self, FORBIDDEN_BASEBACKUP, OptionProblem};
-use crate::postgres::files::write::{FileError, write_passwords};
+use crate::postgres::files::write::{FileError, write_member_passwords};
 use crate::postgres::process::binaries::{CANCEL_GRACE, KillOnDrop, ToolError};
 use crate::postgres::process::hooks;
 use crate::postgres::process::output::BoundedOutput;
@@ -253,7 +253,7 @@ pub async fn clone(
     }
     let removal = may_replace(request)?;
     if let Some(passwords) = request.source.and_then(|source| source.passwords.as_ref()) {
-        write_passwords(&settings.pgpass, passwords.expose())?;
+        write_member_passwords(settings, passwords.expose())?;
     }
     let mut failures = Vec::new();
     let mut removal = removal;

@@ -96,7 +96,8 @@ async fn look(
 /// for.
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
-/// while the sessions before it are being ended.
+/// while the sessions before it are being ended. Before PostgreSQL 10 the view has no `backend_type`, and shows workers and WAL senders as
+/// sessions.
 fn statement(filter: SessionFilter, spares_checked: bool) -> String {
     let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
     let recent = |rest: Duration| {
@@ -123,7 +124,8 @@ fn statement(filter: SessionFilter, spares_checked: bool) -> String {
          WHEN (SELECT state <> 'idle' OR {is_busy} OR {is_checked} FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
          ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END \
          FROM pg_catalog.pg_stat_activity a \
-         WHERE backend_type = 'client backend' AND pid <> pg_catalog.pg_backend_pid() \
+         WHERE COALESCE(pg_catalog.row_to_json(a)->>'backend_type', 'client backend') = 'client backend' AND datid <> 0 \
+         AND query NOT LIKE 'autovacuum: %' AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication) AND pid <> pg_catalog.pg_backend_pid() \
          AND state IN ('idle', 'active', 'idle in transaction', 'idle in transaction (aborted)', 'fastpath function call') \
          AND application_name NOT LIKE 'Patroni%'"
     )

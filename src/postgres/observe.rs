@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use super::Settings;
 use super::control::Limits;
+use super::process::pidfile::{self, Found};
 use super::sql::{Session, SqlError, Target};
 use crate::clock;
 use crate::node::{PgTimestamp, PostgresStatus, Walsender, Xlog};
@@ -67,6 +68,8 @@ pub struct Sample {
     /// The checkpointer is busy, and rereads its settings only when it next sleeps; if asked for, from 10 on. It sleeps between checkpoints, and
     /// between the writes of a spread checkpoint, which is visible from 14 on.
     pub checkpointing: bool,
+    /// The WAL receiver streams according to its process title. Before PostgreSQL 9.6, no view says so.
+    pub streams_by_title: bool,
 }
 
 /// The WAL receiver of a standby.
@@ -175,6 +178,7 @@ impl Sample {
         }
         match &self.receiver {
             Some(receiver) if receiver.status == "streaming" => Some(ReplicationState::Streaming),
+            _ if self.streams_by_title => Some(ReplicationState::Streaming),
             _ => self.restores.then_some(ReplicationState::InArchiveRecovery),
         }
     }
@@ -258,6 +262,8 @@ impl Observer {
         let mut sample = self.ask(settings, wants).await?;
         if sample.in_recovery {
             sample.known_timeline = self.standby_timeline(settings, &sample).await;
+            sample.streams_by_title =
+                sample.version < PgVersion(90_600) && streams_by_title(settings);
         }
         Ok(sample)
     }
@@ -348,6 +354,16 @@ impl Observer {
         self.connection = Some(connection);
         Ok(sample)
     }
+}
+
+fn streams_by_title(settings: &Settings) -> bool {
+    let Found::Postmaster(postmaster) = pidfile::find(settings) else {
+        return false;
+    };
+    let receivers = super::promote::receivers(&postmaster).into_iter();
+    receivers
+        .filter_map(|it| it.command_line())
+        .any(|title| title.contains(" streaming "))
 }
 
 /// The statement for one release. Every column is text; JSON where there are several values.
@@ -495,6 +511,7 @@ fn understand(at: Moment, version: PgVersion, row: &[Option<String>]) -> Option<
             .and_then(|t| serde_json::from_str(t).ok())
             .map(|settings| limits(&settings)),
         checkpointing: text(17) == Some("t"),
+        streams_by_title: false,
     })
 }
 

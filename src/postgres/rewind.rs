@@ -18,7 +18,7 @@ use crate::config::Secret;
 use crate::ha::observation::Damage;
 use crate::postgres::directory::{self, unusable};
 use crate::postgres::files::options::{self, FORBIDDEN_REWIND, OptionProblem};
-use crate::postgres::files::write::{FileError, write_passwords};
+use crate::postgres::files::write::{FileError, write_member_passwords};
 use crate::postgres::process::binaries::{self, ToolError, ToolOutput};
 use crate::postgres::process::output::in_message;
 use crate::postgres::wal::archive;
@@ -123,7 +123,7 @@ pub async fn run(
 ) -> Result<(), RewindError> {
     let settings = request.settings;
     if let Some(passwords) = request.passwords {
-        write_passwords(&settings.pgpass, passwords.expose())?;
+        write_member_passwords(settings, passwords.expose())?;
     }
     let mut cancelled = std::pin::pin!(cancelled);
     check_free_space(request, cancelled.as_mut()).await?;

@@ -14,3 +14,16 @@ pub mod silent_archive;
 pub mod slot_copy;
 pub mod slots;
 pub mod upstream;
+
+use std::path::{Path, PathBuf};
+
+/// The WAL directory of existing data. It has another name before PostgreSQL 10.
+#[must_use]
+pub fn directory_of(data_dir: &Path) -> PathBuf {
+    let old = data_dir.join("pg_xlog");
+    if old.exists() && !data_dir.join("pg_wal").exists() {
+        old
+    } else {
+        data_dir.join("pg_wal")
+    }
+}

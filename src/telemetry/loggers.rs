@@ -44,9 +44,24 @@ const RELEASED_NAMES: &[(&str, &str)] = &[
     ("router::picture", "router::routing"),
 ];
 
-/// The module that a configured logger name stands for.
-pub(super) fn module_path(name: &str) -> String {
-    translate(name, RELEASED_NAMES.iter().copied())
+/// Names under which a release logged what another release logged under the module's own name. Both configure that module.
+const EARLIER_NAMES: &[(&str, &str)] = &[
+    ("dcs::tls", "tls"),
+    ("postgres::hooks", "postgres::process::hooks"),
+    ("postgres::inquire", "postgres::files::introspect"),
+    ("postgres::older_wal", "postgres::wal::older_wal"),
+    ("postgres::pidfile", "postgres::process::pidfile"),
+    ("postgres::rewind", "postgres::comparison"),
+    ("postgres::slot_copy", "postgres::wal::slot_copy"),
+];
+
+/// The modules that a configured logger name stands for.
+pub(super) fn module_paths(name: &str) -> Vec<String> {
+    let mut modules = [RELEASED_NAMES, EARLIER_NAMES]
+        .map(|names| translate(name, names.iter().copied()))
+        .to_vec();
+    modules.dedup();
+    modules
 }
 
 /// The logger name that the lines of a module show.
@@ -80,14 +95,22 @@ mod tests {
             ("howdah::agent::leadership", "howdah::agent::leadership"),
             ("howdah::dcs", "howdah::dcs"),
         ] {
-            assert_eq!(module_path(logger), module);
+            assert_eq!(module_paths(logger)[0], module);
             assert_eq!(name(module), logger);
         }
     }
 
     #[test]
+    fn a_name_that_covered_two_modules_configures_both() {
+        assert_eq!(
+            module_paths("howdah::postgres::rewind"),
+            ["howdah::postgres::rewind", "howdah::postgres::comparison"]
+        );
+    }
+
+    #[test]
     fn every_released_name_leads_to_a_module() {
-        for (_, module) in RELEASED_NAMES {
+        for (_, module) in RELEASED_NAMES.iter().chain(EARLIER_NAMES) {
             let file = format!("src/{}.rs", module.replace("::", "/"));
             assert!(std::path::Path::new(&file).exists(), "{file}");
         }

@@ -25,9 +25,11 @@ fn pair(etcd: &Etcd, variables: &[(&str, &str)]) -> (Cluster, usize, usize) {
 #[track_caller]
 fn await_rows(cluster: &Cluster, rows: &str) {
     for node in &cluster.nodes {
-        wait_until(&format!("{} has the rows {rows}", node.name), TIMEOUT, || {
-            node.sql(ROWS).as_deref() == Ok(rows)
-        });
+        wait_until(
+            &format!("{} has the rows {rows}", node.name),
+            TIMEOUT,
+            || node.sql(ROWS).as_deref() == Ok(rows),
+        );
     }
 }
 
@@ -35,7 +37,10 @@ fn await_rows(cluster: &Cluster, rows: &str) {
 fn snapshot(node: &Node) -> PathBuf {
     let copy = node.dir.join("snapshot");
     node.signal_all(Signal::STOP);
-    let copied = Command::new("cp").arg("-a").args([&node.data(), &copy]).status();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&node.data(), &copy])
+        .status();
     node.signal_all(Signal::CONT);
     assert!(copied.unwrap().success());
     copy
@@ -59,7 +64,9 @@ fn a_member_that_missed_a_timeline_does_not_use_its_number_again() {
     cluster.nodes[first].start();
     cluster.await_healthy();
     cluster.nodes[first].query("INSERT INTO t VALUES (3)");
-    wait_until("the timeline is 3", TIMEOUT, || cluster.nodes[first].about()["timeline"] == 3);
+    wait_until("the timeline is 3", TIMEOUT, || {
+        cluster.nodes[first].about()["timeline"] == 3
+    });
 
     cluster.nodes[second].start();
     cluster.await_healthy();
@@ -76,7 +83,9 @@ fn a_former_leader_that_is_reverted_gets_the_commits_since_its_snapshot() {
     let etcd = Etcd::start();
     let (mut cluster, old, new) = pair(&etcd, &[]);
     // With archiving, each shutdown begins a new segment, so the checkpoints of two histories stand in the same place.
-    cluster.configure(r#"{"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true"}}}"#);
+    cluster.configure(
+        r#"{"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true"}}}"#,
+    );
     wait_until("the leader archives", TIMEOUT, || {
         cluster.nodes[old].ask("POST", "/restart", r#"{"restart_pending": true}"#);
         cluster.nodes[old].sql("SHOW archive_mode").as_deref() == Ok("on")
@@ -163,7 +172,11 @@ fn a_clone_is_no_synchronous_standby() {
     start_slow_clone(&mut cluster.nodes[other]);
     let leader = &cluster.nodes[leader];
     wait_until("the clone streams WAL", TIMEOUT, || {
-        leader.query("SELECT string_agg(state, ',' ORDER BY state) FROM pg_stat_replication") == "backup,streaming"
+        leader.query("SELECT string_agg(state, ',' ORDER BY state) FROM pg_stat_replication")
+            == "backup,streaming"
     });
-    assert_eq!(leader.query("SELECT max(sync_priority) FROM pg_stat_replication"), "0");
+    assert_eq!(
+        leader.query("SELECT max(sync_priority) FROM pg_stat_replication"),
+        "0"
+    );
 }

@@ -41,8 +41,14 @@ fn a_manual_failover_in_a_pause_stops_the_old_primary_first() {
     let (cluster, _wires, old) = paused_and_cut_off(&etcd);
     let (leader, standby) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
     leader.query("CREATE TABLE t AS SELECT 1 AS id");
-    standby.ask("POST", "/failover", &format!(r#"{{"candidate": "{}"}}"#, standby.name));
-    wait_until("the standby takes writes", TIMEOUT, || standby.sql("INSERT INTO t VALUES (2)").is_ok());
+    standby.ask(
+        "POST",
+        "/failover",
+        &format!(r#"{{"candidate": "{}"}}"#, standby.name),
+    );
+    wait_until("the standby takes writes", TIMEOUT, || {
+        standby.sql("INSERT INTO t VALUES (2)").is_ok()
+    });
     assert!(leader.sql("INSERT INTO t VALUES (3)").is_err());
 }
 

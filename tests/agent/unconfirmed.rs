@@ -27,7 +27,10 @@ fn waiting_commit(leader: &Node) -> (Pid, JoinHandle<Result<String, String>>) {
     let told = std::thread::spawn(move || session.run(ORDER));
     let mut pid = None;
     wait_until("the commit waits", TIMEOUT, || {
-        pid = leader.query("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'").parse().ok();
+        pid = leader
+            .query("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+            .parse()
+            .ok();
         pid.is_some()
     });
     (pid.and_then(Pid::from_raw).unwrap(), told)
@@ -41,7 +44,9 @@ fn a_commit_that_is_cancelled_on_an_isolated_leader_reports_no_success() {
     wires[leader].cut();
     let status = format!("/proc/{}/status", session.as_raw_nonzero());
     wait_until("the session is frozen", TIMEOUT, || {
-        std::fs::read_to_string(&status).unwrap().contains("(stopped)")
+        std::fs::read_to_string(&status)
+            .unwrap()
+            .contains("(stopped)")
     });
     // The postmaster sends this signal for a client's cancel request.
     kill_process(session, Signal::INT).unwrap();
@@ -56,7 +61,9 @@ fn a_retry_after_a_crash_is_not_acknowledged_before_a_standby_has_the_row() {
     let (session, told) = waiting_commit(leader);
     kill_process(session, Signal::KILL).unwrap();
     told.join().unwrap().unwrap_err();
-    wait_until("the row has become visible", TIMEOUT, || leader.sql("TABLE t").as_deref() == Ok("1"));
+    wait_until("the row has become visible", TIMEOUT, || {
+        leader.sql("TABLE t").as_deref() == Ok("1")
+    });
 
     let refusal = leader.sql(ORDER).unwrap_err();
     assert!(refusal.contains("read-only transaction"), "{refusal}");
@@ -65,6 +72,10 @@ fn a_retry_after_a_crash_is_not_acknowledged_before_a_standby_has_the_row() {
     standby.signal_all(Signal::CONT);
     cluster.await_healthy();
     let leader = &cluster.nodes[cluster.await_primary()];
-    wait_until("the retry is acknowledged", TIMEOUT, || leader.sql(ORDER).is_ok());
-    wait_until("the standby has the row", TIMEOUT, || standby.sql("TABLE t").as_deref() == Ok("1"));
+    wait_until("the retry is acknowledged", TIMEOUT, || {
+        leader.sql(ORDER).is_ok()
+    });
+    wait_until("the standby has the row", TIMEOUT, || {
+        standby.sql("TABLE t").as_deref() == Ok("1")
+    });
 }

@@ -312,7 +312,8 @@ impl<'a> Run<'a> {
     }
 
     /// Checks that each standby holds exactly the leader's rows, acknowledged or not: all that the leader had before, and none that it lacks afterwards.
-fn judge_standbys(&self) -> Result<(), String> { let (leader, before) = self.rows_of_the_leader()?;
+    fn judge_standbys(&self) -> Result<(), String> {
+        let (leader, before) = self.rows_of_the_leader()?;
         for standby in self.field.cluster.others(leader) {
             let end = clock::now() + Duration::from_secs(15);
             let theirs = loop {
@@ -325,7 +326,7 @@ fn judge_standbys(&self) -> Result<(), String> { let (leader, before) = self.row
                     }
                 };
                 let behind = before.beyond(&theirs);
-if behind.is_empty() {
+                if behind.is_empty() {
                     break theirs;
                 }
                 if clock::now() > end {

@@ -367,7 +367,9 @@ async fn put_anything(h: &dyn Harness) -> Outcome {
         Document::Sync,
         Document::Failover,
         Document::History,
-        Document::Failsafe, Document::Primaries, Document::LegacyOptime,
+        Document::Failsafe,
+        Document::Primaries,
+        Document::LegacyOptime,
     ] {
         done(store.put(document, "{}", Expect::Anything).await).context(document.key())?;
     }

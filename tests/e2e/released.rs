@@ -49,7 +49,13 @@ const SLOTS: &str = "select string_agg(slot_name, ',' order by slot_name) from p
 #[test]
 fn a_single_node_opens_under_another_host_name() {
     let lab = Lab::new("released-one");
-    let mount = volumes(&lab, "b649a89/one.tar.xz", &["one"], "tar -xJf /tmp/archive").remove(0);
+    let mount = volumes(
+        &lab,
+        "b649a89/one.tar.xz",
+        &["one"],
+        "tar -xJf /tmp/archive",
+    )
+    .remove(0);
     // The released version ignored the variables of the `postgres` image. They may be set anyway, because other containers need them.
     let variables = ["PATRONI_SCOPE=shop", "POSTGRES_USER=app"];
     let options = ["-v", &mount, "-e", variables[0], "-e", variables[1]];
@@ -69,32 +75,47 @@ fn a_single_node_opens_under_another_host_name() {
 
 /// Starts the single member of a release that made backups, and checks its rows, its backups and that its archive goes on.
 fn opens_with_its_backups(release: &str, system: &str, rows: u32, backups: usize) {
-let lab = Lab::new(&format!("one-{release}"));
-let unpack = "tar -xJf /tmp/archive --strip-components 1 $volume";
-let mounts = volumes(&lab, &format!("{release}/one.tar.xz"), &["a", "b"], unpack);
-let repository = mounts[1].replace(VOLUME, "/backups");
-let options = ["-v", &mounts[0], "-v", &repository, "-e", "PATRONI_SCOPE=shop", "-e", "PATRONI_BACKUP_REPOSITORY=/backups"];
-let node = Node { container: lab.run("elsewhere", &image(), &options, &[]), password: String::new() };
-node.await_primary();
-assert_eq!(sql(&node, "select count(*) from orders"), rows.to_string());
-assert_eq!(sql(&node, SYSTEM), system);
-assert_eq!(configuration(&node)["ttl"], 21);
-wait_until("the backups are listed", TIMEOUT, || {
-node.get("/backups").is_some_and(|(_, body)| body.matches("\"label\"").count() >= backups)
-});
-sql(&node, "create table later ()");
-let segment = sql(&node, "select pg_walfile_name(pg_switch_wal())");
-wait_until("the archive goes on", TIMEOUT, || sql(&node, "select last_archived_wal from pg_stat_archiver") >= segment);
+    let lab = Lab::new(&format!("one-{release}"));
+    let unpack = "tar -xJf /tmp/archive --strip-components 1 $volume";
+    let mounts = volumes(&lab, &format!("{release}/one.tar.xz"), &["a", "b"], unpack);
+    let repository = mounts[1].replace(VOLUME, "/backups");
+    let options = [
+        "-v",
+        &mounts[0],
+        "-v",
+        &repository,
+        "-e",
+        "PATRONI_SCOPE=shop",
+        "-e",
+        "PATRONI_BACKUP_REPOSITORY=/backups",
+    ];
+    let node = Node {
+        container: lab.run("elsewhere", &image(), &options, &[]),
+        password: String::new(),
+    };
+    node.await_primary();
+    assert_eq!(sql(&node, "select count(*) from orders"), rows.to_string());
+    assert_eq!(sql(&node, SYSTEM), system);
+    assert_eq!(configuration(&node)["ttl"], 21);
+    wait_until("the backups are listed", TIMEOUT, || {
+        node.get("/backups")
+            .is_some_and(|(_, body)| body.matches("\"label\"").count() >= backups)
+    });
+    sql(&node, "create table later ()");
+    let segment = sql(&node, "select pg_walfile_name(pg_switch_wal())");
+    wait_until("the archive goes on", TIMEOUT, || {
+        sql(&node, "select last_archived_wal from pg_stat_archiver") >= segment
+    });
 }
 
 #[test]
 fn a_single_node_of_a2119ff_opens_with_its_backups() {
-opens_with_its_backups("a2119ff", "7722218180949446706", 1001, 2);
+    opens_with_its_backups("a2119ff", "7722218180949446706", 1001, 2);
 }
 
 #[test]
 fn a_single_node_of_f936d37_opens_with_its_backups() {
-opens_with_its_backups("f936d37", "7723749045967204391", 1002, 3);
+    opens_with_its_backups("f936d37", "7723749045967204391", 1002, 3);
 }
 
 /// Starts the three members of a release with `more` options, and checks that they are the cluster that they were.
@@ -145,36 +166,49 @@ fn three_members(lab: &Lab, release: &str, system: &str, more: &[&str]) -> Vec<N
     let leader = primary(&nodes);
     assert_eq!(sql(leader, ORDERS), "1000|1|1000");
     let configuration = configuration(leader);
-assert_eq!(configuration["ttl"], 21);
-wait_until("the slot is there", TIMEOUT, || sql(leader, SLOTS) == "audit");
-assert!(configuration["slots"]["feed"].is_object(), "{configuration}");
-nodes
+    assert_eq!(configuration["ttl"], 21);
+    wait_until("the slot is there", TIMEOUT, || {
+        sql(leader, SLOTS) == "audit"
+    });
+    assert!(
+        configuration["slots"]["feed"].is_object(),
+        "{configuration}"
+    );
+    nodes
 }
 
 #[test]
 fn three_members_open_as_the_cluster_that_they_were() {
-let lab = Lab::new("released-three");
-let nodes = three_members(&lab, "b649a89", "7721759681021419541", &[]);
-let history = primary(&nodes).get("/history").unwrap().1;
-assert!(history.contains("pg2"), "{history}");
-await_quorum(&nodes);
+    let lab = Lab::new("released-three");
+    let nodes = three_members(&lab, "b649a89", "7721759681021419541", &[]);
+    let history = primary(&nodes).get("/history").unwrap().1;
+    assert!(history.contains("pg2"), "{history}");
+    await_quorum(&nodes);
 }
 
 #[test]
 fn three_members_of_a2119ff_open() {
-let lab = Lab::new("three-a2119ff");
-await_quorum(&three_members(&lab, "a2119ff", "7722218288615497765", &[]));
+    let lab = Lab::new("three-a2119ff");
+    await_quorum(&three_members(&lab, "a2119ff", "7722218288615497765", &[]));
 }
 
 #[test]
 fn three_members_of_f936d37_open() {
-let lab = Lab::new("three-f936d37");
-let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
-let repository = volumes(&lab, "f936d37/three.tar.xz", &["backups"], unpack)[0].replace(VOLUME, "/backups");
-let more = ["-v", &repository, "-e", "PATRONI_BACKUP_REPOSITORY=/backups", "-e", "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical"];
-let nodes = three_members(&lab, "f936d37", "7723749146200399937", &more);
-let history = primary(&nodes).get("/history").unwrap().1;
-assert!(history.contains("pg2"), "{history}");
+    let lab = Lab::new("three-f936d37");
+    let unpack = "tar -xJOf /tmp/archive $volume.tar | tar -x";
+    let repository =
+        volumes(&lab, "f936d37/three.tar.xz", &["backups"], unpack)[0].replace(VOLUME, "/backups");
+    let more = [
+        "-v",
+        &repository,
+        "-e",
+        "PATRONI_BACKUP_REPOSITORY=/backups",
+        "-e",
+        "PATRONI_POSTGRESQL_PARAMETERS_WAL_LEVEL=logical",
+    ];
+    let nodes = three_members(&lab, "f936d37", "7723749146200399937", &more);
+    let history = primary(&nodes).get("/history").unwrap().1;
+    assert!(history.contains("pg2"), "{history}");
 }
 
 /// An image with the released binary. Dropping this removes the image.

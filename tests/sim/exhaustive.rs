@@ -604,7 +604,9 @@ impl Model {
             }
             Step::RereadStore
             | Step::AskFailsafe { .. }
-            | Step::ReleasePromises | Step::AskToStepDown { .. } | Step::Knock { .. }
+            | Step::ReleasePromises
+            | Step::AskToStepDown { .. }
+            | Step::Knock { .. }
             | Step::CancelJob
             | Step::Kill
             | Step::ArmWatchdog
@@ -669,10 +671,10 @@ impl Model {
                 Outcome::Done
             }
             Write::Primaries(primaries) => {
-self.cluster.primaries = primaries;
-Outcome::Done
-}
-Write::DropSync => {
+                self.cluster.primaries = primaries;
+                Outcome::Done
+            }
+            Write::DropSync => {
                 self.cluster.sync = SyncState::default();
                 Outcome::Done
             }
@@ -694,10 +696,10 @@ Write::DropSync => {
         let now = self.now;
         let branch = self.next_revision().0;
         let reserved = self.nodes[node].memory.reserved_timeline();
-let pg = &mut self.nodes[node].pg;
+        let pg = &mut self.nodes[node].pg;
         match job {
             Job::Promote => {
-pg.reserved = reserved.map_or(0, |it| it.0);
+                pg.reserved = reserved.map_or(0, |it| it.0);
                 pg.open_timeline(branch);
                 self.promoted(node);
             }
@@ -723,7 +725,8 @@ pg.reserved = reserved.map_or(0, |it| it.0);
                     } else {
                         Divergence::Diverged {
                             from: of,
-                            detail: "forked".to_owned(), is_rewindable: true,
+                            detail: "forked".to_owned(),
+                            is_rewindable: true,
                         }
                     };
                 }

@@ -322,7 +322,12 @@ fn planted_relaxed_names_are_found() {
 
 #[test]
 fn planted_timeline_without_reservation_is_found() {
-    is_found_as("twin timelines", 2000, planted::reserves_no_timeline, |_| {});
+    is_found_as(
+        "twin timelines",
+        2000,
+        planted::reserves_no_timeline,
+        |_| {},
+    );
 }
 
 #[test]

@@ -431,7 +431,10 @@ pub(crate) fn reserves_no_timeline(obs: &Observation, memory: &Memory) -> Decisi
 pub(crate) fn forgets_the_paused_primary(obs: &Observation, memory: &Memory) -> Decision {
     let mut obs = obs.clone();
     if let StoreView::Fresh(cluster) = &mut obs.store {
-        Arc::make_mut(cluster).primaries.unleased.retain(|name, _| *name == obs.me);
+        Arc::make_mut(cluster)
+            .primaries
+            .unleased
+            .retain(|name, _| *name == obs.me);
     }
     decide(&obs, memory)
 }

@@ -39,8 +39,8 @@ pub(crate) struct Pg {
     pub(crate) streaming: bool,
     /// The server was told to promote. It will open a new timeline unless it exits first.
     pub(crate) promoting: bool,
-/// The number that the agent has prepared the promotion to take.
-pub(crate) reserved: u32,
+    /// The number that the agent has prepared the promotion to take.
+    pub(crate) reserved: u32,
     /// Clients may commit. A stop clears this before the process exits.
     pub(crate) open: bool,
     /// The server was created by initdb and has never led, so no client knows it.
@@ -96,7 +96,9 @@ impl Pg {
             server: Server::Down { crashed: false },
             recovery: false,
             streaming: false,
-            promoting: false, reserved: 0, open: false,
+            promoting: false,
+            reserved: 0,
+            open: false,
             never_led: false,
             was_primary: false,
             mark: None,
@@ -260,9 +262,13 @@ impl Pg {
     }
 
     /// The number that a promotion would give its timeline.
-pub(crate) fn next_timeline(&self) -> u32 { self.reserved.max(self.timeline() + 1) }
+    pub(crate) fn next_timeline(&self) -> u32 {
+        self.reserved.max(self.timeline() + 1)
+    }
 
-pub(crate) fn open_timeline(&mut self, branch: u64) { let timeline = self.next_timeline(); self.reserved = 0;
+    pub(crate) fn open_timeline(&mut self, branch: u64) {
+        let timeline = self.next_timeline();
+        self.reserved = 0;
         self.history.push(Segment {
             timeline,
             start: self.end,

@@ -52,7 +52,7 @@ pub(crate) enum Op {
     Renew {
         session: u64,
         publish: Option<Lsn>,
-waypoint: Option<Box<Waypoint>>,
+        waypoint: Option<Box<Waypoint>>,
     },
     Release {
         session: u64,
@@ -259,12 +259,18 @@ impl Store {
                 }
                 same
             }
-            Op::Renew { session: lease, publish, waypoint } => {
+            Op::Renew {
+                session: lease,
+                publish,
+                waypoint,
+            } => {
                 let mine = owns(self, lease);
                 if mine {
                     session = self.session(node, lease, now, ttl);
                     self.publish(publish);
-if publish.is_some() { self.changing().status.waypoint = waypoint.map(|it| *it); }
+                    if publish.is_some() {
+                        self.changing().status.waypoint = waypoint.map(|it| *it);
+                    }
                 }
                 mine
             }
@@ -384,7 +390,8 @@ if publish.is_some() { self.changing().status.waypoint = waypoint.map(|it| *it);
             Write::History => {
                 let mut entries = history;
                 let opened_at = entries.iter().rposition(|it| !it.is_skipped()).unwrap_or(0);
-for last in &mut entries[opened_at..] { last.timestamp = Some("now".to_owned());
+                for last in &mut entries[opened_at..] {
+                    last.timestamp = Some("now".to_owned());
                     last.new_leader = Some(node.clone());
                 }
                 let old = self.changing().history.take().unwrap_or_default().entries;
@@ -434,13 +441,16 @@ for last in &mut entries[opened_at..] { last.timestamp = Some("now".to_owned());
                 same
             }
             Write::Primaries(primaries) => {
-let same = primaries.revision == self.cluster.primaries.revision;
-if same {
-self.changing().primaries = Primaries { revision: Some(revision), ..primaries };
-}
-same
-}
-Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
+                let same = primaries.revision == self.cluster.primaries.revision;
+                if same {
+                    self.changing().primaries = Primaries {
+                        revision: Some(revision),
+                        ..primaries
+                    };
+                }
+                same
+            }
+            Write::DropSync => self.replace_sync(node, seen.sync.revision, SyncState::default()),
             Write::Failsafe(topology) => {
                 let same = seen.failsafe_revision == self.cluster.failsafe_revision;
                 if same {
@@ -475,17 +485,17 @@ pub(crate) fn entries(segments: &[crate::postgres::Segment]) -> Vec<HistoryEntry
     segments
         .windows(2)
         .flat_map(|pair| {
-let entry = HistoryEntry {
-timeline: Timeline(pair[0].timeline),
-lsn: Lsn(pair[1].start),
-reason: "no recovery target specified".to_owned(),
-timestamp: None,
-new_leader: None,
-};
-let skipped: Vec<_> = entry.skipped_before(Timeline(pair[1].timeline)).collect();
-[entry].into_iter().chain(skipped)
-})
-.collect()
+            let entry = HistoryEntry {
+                timeline: Timeline(pair[0].timeline),
+                lsn: Lsn(pair[1].start),
+                reason: "no recovery target specified".to_owned(),
+                timestamp: None,
+                new_leader: None,
+            };
+            let skipped: Vec<_> = entry.skipped_before(Timeline(pair[1].timeline)).collect();
+            [entry].into_iter().chain(skipped)
+        })
+        .collect()
 }
 
 /// Returns the system identifier of the data with this `Pg::edition`.

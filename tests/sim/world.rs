@@ -203,7 +203,7 @@ impl World {
         let mut nodes: Vec<Node> = (0..count).map(|i| Node::new(i, &mut rng)).collect();
         let mut plan = Plan::new(&mut rng, count);
         plan.resume(&mut Rng::new(seed ^ (17 * STREAM)));
-plan.without_store(&mut Rng::new(seed ^ STREAM), count);
+        plan.without_store(&mut Rng::new(seed ^ STREAM), count);
         plan.leader_alone(&mut Rng::new(seed ^ (2 * STREAM)));
         plan.impairment(&mut Rng::new(seed ^ (3 * STREAM)), count);
         allowed.watchdog = plan.watchdogs(&mut Rng::new(seed ^ (4 * STREAM)), count);

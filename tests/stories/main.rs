@@ -66,7 +66,8 @@ fn tell(text: &str, file: &str) -> (String, BTreeSet<String>) {
             writeln!(out, "~> {said}").unwrap();
             continue;
         } else if line.starts_with("->") {
-            let decision = picture.decide(&memory); memory = decision.memory.clone();
+            let decision = picture.decide(&memory);
+            memory = decision.memory.clone();
             seen.insert(reason(&decision));
             last = decision.why.clone();
             writeln!(out, "-> {}", answer(&decision)).unwrap();
@@ -128,11 +129,14 @@ fn step(step: &Step) -> String {
         return format!("{verb} {}", names.join(" "));
     }
     if let Step::Write(Write::Primaries(it)) = step {
-let reserved: Vec<u32> = it.timelines.values().map(|timeline| timeline.0).collect();
-let unleased: Vec<&str> = it.unleased.keys().map(|name| name.as_str()).collect();
-return format!("Write(Primaries reserved {reserved:?} unleased {unleased:?} failsafe {:?})", it.failsafe_ttl);
-}
-let mut text = format!("{step:?}");
+        let reserved: Vec<u32> = it.timelines.values().map(|timeline| timeline.0).collect();
+        let unleased: Vec<&str> = it.unleased.keys().map(|name| name.as_str()).collect();
+        return format!(
+            "Write(Primaries reserved {reserved:?} unleased {unleased:?} failsafe {:?})",
+            it.failsafe_ttl
+        );
+    }
+    let mut text = format!("{step:?}");
     for name in ["a", "b", "c"] {
         text = text.replace(
             &format!("Member {{ name: MemberName(\"{name}\"), conn_url: \"postgres://{name}\" }}"),

@@ -9,13 +9,13 @@ use howdah::cluster::{
     Schedule, SyncState, Tags, WalLink,
 };
 use howdah::ha::decision::{Data, Job, ReplaceReason, StopMode, StopPurpose, Write};
-use howdah::ha::{Decision, Memory, Step, decide, lease_term};
 use howdah::ha::observation::{
     Acknowledged, Connection, Control, ControlState, Cut, Death, Directory, Divergence,
     FailsafeView, Heard, JobEnd, JobView, LeaseView, Local, Observation, Outcome, Peer, PeerAnswer,
     Position, Process, Promise, Received, Replication, Request, SenderSyncState, Settings,
     ShutdownEnd, Silence, StandbyNames, StoreView, Synchronous, Tried, Upstream, WatchdogView,
 };
+use howdah::ha::{Decision, Memory, Step, decide, lease_term};
 use howdah::types::{
     Lsn, MemberName, Moment, PgState, PgVersion, ReplicationState, Revision, Role, SystemId,
     Timeline, WallTime,
@@ -26,8 +26,9 @@ pub(crate) struct Picture {
     cluster: Cluster,
     silent: bool,
     refuses: bool,
-/// The story shows the writes of `primaries`. Otherwise the store applies them unseen.
-pub(crate) shows_primaries: bool, }
+    /// The story shows the writes of `primaries`. Otherwise the store applies them unseen.
+    pub(crate) shows_primaries: bool,
+}
 
 type Change = Result<(), String>;
 
@@ -237,23 +238,28 @@ impl Picture {
             obs,
             cluster,
             silent: false,
-            refuses: false, shows_primaries: false, } }
+            refuses: false,
+            shows_primaries: false,
+        }
+    }
 
     /// Calls the core. A write of `primaries` that the story does not show succeeds, and the core is called again.
-pub(crate) fn decide(&mut self, memory: &Memory) -> Decision {
-let decision = decide(&self.obs, memory);
-let (Step::Write(Write::Primaries(primaries)), false) = (&decision.step, self.shows_primaries) else {
-return decision;
-};
-self.cluster.primaries = primaries.clone();
-self.obs.store = StoreView::Fresh(Arc::new(self.cluster.clone()));
-let before = self.obs.tried.write.replace(Outcome::Done);
-let decision = self.decide(&decision.memory);
-self.obs.tried.write = before;
-decision
-}
+    pub(crate) fn decide(&mut self, memory: &Memory) -> Decision {
+        let decision = decide(&self.obs, memory);
+        let (Step::Write(Write::Primaries(primaries)), false) =
+            (&decision.step, self.shows_primaries)
+        else {
+            return decision;
+        };
+        self.cluster.primaries = primaries.clone();
+        self.obs.store = StoreView::Fresh(Arc::new(self.cluster.clone()));
+        let before = self.obs.tried.write.replace(Outcome::Done);
+        let decision = self.decide(&decision.memory);
+        self.obs.tried.write = before;
+        decision
+    }
 
-/// Applies one line.
+    /// Applies one line.
     pub(crate) fn change(&mut self, line: &str) -> Change {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (verb, rest) = words.split_first().ok_or("an empty line")?;
@@ -359,8 +365,11 @@ decision
             "request" => self.failover(rest)?,
             "asked" => {
                 self.obs.requests = match rest {
-                    ["to", "step", "down"] => { self.obs.asked_to_step_down = true; Vec::new() }
-["restart"] => vec![Request::Restart {
+                    ["to", "step", "down"] => {
+                        self.obs.asked_to_step_down = true;
+                        Vec::new()
+                    }
+                    ["restart"] => vec![Request::Restart {
                         timeout: None,
                         data: Data::Present,
                     }],
@@ -413,8 +422,10 @@ decision
             "container" => self.death(rest)?,
             "tenure" => crate::tenure::change(&mut self.obs, &mut self.cluster, rest)?,
             "primaries" => self.shows_primaries = true,
-"unleased" | "reserved" | "waypoint" | "knock" => crate::primaries::change(&mut self.obs, &mut self.cluster, &words)?,
-"cut" => {
+            "unleased" | "reserved" | "waypoint" | "knock" => {
+                crate::primaries::change(&mut self.obs, &mut self.cluster, &words)?
+            }
+            "cut" => {
                 self.obs.postgres.cut = match rest {
                     ["from", revision, how @ ..] => Some(Cut {
                         from: Revision(number(revision)?),
@@ -674,7 +685,8 @@ decision
             },
             ["diverged", "from", who, how @ ..] => Divergence::Diverged {
                 from: upstream(who).source().ok_or("nobody")?,
-                detail: "forked at 0/3E8".to_owned(), is_rewindable: how != ["within", "a", "timeline"],
+                detail: "forked at 0/3E8".to_owned(),
+                is_rewindable: how != ["within", "a", "timeline"],
             },
             ["rewind", "failed", "from", who, is_permanent @ ..] => Divergence::RewindFailed {
                 from: upstream(who).source().ok_or("nobody")?,
@@ -825,7 +837,7 @@ decision
                     "stopped" => Some(PgState::Stopped),
                     "starting" => Some(PgState::Starting),
                     "failed" => Some(PgState::StartFailed),
-_ if what.starts_with("running") => Some(PgState::Running),
+                    _ if what.starts_with("running") => Some(PgState::Running),
                     _ => None,
                 },
             });
@@ -859,7 +871,7 @@ _ if what.starts_with("running") => Some(PgState::Running),
                 "names" => tried.names = outcome,
                 "cut-off" => tried.cut_off = outcome,
                 "kill" => tried.killed = outcome,
-"step-down" => tried.step_down = outcome,
+                "step-down" => tried.step_down = outcome,
                 "failsafe" => tried.failsafe = outcome,
                 other => return Err(format!("tried {other}?")),
             }

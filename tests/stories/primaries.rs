@@ -10,14 +10,22 @@ use crate::picture::{MINE, name, number, system_id};
 
 /// Parses "reserved timeline 3", "reserved failsafe 60", "unleased b", "unleased nobody", "knock refused after shutdown", and
 /// "waypoint by a at 2000 lacked", which may end with "synchronous".
-pub(crate) fn change(obs: &mut Observation, cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+pub(crate) fn change(
+    obs: &mut Observation,
+    cluster: &mut Cluster,
+    words: &[&str],
+) -> Result<(), String> {
     let primaries = &mut cluster.primaries;
     match words {
         ["reserved", "timeline", it] => {
             let timeline = u32::try_from(number(it)?).map_err(|error| error.to_string())?;
-            primaries.timelines.insert(system_id(MINE), Timeline(timeline));
+            primaries
+                .timelines
+                .insert(system_id(MINE), Timeline(timeline));
         }
-        ["reserved", "failsafe", time] => primaries.failsafe_ttl = Some(Duration::from_secs(number(time)?)),
+        ["reserved", "failsafe", time] => {
+            primaries.failsafe_ttl = Some(Duration::from_secs(number(time)?))
+        }
         ["unleased", "nobody"] => primaries.unleased.clear(),
         ["unleased", who] => {
             let addresses = Addresses {

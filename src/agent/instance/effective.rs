@@ -368,6 +368,7 @@ fn typed(config: &Config, section: Map<String, Value>, warnings: &mut Vec<String
         replication: plain(&local.authentication.replication),
         rewind: local.authentication.rewind.as_ref().map(plain),
         pgpass: local.pgpass.clone(),
+        shared_pgpass: local.shared_pgpass.clone(),
         krbsrvname: read.text("krbsrvname"),
         pg_ctl_timeout: read.pg_ctl_timeout(),
     };

@@ -280,7 +280,11 @@ impl Plan {
             )
         });
         let (primary_conninfo, passwords) = match made {
-            Some((conninfo, passwords)) => (Some(conninfo.to_string()), passwords),
+            Some((conninfo, passwords)) => {
+                let conninfo =
+                    conninfo.overriding(crate::config::env::libpq_variables_of_server(), major);
+                (Some(conninfo.to_string()), passwords)
+            }
             None => (None, None),
         };
         let usable = |configured: &Parameters| without_refused(configured, &self.refused).0;

@@ -14,8 +14,10 @@ use crate::config::{Bootstrap, value};
 use crate::postgres::Settings;
 use crate::postgres::files::write;
 
+use super::arguments::{self, Arguments};
 use super::effective::Effective;
 use super::plan::StartAs;
+use crate::agent::settings::write_into_data;
 use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.
@@ -33,6 +35,9 @@ const AUTH_FILE_SETTINGS: [&str; 2] = ["hba_file", "ident_file"];
 pub(in crate::agent) struct ServerFiles {
     statements: Vec<Statement>,
     logged: BTreeSet<String>,
+    arguments: Arguments,
+    /// What was logged about arguments that differ from the stored value.
+    conflicts: BTreeSet<String>,
     is_stale: bool,
 }
 
@@ -41,17 +46,36 @@ impl ServerFiles {
     pub(in crate::agent) fn read(settings: &Settings, custom_conf: Option<&str>) -> ServerFiles {
         ServerFiles {
             statements: statements(settings, custom_conf),
+            arguments: Arguments::read(settings),
             ..ServerFiles::default()
         }
     }
 
     /// Lays the settings that this member adopts over its effective configuration.
     pub(in crate::agent) fn apply_overrides(
-        &self,
+        &mut self,
         effective: &mut Effective,
         bootstrap: &Bootstrap,
     ) {
         let parameters = &mut effective.parameters;
+        self.arguments
+            .retain(|name| bootstrap.server_options.contains_key(name));
+        let mut conflicts = BTreeSet::new();
+        for (name, argument) in &bootstrap.server_options {
+            let (argument, stored) = (value::text(argument), parameters.get(name));
+            let is_stored_newer = self.arguments.is_stored_newer(name, &argument, stored);
+            conflicts.extend(stored.filter(|stored| !is_same(&argument, stored)).map(|stored| match is_stored_newer {
+true => format!("{name} is {stored}, from the cluster's configuration; the argument -c {name}={argument} applies once you change it"),
+false => format!("{name} is {argument}, from the argument -c; the value {stored} in the cluster's configuration applies once you change it"),
+}));
+            if !is_stored_newer {
+                parameters.set(name.clone(), argument);
+            }
+        }
+        for line in conflicts.difference(&self.conflicts) {
+            tracing::warn!("{line}");
+        }
+        self.conflicts = conflicts;
         if bootstrap.is_alone {
             for statement in &self.statements {
                 let is_elsewhere = MANAGED_SETTINGS
@@ -61,9 +85,6 @@ impl ServerFiles {
                     parameters.set(statement.name.clone(), statement.value.clone());
                 }
             }
-        }
-        for (name, value) in &bootstrap.server_options {
-            parameters.set(name.clone(), value::text(value));
         }
     }
 
@@ -119,8 +140,33 @@ impl Agent {
         }
     }
 
+    /// Writes down which of an argument and a stored value was changed last, if there is data to keep that with.
+    pub(in crate::agent) async fn save_arguments(&mut self) {
+        let Some(text) = self.server_files.arguments.unsaved() else {
+            return;
+        };
+        let data_dir = self.instance.plan().effective.settings.data_dir.clone();
+        let writing = move || write_into_data(&data_dir, arguments::FILE, &text);
+        let limit = self.budget(FILE_IO_TIMEOUT);
+        match self
+            .instance
+            .blocking_worker
+            .run(limit, writing)
+            .await
+            .and_then(|it| it)
+        {
+            Ok(true) => self.server_files.arguments.mark_saved(),
+            Ok(false) => {}
+            Err(error) => tracing::warn!(
+                "cannot write {} in the data directory: {error}",
+                arguments::FILE
+            ),
+        }
+    }
+
     /// Reads the server's own files before a start, to pick up what users have written since the last one.
     pub(in crate::agent) async fn read_server_files(&mut self) {
+        self.save_arguments().await;
         let effective = &self.instance.plan().effective;
         let (settings, custom) = (effective.settings.clone(), effective.custom_conf.clone());
         let reading = move || {
@@ -204,7 +250,7 @@ mod tests {
             file: "/f".into(),
             line: 1,
         };
-        let files = ServerFiles {
+        let mut files = ServerFiles {
             statements: vec![
                 statement("max_connections", "77"),
                 statement("wal_level", "logical"),
@@ -249,7 +295,7 @@ mod tests {
         ];
         let several = [&options[..], &several].concat();
         assert_eq!(taken(&several, &stored), (some("150"), None));
-        // The container's arguments override everything else.
+        // A new argument overrides everything else.
         assert_eq!(taken(&options, &stored), (some("300"), some("logical")));
     }
 

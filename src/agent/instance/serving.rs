@@ -4,7 +4,7 @@
 //! A hanging file system must not block the loop, so a task runs the checks and the loop reads only the last result.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -90,14 +90,12 @@ impl HealthChecker {
     }
 }
 
-/// A listener on all addresses is reached through the loopback one.
+/// A listener on all addresses is reached through IPv4's loopback address. It takes both protocols, and a host may have no IPv6 address at all.
 fn reachable(api: SocketAddr) -> SocketAddr {
-    let ip = match api.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(ip, api.port())
+    match api.ip().is_unspecified() {
+        true => SocketAddr::new(Ipv4Addr::LOCALHOST.into(), api.port()),
+        false => api,
+    }
 }
 
 /// What is known of this node's own API.
@@ -255,6 +253,14 @@ mod tests {
         let here = tempfile::tempdir().unwrap();
         let missing = here.path().join("data");
         assert_eq!(storage_problem(&checks(&missing, u64::MAX)), None);
+    }
+
+    #[test]
+    fn an_api_on_all_addresses_is_reached_without_ipv6() {
+        let listener = crate::listen::bind("*:0", 1).unwrap();
+        let address = reachable(listener.local_addr().unwrap());
+        assert!(address.is_ipv4());
+        std::net::TcpStream::connect(address).unwrap();
     }
 
     #[tokio::test]

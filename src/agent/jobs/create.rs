@@ -114,10 +114,11 @@ impl JobContext {
             let is_ours_to_say = self.plan.effective.pg_ident.is_none()
                 && settings.superuser.password.is_some()
                 && !bootstrap::names_authentication(&section, words);
+            let mut own = self.hba_of_new_cluster();
             if is_ours_to_say && !self.plan.bootstrap.trusts_socket {
-                bootstrap::identify_local_users(settings, self.version)?;
+                bootstrap::identify_local_users(settings, self.version, &mut own)?;
             }
-            bootstrap::append_hba(settings, &self.hba_of_new_cluster())?;
+            bootstrap::append_hba(settings, &own)?;
         }
         let scripts = match &self.plan.bootstrap.scripts {
             Some(directory) => scripts::find(directory)?,
@@ -154,7 +155,7 @@ impl JobContext {
         let mut plan = (*self.plan).clone();
         let custom = plan.effective.custom_conf.clone();
         write::take_over(self.settings(), custom.as_deref())?;
-        let files = ServerFiles::read(self.settings(), custom.as_deref());
+        let mut files = ServerFiles::read(self.settings(), custom.as_deref());
         files.apply_overrides(&mut plan.effective, &plan.bootstrap);
         let plan = Arc::new(plan);
         Ok(JobContext {

@@ -914,7 +914,7 @@ async fn archive(settings: &Settings) -> Result<report::Archive, SqlError> {
         seconds.map(|seconds| WallTime((seconds * 1000.0) as i64))
     };
     let number = |at: usize| u64::try_from(row.get::<_, i64>(at)).unwrap_or_default();
-    let wal = settings.data_dir.join("pg_wal");
+    let wal = crate::postgres::wal::directory_of(&settings.data_dir);
     let free = spawn_blocking(move || directory::free_space(&wal)).await;
     Ok(report::Archive {
         waiting: number(0),

@@ -12,7 +12,7 @@ use crate::postgres::files::render;
 use crate::postgres::{Credentials, LocalHost};
 use crate::types::{Malformed, PgVersion};
 
-/// libpq's keywords in the order in which they are written; others are not written.
+/// libpq's keywords in the order in which they are written. Of the others, only those in [`VARIABLES`] are written.
 const KEYS: [&str; 25] = [
     "service",
     "dbname",
@@ -72,6 +72,46 @@ const DEFAULTS: [(&str, &str); 4] = [
     ("gssencmode", "prefer"),
     ("channel_binding", "prefer"),
     ("sslnegotiation", "postgres"),
+];
+
+/// libpq's variables, each with its keyword, a value that means the default, and the first version that has the keyword. [`DEFAULTS`] are always
+/// stated.
+const VARIABLES: [(&str, &str, &str, u32); 25] = [
+    ("PGHOST", "host", "", 9),
+    ("PGHOSTADDR", "hostaddr", "", 9),
+    ("PGPORT", "port", "", 9),
+    ("PGUSER", "user", "", 9),
+    ("PGPASSWORD", "password", "", 9),
+    ("PGOPTIONS", "options", "", 9),
+    ("PGCONNECT_TIMEOUT", "connect_timeout", "0", 9),
+    ("PGREQUIREPEER", "requirepeer", "", 9),
+    ("PGKRBSRVNAME", "krbsrvname", "postgres", 9),
+    ("PGSSLCOMPRESSION", "sslcompression", "0", 9),
+    ("PGSSLCERT", "sslcert", "", 9),
+    ("PGSSLKEY", "sslkey", "", 9),
+    ("PGSSLROOTCERT", "sslrootcert", "", 9),
+    ("PGSSLCRL", "sslcrl", "", 9),
+    ("PGTARGETSESSIONATTRS", "target_session_attrs", "any", 10),
+    (
+        "PGSSLMINPROTOCOLVERSION",
+        "ssl_min_protocol_version",
+        "TLSv1.2",
+        13,
+    ),
+    (
+        "PGSSLMAXPROTOCOLVERSION",
+        "ssl_max_protocol_version",
+        "",
+        13,
+    ),
+    ("PGSSLCRLDIR", "sslcrldir", "", 14),
+    ("PGSSLSNI", "sslsni", "1", 14),
+    ("PGREQUIREAUTH", "require_auth", "", 16),
+    ("PGSSLCERTMODE", "sslcertmode", "allow", 16),
+    ("PGGSSDELEGATION", "gssdelegation", "0", 16),
+    ("PGLOADBALANCEHOSTS", "load_balance_hosts", "disable", 16),
+    ("PGMINPROTOCOLVERSION", "min_protocol_version", "3.0", 18),
+    ("PGMAXPROTOCOLVERSION", "max_protocol_version", "3.0", 18),
 ];
 
 /// The remote server, from a member's `conn_url` or the `standby_cluster` section.
@@ -213,6 +253,22 @@ impl Conninfo {
         conninfo
     }
 
+    /// States each option that one of these `variables` would otherwise set. A service may set any. Without a password file of its own, the
+    /// connection may use `PGPASSWORD`.
+    #[must_use]
+    pub fn overriding(mut self, variables: &[String], version: PgVersion) -> Self {
+        let is_set = |name: &str| variables.iter().any(|it| it == name || it == "PGSERVICE");
+        for (name, key, default, since) in VARIABLES {
+            let is_needed = key != "password" || self.0.contains_key("passfile");
+            if is_set(name) && is_needed && version.at_least(since) {
+                self.0
+                    .entry(key.to_owned())
+                    .or_insert_with(|| default.to_owned());
+            }
+        }
+        self
+    }
+
     /// These settings for a command line, which every local user can read. The client key's password is replaced by a reference to a service file.
     #[must_use]
     pub fn for_command_line(&self) -> Self {
@@ -278,7 +334,11 @@ impl Conninfo {
     pub fn is_satisfied_by(&self, running: &Conninfo, version: PgVersion) -> bool {
         let value = |conninfo: &Conninfo, key: &str| {
             let default = DEFAULTS.iter().find(|(k, _)| *k == key).map(|(_, v)| *v);
-            conninfo.get(key).or(default).map(str::to_owned)
+            conninfo
+                .get(key)
+                .filter(|it| !it.is_empty())
+                .or(default)
+                .map(str::to_owned)
         };
         let relevant = |key: &&String| key.as_str() != "dbname" || version.at_least(17);
         self.0
@@ -297,9 +357,17 @@ impl Conninfo {
 impl fmt::Display for Conninfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
-        for key in KEYS {
+        let others = VARIABLES
+            .map(|(_, key, ..)| key)
+            .into_iter()
+            .filter(|key| !KEYS.contains(key));
+        for key in KEYS.into_iter().chain(others) {
             let Some(value) = self.get(key) else { continue };
-            write!(f, "{separator}{key}=")?;
+            write!(
+                f,
+                "{separator}{key}={}",
+                if value.is_empty() { "''" } else { "" }
+            )?;
             separator = " ";
             for c in value.chars() {
                 if matches!(c, '\'' | '\\') || is_space(c) {
@@ -582,6 +650,18 @@ mod tests {
             "user=rep host=h port=5432 channel_binding=require",
             160_000
         ));
+    }
+
+    #[test]
+    fn options_that_the_environment_would_set_are_stated() {
+        let own = Conninfo::parse("host=h passfile=/p").unwrap();
+        let variables = ["PGHOST", "PGPASSWORD", "PGHOSTADDR", "PGREQUIREAUTH"].map(str::to_owned);
+        let stated = own.clone().overriding(&variables, PgVersion(150_000));
+        assert_eq!(
+            stated.to_string(),
+            "passfile=/p password='' host=h hostaddr=''"
+        );
+        assert!(stated.is_satisfied_by(&own, PgVersion(150_000)));
     }
 
     #[test]

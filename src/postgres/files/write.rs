@@ -164,7 +164,7 @@ pub fn write(settings: &Settings, wanted: &DesiredFiles) -> Result<Written, File
         written.ident = place(settings, &files.ident, &render::access_file(lines))?;
     }
     if let Some(passwords) = &wanted.passwords {
-        written.passwords = write_passwords(&settings.pgpass, passwords.expose())?;
+        written.passwords = write_member_passwords(settings, passwords.expose())?;
     }
     // The signal file comes last, because a server must not start as a standby without the settings that name its upstream.
     written.recovery = place_recovery(settings, wanted)?;
@@ -205,6 +205,43 @@ fn recovery_section(postgresql_conf: &Path) -> String {
 pub fn write_passwords(path: &Path, content: &str) -> Result<bool, FileError> {
     let owner = path.parent().and_then(owner_to_give);
     replace(path, content.as_bytes(), Some(0o600), owner).map_err(FileError::wrap("write", path))
+}
+
+/// Writes this member's password file, and keeps its lines in the shared one too. Returns whether the member's own has changed.
+///
+/// # Errors
+/// The member's own file could not be written.
+pub fn write_member_passwords(settings: &Settings, content: &str) -> Result<bool, FileError> {
+    if let Some(shared) = &settings.shared_pgpass {
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let merged = merged_passwords(&read(shared), &read(&settings.pgpass), content);
+        if let Err(error) = write_passwords(shared, &merged) {
+            tracing::warn!(
+                "scripts that read the shared password file may find old passwords: {error}"
+            );
+        }
+    }
+    write_passwords(&settings.pgpass, content)
+}
+
+/// Puts the `new` lines in the place of the `old` ones, and of any others for the same server and user. Other members' lines stay.
+fn merged_passwords(shared: &str, old: &str, new: &str) -> String {
+    let is_replaced = |line: &str| {
+        let mut is_escaped = false;
+        let mut colons = line.char_indices().filter(|(_, c)| {
+            let is_colon = *c == ':' && !is_escaped;
+            is_escaped = *c == '\\' && !is_escaped;
+            is_colon
+        });
+        let key = colons.nth(3).map(|(at, _)| &line[..=at]);
+        old.lines().any(|it| it == line)
+            || key.is_some_and(|key| new.lines().any(|it| it.starts_with(key)))
+    };
+    let others = shared.lines().filter(|line| !is_replaced(line));
+    new.lines()
+        .chain(others)
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 /// Creates an empty included file if it is missing, because the server would not start otherwise. A base backup of a node with another layout lacks
@@ -457,6 +494,7 @@ pub(in crate::postgres) mod tests {
             replication: crate::postgres::Credentials::default(),
             rewind: None,
             pgpass: root.join("pgpass"),
+            shared_pgpass: None,
             krbsrvname: None,
             pg_ctl_timeout: Duration::from_secs(60),
         }
@@ -486,6 +524,13 @@ pub(in crate::postgres) mod tests {
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn the_shared_password_file_keeps_the_lines_of_others() {
+        let shared = "old:1:*:rep:x\nother:1:*:rep:y\n\\:\\:1:1:*:rep:stale\n";
+        let merged = merged_passwords(shared, "old:1:*:rep:x\n", "\\:\\:1:1:*:rep:z\n");
+        assert_eq!(merged, "\\:\\:1:1:*:rep:z\nother:1:*:rep:y\n");
     }
 
     #[test]

@@ -151,7 +151,7 @@ fn names_in(directory: &Path) -> Result<Vec<String>, FileError> {
 /// # Errors
 /// `pg_wal` cannot be read.
 pub fn is_here(data_dir: &Path, span: Span) -> Result<bool, FileError> {
-    let names = names_in(&data_dir.join("pg_wal"))?;
+    let names = names_in(&super::directory_of(data_dir))?;
     Ok(span.missing(&names).is_empty())
 }
 
@@ -160,7 +160,7 @@ pub fn is_here(data_dir: &Path, span: Span) -> Result<bool, FileError> {
 /// # Errors
 /// [`WalError`] if too much is missing, the leader has removed a segment, or a query or file operation fails.
 pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(), WalError> {
-    let wal = data_dir.join("pg_wal");
+    let wal = super::directory_of(data_dir);
     let missing = span.missing(&names_in(&wal)?);
     if missing.is_empty() {
         return Ok(());
@@ -228,7 +228,7 @@ async fn fetch_one(
 /// # Errors
 /// A file cannot be renamed or written.
 pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
-    let wal = data_dir.join("pg_wal");
+    let wal = super::directory_of(data_dir);
     let status = wal.join("archive_status");
     let mut placed = false;
     for name in names_in(&wal)? {
@@ -258,7 +258,7 @@ pub fn put_in_place(data_dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// A file cannot be removed.
 pub fn discard(data_dir: &Path) -> Result<(), FileError> {
-    let wal = data_dir.join("pg_wal");
+    let wal = super::directory_of(data_dir);
     for name in names_in(&wal)? {
         if name.starts_with(TEMP_FILE_PREFIX) || name == UNFINISHED_FILE {
             let path = wal.join(name);

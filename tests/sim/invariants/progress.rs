@@ -31,7 +31,7 @@ pub(super) fn at_the_end(world: &mut World) {
         if world.data_was_lost && !world.nodes.iter().any(|node| node.pg.present) {
             return;
         }
-        
+
         let reasons: Vec<String> = world
             .nodes
             .iter()

@@ -137,7 +137,7 @@ pub(super) struct Agent {
     pub(super) divergence: Divergence,
     pub(super) requests: Vec<Request>,
     pub(super) stopping: bool,
-pub(super) asked_to_step_down: bool,
+    pub(super) asked_to_step_down: bool,
     pub(super) dynamic: Dynamic,
     /// The core's last decision about `synchronous_standby_names`.
     pub(super) names: Option<StandbyNames>,
@@ -179,7 +179,7 @@ impl Agent {
             divergence: Divergence::Unchecked,
             requests: Vec::new(),
             stopping: false,
-asked_to_step_down: false,
+            asked_to_step_down: false,
             dynamic,
             names: None,
             promise_lock: PromiseLock::default(),

@@ -92,11 +92,11 @@ impl World {
             // An earlier agent has requested the promotion, so this job only waits for it to finish.
             Job::Promote if self.nodes[node].pg.promoting => {}
             Job::Promote => {
-let agent = self.nodes[node].agent.as_ref();
-let reserved = agent.and_then(|it| it.memory.reserved_timeline());
-self.nodes[node].pg.reserved = reserved.map_or(0, |it| it.0);
-self.stage(node, id, 1, 5, 20);
-}
+                let agent = self.nodes[node].agent.as_ref();
+                let reserved = agent.and_then(|it| it.memory.reserved_timeline());
+                self.nodes[node].pg.reserved = reserved.map_or(0, |it| it.0);
+                self.stage(node, id, 1, 5, 20);
+            }
             Job::Stop {
                 mode,
                 bound,
@@ -350,15 +350,16 @@ self.stage(node, id, 1, 5, 20);
         };
         let (mine, theirs) = (&self.nodes[node].pg, &theirs);
         let diverged = !mine.is_prefix_of(theirs);
-let is_rewindable = !mine.has_twin_timeline(theirs);
-let Some(name) = with.source() else {
+        let is_rewindable = !mine.has_twin_timeline(theirs);
+        let Some(name) = with.source() else {
             return;
         };
         let source = name.clone();
         let verdict = if diverged {
             Divergence::Diverged {
                 from: name,
-                detail: "timelines forked".to_owned(), is_rewindable,
+                detail: "timelines forked".to_owned(),
+                is_rewindable,
             }
         } else {
             Divergence::Prefix { of: name }

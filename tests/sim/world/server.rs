@@ -190,11 +190,14 @@ impl World {
                 self.order += 1;
                 let branch = self.order;
                 let pg = &self.nodes[node].pg;
-let number = pg.next_timeline();
-if !self.opened.insert((pg.edition, number)) {
-self.fail("twin timelines", format!("n{node} opens timeline {number} again"));
-}
-self.nodes[node].pg.open_timeline(branch);
+                let number = pg.next_timeline();
+                if !self.opened.insert((pg.edition, number)) {
+                    self.fail(
+                        "twin timelines",
+                        format!("n{node} opens timeline {number} again"),
+                    );
+                }
+                self.nodes[node].pg.open_timeline(branch);
                 self.log_max_connections(node);
                 self.say(|| format!("n{node}: opened a timeline"));
                 invariants::promoted(self, node);

@@ -29,7 +29,10 @@ fn brief(step: &Step) -> String {
         Step::AskPeers { targets } => format!("AskPeers {}", targets.len()),
         Step::Rest
         | Step::AskFailsafe { .. }
-        | Step::ReleasePromises | Step::AskToStepDown { .. } | Step::Knock { .. } | Step::RereadStore
+        | Step::ReleasePromises
+        | Step::AskToStepDown { .. }
+        | Step::Knock { .. }
+        | Step::RereadStore
         | Step::Renew
         | Step::Acquire
         | Step::Adopt
@@ -217,7 +220,10 @@ impl World {
                 Step::Rest
                 | Step::AskPeers { .. }
                 | Step::AskFailsafe { .. }
-                | Step::ReleasePromises | Step::AskToStepDown { .. } | Step::Knock { .. } | Step::CutOff { .. }
+                | Step::ReleasePromises
+                | Step::AskToStepDown { .. }
+                | Step::Knock { .. }
+                | Step::CutOff { .. }
                 | Step::EndCut
                 | Step::ForgetLease
                 | Step::Start(_)
@@ -363,8 +369,10 @@ impl World {
             (self.nodes[node].pg.server == Server::Up).then_some(Lsn(self.nodes[node].pg.end));
         let op = match &step {
             Step::Rest => {
-if let Some(agent) = self.nodes[node].agent.as_mut() { agent.asked_to_step_down = false; }
-self.tend_watchdog(node);
+                if let Some(agent) = self.nodes[node].agent.as_mut() {
+                    agent.asked_to_step_down = false;
+                }
+                self.tend_watchdog(node);
                 self.publish(node);
                 return false;
             }
@@ -381,21 +389,22 @@ self.tend_watchdog(node);
                 return true;
             }
             Step::AskToStepDown { target } => {
-self.ask_to_step_down(node, &target.name);
-return true;
-}
-Step::Knock { conn_url } => {
-self.knock(node, conn_url);
-return true;
-}
-Step::Acquire | Step::Adopt | Step::Take | Step::TakeOver if !self.may_try(node) => {
+                self.ask_to_step_down(node, &target.name);
+                return true;
+            }
+            Step::Knock { conn_url } => {
+                self.knock(node, conn_url);
+                return true;
+            }
+            Step::Acquire | Step::Adopt | Step::Take | Step::TakeOver if !self.may_try(node) => {
                 return true;
             }
             Step::RereadStore => Op::Load { latest: true },
             Step::Renew => Op::Renew {
                 session,
                 publish: pg_end,
-waypoint: self.waypoint(node).map(Box::new),},
+                waypoint: self.waypoint(node).map(Box::new),
+            },
             Step::Acquire => Op::Acquire,
             Step::Adopt => Op::Adopt,
             Step::Take => Op::Take,

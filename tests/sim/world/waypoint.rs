@@ -22,9 +22,16 @@ impl World {
     }
 
     pub(super) fn lacked_waypoint(&self, node: usize, agent: &Agent) -> Option<Waypoint> {
-        let (waypoint, pg) = (agent.last.as_ref()?.status.waypoint.as_ref()?, &self.nodes[node].pg);
-        let applies = pg.present && system_id(pg.edition) == waypoint.system_id && pg.timeline() <= waypoint.timeline.0;
-        let has = pg.timeline() == waypoint.timeline.0 && digest(pg) == Some(waypoint.digest) && pg.end >= waypoint.lsn.0;
+        let (waypoint, pg) = (
+            agent.last.as_ref()?.status.waypoint.as_ref()?,
+            &self.nodes[node].pg,
+        );
+        let applies = pg.present
+            && system_id(pg.edition) == waypoint.system_id
+            && pg.timeline() <= waypoint.timeline.0;
+        let has = pg.timeline() == waypoint.timeline.0
+            && digest(pg) == Some(waypoint.digest)
+            && pg.end >= waypoint.lsn.0;
         (applies && !has).then(|| waypoint.clone())
     }
 }

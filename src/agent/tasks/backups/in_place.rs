@@ -243,9 +243,8 @@ async fn mark_last_commit(settings: &Settings) -> Result<(), RestoreError> {
     let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
     archiver::mark_time(&session).await?;
-    let wal = Replacement::Restore
-        .staging_path(&settings.data_dir)
-        .join("pg_wal");
+    let wal =
+        crate::postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
     Ok(spawn_blocking(note)
         .await
@@ -254,7 +253,7 @@ async fn mark_last_commit(settings: &Settings) -> Result<(), RestoreError> {
 
 /// Waits until the history file of the timeline that the restore began has been archived.
 async fn await_history(settings: &Settings) {
-    let status = settings.data_dir.join("pg_wal/archive_status");
+    let status = crate::postgres::wal::directory_of(&settings.data_dir).join("archive_status");
     let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
     while clock::now() < until {
         let status = status.clone();
@@ -415,7 +414,7 @@ async fn prepare(
     if !ended.status.success() || directory::is_standby(&dir) {
         return Err(not_reached(scratch::exit_reason(&ended)));
     }
-    let wal = dir.join("pg_wal");
+    let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
     spawn_blocking(move || edit_history(&wal, timelines::by_restore))
         .await

@@ -297,7 +297,7 @@ pub(in crate::agent) async fn push(
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
     command.arg("archive-push");
-    command.arg(settings.data_dir.join("pg_wal").join(name));
+    command.arg(crate::postgres::wal::directory_of(&settings.data_dir).join(name));
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
 }
 

@@ -25,7 +25,7 @@ pub(super) async fn push(address: &Address, settings: &Settings) -> Infallible {
     let mut seen = BTreeMap::new();
     let mut offered = BTreeSet::new();
     loop {
-        let status = settings.data_dir.join("pg_wal/archive_status");
+        let status = crate::postgres::wal::directory_of(&settings.data_dir).join("archive_status");
         let waiting = spawn_blocking(move || waiting(&status)).await;
         for name in waiting.unwrap_or_default() {
             let now = clock::now();

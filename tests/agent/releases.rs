@@ -1,0 +1,259 @@
+//! Runs each released binary and this one through the same configurations, on a new cluster and on one that the release made. Whatever a user could
+//! notice must be the same, or be listed in docs/upgrade-notes.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::etcd::Etcd;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const TODAY: &str = env!("CARGO_BIN_EXE_howdah");
+
+/// What a user can see of a cluster. Each item is named as in the notes, and has a value for each member.
+type Facts = BTreeMap<String, BTreeMap<String, String>>;
+
+/// Variables that replace the harness's. An empty one is removed.
+type Variables = &'static [(&'static str, &'static str)];
+
+/// Two members on a host, with lines of their own in pg_hba.conf, libpq's variables and a quiet logger.
+const HOST: Variables = &[
+    ("PATRONI_POSTGRESQL_PGPASS", ""),
+    (
+        "PATRONI_BOOTSTRAP_PG_HBA",
+        "[local all app scram-sha-256, host replication replicator 127.0.0.1/32 md5, host all all 127.0.0.1/32 md5]",
+    ),
+    (
+        "PATRONI_LOG_LOGGERS",
+        "{'howdah::postgres::rewind': WARNING}",
+    ),
+    ("PGPASSFILE", "/remote/pgpass"),
+    ("PGSERVICEFILE", "/dev/null"),
+    ("PGSSLROOTCERT", "/remote/root.crt"),
+    ("PGTZ", "UTC"),
+];
+
+/// One member with generated passwords, started as the image starts `postgres -c max_connections=50`.
+const LONE: Variables = &[
+    ("POSTGRES_PASSWORD", "super"),
+    ("PATRONI_REPLICATION_PASSWORD", ""),
+    ("PATRONI_POSTGRESQL_PARAMETERS_MAX_CONNECTIONS", "50"),
+    ("HOWDAH_SERVER_OPTIONS", "max_connections"),
+];
+
+fn start(node: &mut Node, program: &Path) {
+    node.program = Some(vec![program.to_owned()]);
+    node.start();
+}
+
+fn configure(cluster: &mut Cluster, variables: Variables) {
+    for node in &mut cluster.nodes {
+        let mut all = node.variables();
+        all.extend(
+            variables
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
+        );
+        all.insert("HOME".to_owned(), node.dir.display().to_string());
+        all.retain(|_, value| !value.is_empty());
+        node.environment = all;
+    }
+}
+
+fn stop(cluster: &mut Cluster) {
+    let leader = cluster.await_primary();
+    for at in cluster.others(leader).into_iter().chain([leader]) {
+        assert!(cluster.nodes[at].stop().success());
+        fs::remove_file(cluster.nodes[at].dir.join("log")).unwrap();
+    }
+}
+
+fn wipe(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        fs::remove_dir_all(&node.dir).unwrap();
+        fs::create_dir(&node.dir).unwrap();
+        give(&node.dir);
+    }
+}
+
+fn facts(cluster: &Cluster) -> Facts {
+    cluster.await_healthy();
+    let mut facts = Facts::new();
+    for node in &cluster.nodes {
+        let mut note = |item: &str, value: &str| {
+            facts
+                .entry(item.to_owned())
+                .or_default()
+                .insert(node.name.clone(), value.to_owned());
+        };
+        // `wal_init_zero` is off for a moment after a change of leader.
+        let settings = node.query("SELECT name, setting FROM pg_settings WHERE source <> 'client' AND name <> 'wal_init_zero' AND context <> 'internal'");
+        let environment = format!(
+            "/proc/{}/environ",
+            node.postmaster().unwrap().as_raw_nonzero()
+        );
+        let environment = fs::read_to_string(environment).unwrap();
+        let settings = settings.lines().filter_map(|line| line.split_once('|'));
+        for (name, value) in
+            settings.chain(environment.split('\0').filter_map(|it| it.split_once('=')))
+        {
+            note(name, value);
+        }
+        note("pg_hba.conf", &node.query("SELECT type, database, user_name, address, auth_method FROM pg_hba_file_rules ORDER BY line_number"));
+        note(
+            "log.loggers",
+            &node.log().contains("Local timeline=").to_string(),
+        );
+        for entry in fs::read_dir(&node.dir).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            match name.as_str() {
+                "pgpass" => note(&name, &fs::read_to_string(node.dir.join(&name)).unwrap()),
+                _ if name.starts_with("pgpass-") => note("pgpass-…", "a file"),
+                _ => note(&name, "a file"),
+            }
+        }
+    }
+    facts
+}
+
+/// The facts of a cluster that the release made, of that cluster after an update, and of a new one.
+fn on_a_host(released: &Path) -> [Facts; 3] {
+    let etcd = Etcd::start();
+    let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 2);
+    configure(&mut cluster, HOST);
+    let run = |cluster: &mut Cluster, program: &Path, first: usize| {
+        start(&mut cluster.nodes[first], program);
+        cluster.await_healthy();
+        start(&mut cluster.nodes[1 - first], program);
+        cluster.await_healthy();
+        if first == 0 {
+            cluster.switchover(1);
+        }
+        let found = facts(cluster);
+        stop(cluster);
+        found
+    };
+    let (before, updated) = (
+        run(&mut cluster, released, 0),
+        run(&mut cluster, Path::new(TODAY), 1),
+    );
+    wipe(&cluster);
+    let other = Etcd::start();
+    let wire = other.wire();
+    for node in &mut cluster.nodes {
+        node.environment.insert(
+            "PATRONI_ETCD3_PROXY".to_owned(),
+            format!("http://127.0.0.1:{}", wire.port),
+        );
+    }
+    [before, updated, run(&mut cluster, Path::new(TODAY), 0)]
+}
+
+/// Like [`on_a_host`], for a lone member whose user raises `max_connections`, and opens the volume to everybody before the update.
+fn alone(released: &Path) -> [Facts; 3] {
+    let mut cluster = Cluster::prepare(1);
+    configure(&mut cluster, LONE);
+    let run = |cluster: &mut Cluster, program: &Path| {
+        start(&mut cluster.nodes[0], program);
+        let found = facts(cluster);
+        stop(cluster);
+        found
+    };
+    let create = |cluster: &mut Cluster, program: &Path| {
+        start(&mut cluster.nodes[0], program);
+        cluster.await_healthy();
+        cluster.configure(r#"{"postgresql": {"parameters": {"max_connections": 300}}}"#);
+        let cache = cluster.nodes[0].data().join("patroni.dynamic.json");
+        wait_until("the member has the value", TIMEOUT, || {
+            fs::read_to_string(&cache).is_ok_and(|it| it.contains(":300"))
+        });
+        stop(cluster);
+        run(cluster, program)
+    };
+    let before = create(&mut cluster, released);
+    let opened = Command::new("chmod")
+        .args(["-R", "777"])
+        .arg(&cluster.nodes[0].dir)
+        .status();
+    assert!(opened.unwrap().success());
+    let updated = run(&mut cluster, Path::new(TODAY));
+    assert_eq!(updated["max_connections"], before["max_connections"]);
+    wipe(&cluster);
+    [before, updated, create(&mut cluster, Path::new(TODAY))]
+}
+
+/// The items that the table in the notes lists for a release.
+fn listed(release: &str) -> BTreeSet<String> {
+    let notes = fs::read_to_string(format!("{ROOT}/docs/upgrade-notes.md")).unwrap();
+    let rows = notes.lines().filter_map(|line| line.strip_prefix("| "));
+    let rows = rows.filter_map(|row| row.split_once('|'));
+    let rows = rows.filter(|(_, rest)| {
+        rest.split('|')
+            .next()
+            .is_some_and(|it| it.contains(release))
+    });
+    rows.flat_map(|(items, _)| items.split('`').skip(1).step_by(2))
+        .map(str::to_owned)
+        .collect()
+}
+
+fn differs_only_as_listed(release: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let program: PathBuf = folder.path().join("howdah");
+    // Another program writes the file, because one that this process has had open for writing may not be executable yet.
+    let unpack = Command::new("sh")
+        .args([
+            "-c",
+            "xz -dc \"$0\" >\"$1\" && chmod 755 \"$1\"",
+            &format!("{ROOT}/tests/released/{release}/howdah.xz"),
+        ])
+        .arg(&program)
+        .status();
+    assert!(unpack.unwrap().success());
+    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).unwrap();
+
+    let mut differences = BTreeMap::new();
+    for [before, updated, new] in [on_a_host(&program), alone(&program)] {
+        for today in [updated, new] {
+            for item in before
+                .keys()
+                .chain(today.keys())
+                .filter(|it| before.get(*it) != today.get(*it))
+            {
+                differences.insert(
+                    item.clone(),
+                    format!(
+                        "{item}: {:?}\n  is {:?}\n",
+                        before.get(item),
+                        today.get(item)
+                    ),
+                );
+            }
+        }
+    }
+    let found: BTreeSet<String> = differences.keys().cloned().collect();
+    assert_eq!(
+        found,
+        listed(release),
+        "\n{}",
+        differences.into_values().collect::<String>()
+    );
+}
+
+#[test]
+fn b649a89() {
+    differs_only_as_listed("b649a89");
+}
+
+#[test]
+fn a2119ff() {
+    differs_only_as_listed("a2119ff");
+}
+
+#[test]
+fn f936d37() {
+    differs_only_as_listed("f936d37");
+}

@@ -183,7 +183,7 @@ pub struct NodeView {
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
     /// The primary admits no writes until its synchronous standbys have the end of its WAL.
-    pub awaits_standbys: bool,
+    pub waits_for_standbys: bool,
     /// This leader hears nobody and may have been replaced, so a cancelled commit must not report success.
     pub is_isolated: bool,
     /// The numbers of queued and dropped log lines.
@@ -397,7 +397,7 @@ impl NodeView {
             counters: Counters::default(),
             job: None,
             draining: false,
-            awaits_standbys: false,
+            waits_for_standbys: false,
             is_isolated: false,
             log: Backlog::default(),
         }

@@ -7,7 +7,7 @@ pub(super) mod callbacks;
 mod cut;
 pub(super) mod disk;
 pub(crate) mod effective;
-mod files;
+pub(super) mod files;
 mod following;
 pub(super) mod lineage;
 mod own_slot;
@@ -35,7 +35,6 @@ use tokio::runtime::Handle;
 use crate::cluster::{Cluster, History, HistoryEntry, PendingChange};
 use crate::ha::observation::{ControlState, Divergence, StandbyNames, Upstream};
 use crate::node::{PgTimestamp, PostgresStatus};
-use crate::postgres::comparison;
 use crate::postgres::control::ControlData;
 use crate::postgres::directory;
 use crate::postgres::directory::former_primary;
@@ -139,12 +138,12 @@ impl Instance {
         // A former primary that was started for reads is recognised by its files, which name no upstream. That also works for a new agent.
         let alone = plan.standby_cluster.is_none() && former_primary::follows_nobody(settings);
         let conf = std::fs::read_to_string(settings.config_file()).unwrap_or_default();
-        plan.awaits_standbys = conf
+        plan.waits_for_standbys = conf
             .lines()
             .any(|line| line.starts_with(plan::AWAITS_STANDBYS));
         let mut instance = Instance {
             follows: alone.then_some(Upstream::Nobody),
-            is_closed: plan.awaits_standbys,
+            is_closed: plan.waits_for_standbys,
             plan: Arc::new(plan),
             applied: None,
             validated: None,
@@ -599,9 +598,9 @@ impl Instance {
         Some(positions.collect())
     }
 
-    pub(super) fn set_awaits_standbys(&mut self, awaits: bool) {
-        if self.plan.awaits_standbys != awaits {
-            Arc::make_mut(&mut self.plan).awaits_standbys = awaits;
+    pub(super) fn set_waits_for_standbys(&mut self, awaits: bool) {
+        if self.plan.waits_for_standbys != awaits {
+            Arc::make_mut(&mut self.plan).waits_for_standbys = awaits;
         }
         self.is_closed |= awaits;
     }
@@ -706,7 +705,7 @@ impl Instance {
     pub(super) fn set_applied(&mut self, plan: Option<Arc<Plan>>) {
         self.is_closed = plan
             .as_ref()
-            .map_or(self.is_closed, |it| it.awaits_standbys);
+            .map_or(self.is_closed, |it| it.waits_for_standbys);
         self.applied = plan;
     }
 
@@ -727,7 +726,7 @@ impl Instance {
             Ok(Ok(())) => {
                 self.applied = Some(Arc::clone(&self.plan));
                 self.reload_wanted = false;
-                self.is_closed = self.plan.awaits_standbys;
+                self.is_closed = self.plan.waits_for_standbys;
                 None
             }
             Ok(Err(error)) => Some(format!("{error:#}")),
@@ -873,11 +872,14 @@ impl Instance {
             return Some(History { entries: upgrades });
         }
         let settings = &self.plan.effective.settings;
-        let path = comparison::history_file(settings, self.binaries, timeline);
+        let path = crate::postgres::wal::history::history_file(settings, self.binaries, timeline);
         let reading = move || {
             let metadata = std::fs::metadata(&path).ok();
             let modified = metadata.and_then(|it| it.modified().ok());
-            Some((comparison::read_history(&path)?, modified))
+            Some((
+                crate::postgres::wal::history::read_history(&path)?,
+                modified,
+            ))
         };
         let (entries, modified) = self
             .blocking_worker

@@ -88,7 +88,7 @@ impl Agent {
             missing_slots: self.slots.missing().to_vec(),
             missing_wal,
             cut: self.instance.cut(),
-            awaits_standbys: self.instance.plan().awaits_standbys,
+            waits_for_standbys: self.instance.plan().waits_for_standbys,
             received_at: self.replication.received_at,
         }
     }

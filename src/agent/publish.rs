@@ -344,7 +344,7 @@ impl Agent {
         next.role = self.published_role(local.role);
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
         next.postgres = status;
-        next.awaits_standbys = self.instance.is_closed;
+        next.waits_for_standbys = self.instance.is_closed;
         next.leader_watched = self.monitors.lifeline.is_held();
         next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
             true => Some("the leader key has no session in the store".to_owned()),

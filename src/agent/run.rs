@@ -348,7 +348,7 @@ impl Agent {
             self.publish_wal_link();
             self.is_lease_waived = ha::is_lease_waived(&obs);
             self.instance
-                .set_awaits_standbys(self.memory.awaits_standbys());
+                .set_waits_for_standbys(self.memory.waits_for_standbys());
             self.freeze_commits();
             self.monitors
                 .members_lease

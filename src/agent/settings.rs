@@ -16,6 +16,7 @@ use crate::postgres::ready;
 use crate::types::Role;
 
 use super::instance::effective::Effective;
+use super::instance::files::write_into_data;
 use super::instance::plan::Plan;
 use super::instance::serving::CheckSettings;
 use super::{Addresses, Agent, FILE_IO_TIMEOUT};
@@ -287,7 +288,7 @@ impl Agent {
             synchronous: self.dynamic.synchronous_mode != SynchronousMode::Off,
             standby_names: self.instance.plan().standby_names.clone(),
             is_paused: self.dynamic.pause,
-            awaits_standbys: self.instance.plan().awaits_standbys,
+            waits_for_standbys: self.instance.plan().waits_for_standbys,
             feedback: self.instance.plan().feedback,
             sparse_wal: self.instance.plan().sparse_wal,
             citus: super::instance::plan::Citus::of(&self.loaded.config),
@@ -352,31 +353,4 @@ impl Agent {
             Err(error) => tracing::warn!("cannot write {shown}: {error}"),
         }
     }
-}
-
-/// Replaces a file in the data directory. Returns `false` if there is no data yet.
-pub(super) fn write_into_data(
-    data_dir: &std::path::Path,
-    name: &str,
-    text: &str,
-) -> std::io::Result<bool> {
-    if !data_dir.join("PG_VERSION").exists() {
-        return Ok(false);
-    }
-    let mode = crate::postgres::files::write::file_mode(data_dir);
-    write_atomically(&data_dir.join(name), text, mode).map(|()| true)
-}
-
-fn write_atomically(path: &std::path::Path, text: &str, mode: u32) -> std::io::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let draft = path.with_extension("json.new");
-    let mut file = std::fs::OpenOptions::new()
-        .create(true)
-        .write(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&draft)?;
-    file.write_all(text.as_bytes())?;
-    std::fs::rename(&draft, path)
 }

@@ -203,7 +203,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         refused: Arc::default(),
         synchronous: dynamic.synchronous_mode != config::dynamic::SynchronousMode::Off,
         is_paused: dynamic.pause,
-        awaits_standbys: false,
+        waits_for_standbys: false,
         standby_names: None,
         feedback: false,
         sparse_wal: false,

@@ -148,7 +148,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
         (leads, leads, false)
     };
     let primary = primary
-        && !view.awaits_standbys
+        && !view.waits_for_standbys
         && (!view.settings.primary_when_writable || is_writable(view));
     // A member that holds the lease of a standby cluster never counts as a replica, whatever its current role.
     let never_replica =

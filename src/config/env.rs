@@ -393,12 +393,10 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
         foreign: other_images::find(&given),
         ..ParsedEnvironment::default()
     };
-    for name in super::official::FILE_VARIABLES {
-        reading.warnings.extend(
-            given
-                .get(name)
-                .and_then(|text| super::slips::of_variable(name, text)),
-        );
+    for name in ["POSTGRES_PASSWORD", "POSTGRES_USER", "POSTGRES_DB"] {
+        reading
+            .warnings
+            .extend(given.get(name).and_then(|text| surplus_warning(name, text)));
     }
     given.retain(|name, text| is_setting(name, text));
     for row in variables::table() {
@@ -419,9 +417,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
         match parse(row.kind, &text) {
             Ok(value) => {
                 if row.kind == Kind::Text {
-                    reading
-                        .warnings
-                        .extend(super::slips::of_variable(&name, &text));
+                    reading.warnings.extend(surplus_warning(&name, &text));
                 }
                 // A list of one item may well be quoted.
                 if quoted && (row.kind != Kind::List || text.contains(',')) {
@@ -464,9 +460,7 @@ pub(crate) fn read(environment: &dyn Environment, faults: &mut Vec<Fault>) -> Pa
             let key = "bootstrap.dcs.postgresql.parameters";
             // This one is meant to end with a space.
             if parameter != "log_line_prefix" {
-                reading
-                    .warnings
-                    .extend(super::slips::of_variable(name, text));
+                reading.warnings.extend(surplus_warning(name, text));
             }
             if in_quotes(text) {
                 reading
@@ -541,6 +535,20 @@ pub(super) fn text_of(
 
 /// The hint for `NAME="value"` in an environment file, which keeps the quotes.
 const QUOTED_VALUE_HINT: &str = "the quotes are part of the value; remove them where it is set (docker's --env-file takes lines as they are)";
+
+/// The warning about a variable whose text looks as if it came from a line of an environment file with more on it than the value.
+fn surplus_warning(name: &str, text: &str) -> Option<String> {
+    let what = match text {
+        _ if text.contains('\n') => return None,
+        _ if text.contains(" #") || text.contains("\t#") => "what looks like a comment",
+        _ if text.ends_with(char::is_whitespace) => "the white space at its end",
+        _ if text.starts_with(char::is_whitespace) => "the white space at its start",
+        _ => return None,
+    };
+    Some(format!(
+        "{name}: {what} is part of the value (docker's --env-file takes lines as they are)"
+    ))
+}
 
 /// Whether the whole text is enclosed in one pair of quotes.
 fn in_quotes(text: &str) -> bool {

@@ -34,20 +34,6 @@ fn is_text(key: &str) -> bool {
     key.ends_with(".password") || rows.any(|row| row.key == key && row.kind == Kind::Text)
 }
 
-/// The warning about a variable whose text looks as if it came from a line of an environment file with more on it than the value.
-pub(super) fn of_variable(name: &str, text: &str) -> Option<String> {
-    let what = match text {
-        _ if text.contains('\n') => return None,
-        _ if text.contains(" #") || text.contains("\t#") => "what looks like a comment",
-        _ if text.ends_with(char::is_whitespace) => "the white space at its end",
-        _ if text.starts_with(char::is_whitespace) => "the white space at its start",
-        _ => return None,
-    };
-    Some(format!(
-        "{name}: {what} is part of the value (docker's --env-file takes lines as they are)"
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use crate::config::{Config, FakeEnvironment};

@@ -810,7 +810,8 @@ fn misspelt_keys_are_told_by_file_and_by_variable() {
         "PATRONI_BOOTSTRAP_DCS: bootstrap.dcs.synchronus_mode is not a known key; did you mean synchronous_mode?"
     );
     assert!(
-        tag.starts_with("tags.noloadbalanse (/") && tag.ends_with("did you mean noloadbalance?"),
+        tag.starts_with("tags.noloadbalanse (/")
+            && tag.ends_with("did you mean noloadbalance? (line 21)"),
         "{tag}"
     );
 }

@@ -501,7 +501,8 @@ fn emit_scalar(value: &Value) -> String {
 
 /// Writes a text without quotes if it would be parsed back unchanged, and in quotes otherwise.
 fn emit_text(text: &str) -> String {
-    let control = text.chars().any(char::is_control);
+    let is_special = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}');
+    let control = text.chars().any(is_special);
     let safe_start = text.starts_with(|c: char| c.is_alphanumeric() || "/._".contains(c));
     let plain = !control
         && safe_start
@@ -514,8 +515,16 @@ fn emit_text(text: &str) -> String {
     if plain {
         text.to_owned()
     } else if control {
-        // JSON's quoting is valid in a double-quoted scalar.
-        Value::String(text.to_owned()).to_string()
+        // JSON's quoting is valid in a double-quoted scalar, but leaves some characters as they are that YAML does not take.
+        let escape = |c: char| match is_special(c) {
+            true => format!("\\u{:04x}", u32::from(c)),
+            false => c.to_string(),
+        };
+        Value::String(text.to_owned())
+            .to_string()
+            .chars()
+            .map(escape)
+            .collect()
     } else {
         format!("'{}'", text.replace('\'', "''"))
     }

@@ -50,7 +50,7 @@ pub(super) fn close_for(turn: &mut Turn<'_>, step: &Step) {
 pub(super) fn note(turn: &mut Turn<'_>) {
     let (postgres, now) = (&turn.obs.postgres, turn.obs.now);
     let awaited = match turn.memory.admission {
-        Admission::Unknown if postgres.awaits_standbys => None,
+        Admission::Unknown if postgres.waits_for_standbys => None,
         Admission::Closed(awaited) => awaited,
         Admission::Unknown | Admission::Open => return turn.memory.admission = Admission::Open,
     };

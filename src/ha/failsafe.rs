@@ -53,23 +53,6 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if !turn.obs.settings.failsafe {
         return withdraw(turn, cluster);
     }
-    // Promises of the published length may still be all that the lease rests on.
-    let is_lowered =
-        cluster.primaries.failsafe_ttl > Some(ttl) && turn.obs.failsafe.agreed_until.is_none();
-    if cluster.primaries.failsafe_ttl < Some(ttl) || is_lowered {
-        if turn.writes_fail() {
-            turn.wake_in(200);
-            return PASS;
-        }
-        let primaries = Primaries {
-            failsafe_ttl: Some(ttl),
-            ..cluster.primaries.clone()
-        };
-        return Some((
-            Step::Write(Write::Primaries(primaries)),
-            Why::WritingFailsafe,
-        ));
-    }
     // This member's address comes from its member document, which every turn writes.
     cluster.members.get(&turn.obs.me)?.api_url.as_ref()?;
     let wanted: Topology = cluster
@@ -78,7 +61,7 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         .filter_map(|member| Some((member.name.clone(), member.api_url.clone()?)))
         .collect();
     if cluster.failsafe.as_ref() == Some(&wanted) && turn.memory.current_lease.failsafe_published {
-        return PASS;
+        return publish_ttl(turn, cluster);
     }
     if turn.obs.tried.write.is_some() {
         turn.wake_in(200);
@@ -86,6 +69,27 @@ pub(super) fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     }
     turn.memory.current_lease.failsafe_sent = Some(wanted.clone());
     Some((Step::Write(Write::Failsafe(wanted)), Why::WritingFailsafe))
+}
+
+/// Keeps the published length of a promise at this leader's `ttl`.
+fn publish_ttl(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
+    let (ttl, published) = (Some(turn.obs.settings.ttl), cluster.primaries.failsafe_ttl);
+    // Promises of the published length may still be all that the lease rests on.
+    if published == ttl || (published > ttl && turn.obs.failsafe.agreed_until.is_some()) {
+        return PASS;
+    }
+    if turn.writes_fail() {
+        turn.wake_in(200);
+        return PASS;
+    }
+    let primaries = Primaries {
+        failsafe_ttl: ttl,
+        ..cluster.primaries.clone()
+    };
+    Some((
+        Step::Write(Write::Primaries(primaries)),
+        Why::WritingFailsafe,
+    ))
 }
 
 /// Empties the topology when the mode is off. Once the leader knows that, the topology binds no member.

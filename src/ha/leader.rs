@@ -193,7 +193,7 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
         let me = turn.obs.me.clone();
         let closed = turn
             .memory
-            .awaits_standbys()
+            .waits_for_standbys()
             .then_some(Why::AwaitingStandbys);
         let why = sync::overridden(turn)
             .or(closed)

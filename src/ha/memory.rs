@@ -300,7 +300,7 @@ impl Memory {
 
     /// Whether the primary must keep clients from writing, because its standbys may lack the end of its WAL.
     #[must_use]
-    pub fn awaits_standbys(&self) -> bool {
+    pub fn waits_for_standbys(&self) -> bool {
         matches!(self.admission, Admission::Closed(_))
     }
 

@@ -384,7 +384,7 @@ pub struct Local {
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
     /// The server's files keep clients from writing until its standbys have the end of its WAL.
-    pub awaits_standbys: bool,
+    pub waits_for_standbys: bool,
     /// The cut-off from the leader, if there is one.
     pub cut: Option<Cut>,
     /// When this standby last received WAL. This is the time of the last sample before its position advanced.

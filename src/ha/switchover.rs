@@ -240,7 +240,9 @@ fn schedule(turn: &mut Turn<'_>, request: &FailoverRequest) -> Due {
 /// Removes the request that made this member the leader, while its promotion runs.
 pub(super) fn done(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
     let request = cluster.failover.as_ref()?;
-    if !turn.just_acquired() || turn.obs.tried.write.is_some() {
+    // In a pause, a request that has just lost its leader stays until the promotion is done.
+    let stays = turn.paused() && request.leader.is_none() && turn.obs.tried.write.is_some();
+    if !turn.just_acquired() || turn.writes_fail() || stays {
         return PASS;
     }
     let write = if turn.paused() && request.leader.is_some() && request.candidate.is_some() {

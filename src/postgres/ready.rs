@@ -102,7 +102,9 @@ async fn look(settings: &Settings, postmaster: &Postmaster) -> Option<Readiness>
 
 /// Whether this release writes its progress into `postmaster.pid`. If so, a file without a status is not complete yet.
 fn writes_status(settings: &Settings) -> bool {
-    super::directory::major_version(&settings.data_dir).is_some_and(|version| version.at_least(10))
+    let text = std::fs::read_to_string(settings.data_dir.join("PG_VERSION")).unwrap_or_default();
+    // The file's first line is `9.x` for the releases before 10.
+    !text.is_empty() && !text.starts_with("9.")
 }
 
 /// Waits until the start-up has an outcome. That may take for ever, so use a timeout. Dropping the future has no effect on the server.

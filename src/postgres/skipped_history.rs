@@ -11,10 +11,10 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use crate::postgres::Settings;
-use crate::postgres::comparison::{history_file, newest_timeline, read_history};
 use crate::postgres::files::write::sync_directory;
 use crate::postgres::process::binaries::ToolError;
 use crate::postgres::wal::archive;
+use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
 use crate::types::{PgVersion, Timeline};
 
 const PLACEHOLDER: &str = "# This number was given to another promotion.\n";

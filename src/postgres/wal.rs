@@ -4,6 +4,7 @@ pub mod archive;
 pub mod archiver;
 pub mod consumers;
 pub mod content;
+pub mod history;
 pub mod logical;
 pub mod missing_wal;
 pub mod older_wal;

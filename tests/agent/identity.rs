@@ -114,9 +114,11 @@ fn a_leader_that_is_reverted_within_its_lease_does_not_lead_with_old_data() {
 
     cluster.nodes[old].kill();
     start_from(&mut cluster.nodes[old], &disk);
-    let leader = cluster.await_primary();
-    assert_eq!(cluster.nodes[leader].query(ROWS), "1,2");
-    assert_eq!(leader, other);
+    wait_until("a member takes writes", TIMEOUT, || {
+        (cluster.nodes.iter())
+            .any(|node| node.sql("SELECT pg_is_in_recovery()").as_deref() == Ok("f"))
+    });
+    assert_eq!(cluster.await_primary(), other);
     cluster.await_healthy();
     await_rows(&cluster, "1,2");
 }

@@ -58,15 +58,13 @@ fn with_another_leader_a_former_primary_follows_or_stays_down_untouched() {
     pause(&cluster);
     let (former, heir) = (&cluster.nodes[old], &cluster.nodes[new]);
     // Write WAL that only the old primary has.
-    for pid in heir.receivers() {
-        kill_process(pid, Signal::STOP).unwrap();
-    }
-    former.query("SELECT pg_switch_wal()");
+    let senders = former.query("SELECT pid FROM pg_stat_replication");
+    let sender = rustix::process::Pid::from_raw(senders.parse().unwrap()).unwrap();
+    kill_process(sender, Signal::STOP).unwrap();
     former.query("CREATE TABLE only_here ()");
     crash(former);
-    for pid in heir.receivers() {
-        kill_process(pid, Signal::CONT).unwrap();
-    }
+    // The agent may have ended it already.
+    let _ = kill_process(sender, Signal::KILL);
     let body = format!(r#"{{"candidate": "{}"}}"#, heir.name);
     let (status, answer) = heir.ask("POST", "/failover", &body).unwrap();
     assert_eq!(status, 200, "{answer}");

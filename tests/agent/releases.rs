@@ -89,8 +89,14 @@ fn facts(cluster: &Cluster) -> Facts {
                 .or_default()
                 .insert(node.name.clone(), value.to_owned());
         };
-        // `wal_init_zero` is off for a moment after a change of leader.
-        let settings = node.query("SELECT name, setting FROM pg_settings WHERE source <> 'client' AND name <> 'wal_init_zero' AND context <> 'internal'");
+        wait_until(
+            "the settings for a change of leader are withdrawn",
+            TIMEOUT,
+            || {
+                node.query("SELECT current_setting('wal_init_zero'), current_setting('max_standby_streaming_delay')") == "on|30s"
+            },
+        );
+        let settings = node.query("SELECT name, setting FROM pg_settings WHERE source <> 'client'  AND context <> 'internal'");
         let environment = format!(
             "/proc/{}/environ",
             node.postmaster().unwrap().as_raw_nonzero()

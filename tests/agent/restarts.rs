@@ -143,8 +143,14 @@ fn what_fails_at_once_is_tried_less_and_less_often() {
     let node = &mut cluster.nodes[old];
     node.start();
     let failed = |node: &Node| {
-        let line = "doing crash recovery in a single user mode: failed";
-        node.log().matches(line).count()
+        // Crash recovery comes first only if the histories have diverged.
+        let jobs = [
+            "in a single user mode: failed",
+            "starting as a secondary: failed",
+        ];
+        jobs.map(|line| node.log().matches(line).count())
+            .iter()
+            .sum::<usize>()
     };
     wait_until("a first attempt", TIMEOUT, || failed(node) >= 1);
     let first = clock::now();

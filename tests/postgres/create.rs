@@ -881,7 +881,8 @@ async fn two_timelines_of_one_number_are_told_apart() {
     let admin = client(&first).await;
     admin.batch_execute("CREATE TABLE t (i int)").await.unwrap();
     halt(&first, &postmaster).await;
-    let arguments = configure(&first, Some(&second));
+    // It must not reach the second member, whose history file would make it take the next number.
+    let arguments = configure(&first, Some(&empty_node()));
     let postmaster = start(&first.settings, &arguments).await;
     assert_eq!(value(&client(&first).await, promote).await, "true");
 

@@ -504,6 +504,8 @@ impl Model {
 
     fn act(&mut self, node: usize, step: Step, fate: Fate, obs: &mut Observation) -> bool {
         self.noticed = match &step {
+            // Only the next promotion reads a reservation, so it is no event of its own.
+            Step::Write(Write::Primaries(_)) => false,
             Step::Acquire
             | Step::Adopt
             | Step::Take

@@ -70,7 +70,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         opener: None,
         unusable: None,
         lacks: None,
-        awaits_standbys: false,
+        waits_for_standbys: false,
         position: pg.position(),
         follows: pg.follows.clone().filter(|_| pg.standby_signal),
         divergence: Divergence::Unchecked,

@@ -197,7 +197,7 @@ impl Picture {
                 opener: None,
                 unusable: None,
                 lacks: None,
-                awaits_standbys: false,
+                waits_for_standbys: false,
                 position: Some(Position::Standby {
                     timeline: Some(Timeline(1)),
                     received: Lsn(1000),

@@ -140,3 +140,30 @@ fn facts_of(control: &ControlData, data_dir: &Path) -> Control {
         backup_label: data_dir.join("backup_label").exists(),
     }
 }
+
+/// Replaces a file in the data directory. Returns `false` if there is no data yet.
+pub(in crate::agent) fn write_into_data(
+    data_dir: &Path,
+    name: &str,
+    text: &str,
+) -> std::io::Result<bool> {
+    if !data_dir.join("PG_VERSION").exists() {
+        return Ok(false);
+    }
+    let mode = crate::postgres::files::write::file_mode(data_dir);
+    write_atomically(&data_dir.join(name), text, mode).map(|()| true)
+}
+
+fn write_atomically(path: &Path, text: &str, mode: u32) -> std::io::Result<()> {
+    use std::io::Write as _;
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let draft = path.with_extension("json.new");
+    let mut file = std::fs::OpenOptions::new()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .mode(mode)
+        .open(&draft)?;
+    file.write_all(text.as_bytes())?;
+    std::fs::rename(&draft, path)
+}

@@ -23,7 +23,7 @@ use super::effective::Effective;
 use super::refusals::{Refusals, without_refused};
 
 pub(super) const WAL_INIT_ZERO: &str = "wal_init_zero";
-/// The setting that shows, to people and to the next agent, that `default_transaction_read_only` is on for [`Plan::awaits_standbys`].
+/// The setting that shows, to people and to the next agent, that `default_transaction_read_only` is on for [`Plan::waits_for_standbys`].
 pub(super) const AWAITS_STANDBYS: &str = "howdah.awaits_standbys";
 
 /// Everything jobs and observation need to know about this node's PostgreSQL.
@@ -45,7 +45,7 @@ pub(in crate::agent) struct Plan {
     /// The cluster is paused.
     pub(in crate::agent) is_paused: bool,
     /// Clients may not write until the synchronous standbys have the end of the WAL (`ha::admission`).
-    pub(in crate::agent) awaits_standbys: bool,
+    pub(in crate::agent) waits_for_standbys: bool,
     /// The core's decision about `synchronous_standby_names`, or `None` if there has been none since the agent started.
     pub(in crate::agent) standby_names: Option<StandbyNames>,
     /// This node, or one that streams through it, has logical slots: `hot_standby_feedback` is forced on.
@@ -165,7 +165,7 @@ impl Plan {
         if self.sparse_wal && matches!(way, StartAs::Standby(_) | StartAs::AnyStandby) {
             server.parameters.set(WAL_INIT_ZERO, "off");
         }
-        if self.awaits_standbys {
+        if self.waits_for_standbys {
             server.parameters.set("default_transaction_read_only", "on");
             server.parameters.set(AWAITS_STANDBYS, "on");
         }

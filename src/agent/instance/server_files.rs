@@ -16,8 +16,9 @@ use crate::postgres::files::write;
 
 use super::arguments::{self, Arguments};
 use super::effective::Effective;
+use super::files::write_into_data;
 use super::plan::StartAs;
-use crate::agent::settings::write_into_data;
+
 use crate::agent::{Agent, FILE_IO_TIMEOUT};
 
 /// The settings that the agent controls outside of `postgresql.parameters`, each with the variable that sets it.

@@ -51,7 +51,7 @@ impl JobContext {
         }
         // With nothing left to receive or replay, a reload would only make every process parse the files while clients wait.
         let is_at_end = self.is_caught_up
-            && !self.plan.awaits_standbys
+            && !self.plan.waits_for_standbys
             && promote::receivers(&postmaster).is_empty();
         let cutting = async {
             match is_at_end {
@@ -137,7 +137,7 @@ impl JobContext {
     async fn stop_wal_receiver(&self, postmaster: &Postmaster) -> anyhow::Result<()> {
         let settings = self.settings();
         if !self.version.at_least(13) {
-            if self.plan.awaits_standbys {
+            if self.plan.waits_for_standbys {
                 let limits = control::read(settings).await.ok().map(|it| it.limits);
                 write::write(
                     settings,

@@ -562,9 +562,12 @@ impl World {
             renew: Some(Outcome::Done),
             ..Tried::default()
         };
-        let mut set = None;
+        let (mut set, mut reserved) = (None, crate::cluster::Primaries::default());
         loop {
             let mut obs = self.standby_observation(winner, Some(winner));
+            if let StoreView::Fresh(cluster) = &mut obs.store {
+                Arc::make_mut(cluster).primaries = reserved.clone();
+            }
             obs.tried = tried;
             obs.postgres.standby_names = set.clone();
             let decision = decide(&obs, &memory);
@@ -576,6 +579,10 @@ impl World {
                     tried.write = Some(Outcome::Done);
                 }
                 Step::SetSynchronousNames(names) => set = Some(names),
+                Step::Write(Write::Primaries(primaries)) => {
+                    reserved = primaries;
+                    tried.write = Some(Outcome::Done);
+                }
                 Step::Start(Job::Promote) => break,
                 other => panic!("{other:?}: {}", decision.why),
             }
@@ -1066,6 +1073,15 @@ fn a_primary_is_started_again_with_what_goes_with_the_published_state() {
             backup_label: false,
         }),
     };
+    obs.peers = Some(
+        (1..3)
+            .map(|at| Peer {
+                name: name(at),
+                answer: None,
+                state: None,
+            })
+            .collect(),
+    );
     let kept = decide(&obs, &Memory::default());
     assert!(
         matches!(kept.step, Step::Start(Job::StartPrimary { .. })),
@@ -1197,7 +1213,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             opener: None,
             unusable: None,
             lacks: None,
-            awaits_standbys: false,
+            waits_for_standbys: false,
             position: None,
             follows: None,
             divergence: Divergence::Unchecked,

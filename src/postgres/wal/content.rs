@@ -6,9 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use super::archive;
+use super::history::{history_file, read_history};
 use crate::postgres::Settings;
-use crate::postgres::comparison::{HistoryEntry, history_file, read_history};
 use crate::postgres::control::{ControlData, crc32c, wal_file};
+use crate::types::history::HistoryEntry;
 use crate::types::{Lsn, PgVersion, Timeline};
 
 /// How much WAL before a position stands for the history up to there. It holds many records, most of them with a time or a transaction ID.

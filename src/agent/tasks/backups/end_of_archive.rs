@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 
 use crate::backup::timelines::NewestSegment;
-use crate::postgres::comparison::{self, HistoryEntry};
+use crate::postgres::comparison::HistoryEntry;
 use crate::postgres::control::wal_file;
 use crate::postgres::wal::archive;
 use crate::postgres::{Settings, control, directory};
@@ -67,7 +67,8 @@ async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
     let segment_size = control::read(settings).await?.wal_segment_size;
     let version = directory::major_version(&settings.data_dir);
     let version = version.context("the data directory has no version")?;
-    let history = comparison::newest_history(settings, version).unwrap_or_default();
+    let history =
+        crate::postgres::wal::history::newest_history(settings, version).unwrap_or_default();
     let left = history.into_iter().next_back();
     let left = left.context("the recovery has begun no timeline")?;
     Ok((left, segment_size))

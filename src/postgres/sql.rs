@@ -279,20 +279,27 @@ impl Target {
         }
         let (heir, stream_after_driver) = self.replication.then(oneshot::channel).unzip();
         let stream = Replication::new(address.connect().await?, heir);
-        let (client, driver) = match address {
+        let (client, before_ten, driver) = match address {
             Address::Tcp(host, _) if mode != tokio_postgres::config::SslMode::Disable => {
                 let connector = Connector::new(&self.credentials, host)?;
                 let (client, connection) = config.connect_raw(stream, connector).await?;
-                (client, tokio::spawn(drive(connection)))
+                let before_ten = connection
+                    .parameter("server_version")
+                    .and_then(version_before_ten);
+                (client, before_ten, tokio::spawn(drive(connection)))
             }
             _ => {
                 let (client, connection) = config.connect_raw(stream, NoTls).await?;
-                (client, tokio::spawn(drive(connection)))
+                let before_ten = connection
+                    .parameter("server_version")
+                    .and_then(version_before_ten);
+                (client, before_ten, tokio::spawn(drive(connection)))
             }
         };
         Ok(Session {
             refused: None,
             client,
+            before_ten,
             driver,
             limit: self
                 .statement_limit
@@ -480,11 +487,22 @@ pub struct Session {
     /// Why the server refused the configured address, if this session uses the fallback.
     refused: Option<SqlError>,
     client: Client,
+    /// The version that a server before 10 has announced. Such a server knows no `SHOW` on a replication connection.
+    before_ten: Option<PgVersion>,
     driver: JoinHandle<()>,
     /// The client-side timeout for an answer.
     limit: Option<Duration>,
     /// Receives a replication connection once the driver has ended.
     stream_after_driver: Option<oneshot::Receiver<Box<dyn Stream>>>,
+}
+
+/// Reads a version such as `9.6.3`.
+fn version_before_ten(announced: &str) -> Option<PgVersion> {
+    let mut numbers = announced
+        .strip_prefix("9.")?
+        .split(|c: char| !c.is_ascii_digit());
+    let mut next = || numbers.next()?.parse::<u8>().ok().map(u32::from);
+    Some(PgVersion(90_000 + next()? * 100 + next().unwrap_or(0)))
 }
 
 impl Drop for Session {
@@ -612,6 +630,9 @@ impl Session {
     /// # Errors
     /// The query fails, or its result is not a version number.
     pub async fn version(&self) -> Result<PgVersion, SqlError> {
+        if let Some(version) = self.before_ten {
+            return Ok(version);
+        }
         let text = self.single("SHOW server_version_num").await?;
         text.parse()
             .map(PgVersion)
@@ -639,6 +660,12 @@ impl Session {
     /// # Errors
     /// The query fails for another reason.
     pub async fn system_id(&self) -> Result<Option<SystemId>, SqlError> {
+        if self
+            .before_ten
+            .is_some_and(|version| version < PgVersion(90_600))
+        {
+            return Ok(None);
+        }
         let asked = self
             .single("SELECT system_identifier FROM pg_catalog.pg_control_system()")
             .await;

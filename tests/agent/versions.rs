@@ -81,7 +81,7 @@ fn works_on(version: &str) {
     for node in &cluster.nodes {
         let log = node.log();
         let is_unknown = |line: &&str| {
-            let is_error = line.contains("ERROR:  ") && !line.contains(r#"relation "t""#);
+            let is_error = line.contains("ERROR:  ");
             (is_error
                 && ["syntax error", "function", "column", "unrecognized"]
                     .iter()

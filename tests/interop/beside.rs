@@ -45,6 +45,14 @@ const ON_PURPOSE: &[(&str, &str)] = &[
         "ours n1 log: INFO Leader key released",
         "A leader that is shut down logs its demotion and the release of its key",
     ),
+    (
+        "ours store primaries ",
+        "The key `primaries` is a JSON object",
+    ),
+    (
+        "ours store status .waypoint.",
+        "the field `waypoint` in `status`",
+    ),
     (".cut: ", "whether the standby has stopped receiving WAL"),
     (
         ".received_from",

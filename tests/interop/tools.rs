@@ -140,10 +140,13 @@ impl Tools {
         // The command may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         let output = child.wait_with_output().unwrap();
+        let err = String::from_utf8(output.stderr).unwrap();
+        // Patroni does not say what a failover may lose (docs/spec/differences.md).
+        let is_shared = |line: &&str| !line.contains("may lack commits that were acknowledged");
         CommandResult {
             status: output.status.code(),
             out: String::from_utf8(output.stdout).unwrap(),
-            err: String::from_utf8(output.stderr).unwrap(),
+            err: err.split_inclusive('\n').filter(is_shared).collect(),
         }
     }
 

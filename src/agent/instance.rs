@@ -111,6 +111,8 @@ pub(super) struct Instance {
     pub(super) divergence: Divergence,
     /// The WAL that this standby needs next and its upstream has removed, as of the last check.
     pub(super) missing_wal: Option<MissingWal>,
+    /// See [`crate::ha::observation::Local::is_astray`].
+    pub(super) is_astray: bool,
     pub(super) wal: wal::WalState,
     pub(super) follows: Option<Upstream>,
     pending: Option<BTreeMap<String, PendingChange>>,
@@ -169,6 +171,7 @@ impl Instance {
             start_failed: false,
             divergence: Divergence::Unchecked,
             missing_wal: None,
+            is_astray: false,
             wal: wal::WalState::default(),
             pending: None,
             checkpointing: None,

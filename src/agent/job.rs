@@ -42,6 +42,8 @@ pub(super) struct Ended {
     pub(super) divergence: Option<Divergence>,
     /// The WAL that a running standby needs and its upstream has removed, as found by the comparison of histories.
     pub(super) missing_wal: Option<MissingWal>,
+    /// See [`crate::ha::observation::Local::is_astray`].
+    pub(super) is_astray: bool,
     /// The upstream that the job has written into the configuration on disk.
     pub(super) follows: Option<Upstream>,
     /// The settings that a start raised to pg_control's values. Only these are then pending a restart. `None` if no server was started.
@@ -54,6 +56,7 @@ impl From<JobEnd> for Ended {
             end,
             divergence: None,
             missing_wal: None,
+            is_astray: false,
             follows: None,
             raised: None,
         }

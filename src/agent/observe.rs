@@ -87,6 +87,7 @@ impl Agent {
             replication: self.instance.sample.as_ref().map(replication_of),
             missing_slots: self.slots.missing().to_vec(),
             missing_wal,
+            is_astray: self.instance.is_astray,
             cut: self.instance.cut(),
             waits_for_standbys: self.instance.plan().waits_for_standbys,
             received_at: self.replication.received_at,
@@ -435,6 +436,7 @@ impl Agent {
             return;
         };
         self.instance.missing_wal = ended.missing_wal.clone();
+        self.instance.is_astray = ended.is_astray;
         if let Some(divergence) = ended.divergence.clone() {
             self.instance.divergence = divergence;
         }

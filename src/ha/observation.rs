@@ -383,6 +383,8 @@ pub struct Local {
     pub missing_slots: Vec<String>,
     /// The WAL segment that this standby needs next and its upstream has removed.
     pub missing_wal: Option<String>,
+    /// The running standby waits for a timeline that the cluster has abandoned, and only a restart ends that.
+    pub is_astray: bool,
     /// The server's files keep clients from writing until its standbys have the end of its WAL.
     pub waits_for_standbys: bool,
     /// The cut-off from the leader, if there is one.

@@ -95,6 +95,12 @@ pub(super) fn follow(turn: &mut Turn<'_>, cluster: &Cluster, name: &MemberName) 
             rejoin::prove(turn, &reference)
         };
     }
+    if pointed && turn.obs.postgres.is_astray {
+        return (
+            Step::Start(Job::RestartToFollow { of: upstream }),
+            Why::LeavingAbandonedTimeline,
+        );
+    }
     if pointed && let Some(choice) = without_wal(turn, &reference) {
         return choice;
     }

@@ -295,6 +295,8 @@ pub enum Why {
         timeline: Timeline,
         lsn: Lsn,
     },
+    /// This standby waits for a timeline that the cluster has abandoned.
+    LeavingAbandonedTimeline,
     /// This synchronous primary admits no writes until its standbys have the end of its WAL.
     AwaitingStandbys,
     /// This primary of a paused cluster tells the others that it may outlast its lease.
@@ -1041,6 +1043,7 @@ impl Why {
             .waits_for("a member that has that WAL, or an operator"),
             Why::AwaitingStandbys => says("taking no writes until the synchronous standbys have received all WAL from before this primary's start")
                 .waits_for("its synchronous standbys"),
+            Why::LeavingAbandonedTimeline => says("restarting PostgreSQL, which waits for a timeline that the cluster has abandoned").waits_for(POSTGRES_START),
             Why::WaivingLease => says("PAUSE: recording that this primary may outlast its lease").waits_for(STORE_RESPONSE),
             Why::EndingWaiver { member } => says(format!("recording that {member} takes no writes without a lease")).waits_for(STORE_RESPONSE),
             Why::AwaitingUnleased { member } => says(format!(

@@ -8,7 +8,7 @@ use super::control::{self, ControlData, ControlState};
 use super::files::conninfo::Upstream;
 use super::sql::{Ancestor, Session, SqlError, Target};
 use crate::postgres::wal::content::{Lineage, LocalWal};
-use crate::postgres::wal::history::newest_timeline;
+use crate::postgres::wal::history::{history_file, newest_timeline, read_history};
 use crate::postgres::wal::records::{self, End};
 use crate::postgres::wal::upstream::UpstreamWal;
 pub use crate::types::history::{HistoryEntry, parse_history};
@@ -145,6 +145,8 @@ pub struct Compared {
     pub verdict: Verdict,
     /// The leader writes to a later WAL segment than the one in which this node's history ends, so it may have removed the WAL in between.
     pub is_segments_behind: bool,
+    /// The timelines after this node's own of which it has a history file, and which the leader's history leaves out.
+    pub abandoned: Vec<Timeline>,
 }
 
 /// Compares this node's history with the leader's (§10.3). It finds where the local history ends, makes sure that the leader is a primary, fetches
@@ -163,6 +165,7 @@ pub async fn check(
     compared.unwrap_or_else(|reason| Compared {
         verdict: Verdict::Undecided { reason },
         is_segments_behind: false,
+        abandoned: Vec::new(),
     })
 }
 
@@ -217,6 +220,14 @@ async fn compare(
             content,
         ),
         is_segments_behind: segment(position.lsn) < segment(leader.position),
+        abandoned: (position.timeline.0 + 1..leader.timeline.0)
+            .map(Timeline)
+            .filter(|it| history.iter().all(|entry| entry.timeline != *it))
+            .filter(|it| {
+                read_history(&history_file(settings, version, *it))
+                    .is_some_and(|entries| !entries.is_empty())
+            })
+            .collect(),
     })
 }
 

@@ -239,11 +239,6 @@ impl Node {
         Pid::from_raw(pid)
     }
 
-    /// PostgreSQL's WAL receiver processes.
-    pub(crate) fn receivers(&self) -> Vec<Pid> {
-        self.server_processes("walreceiver")
-    }
-
     /// PostgreSQL's processes of this kind. A backend has the word `startup` later in its title, while its client connects.
     pub(crate) fn server_processes(&self, word: &str) -> Vec<Pid> {
         let Some(postmaster) = self.postmaster() else {

@@ -78,6 +78,40 @@ fn a_member_that_missed_a_timeline_does_not_use_its_number_again() {
     assert_eq!(cluster.nodes[second].about()["timeline"], 4);
 }
 
+/// A standby fetches the history file of a promotion before any of its WAL, and then waits for that timeline alone.
+#[test]
+fn a_standby_that_has_heard_of_an_abandoned_timeline_follows_the_next() {
+    let etcd = Etcd::start();
+    let (mut cluster, first, second) = pair(&etcd, &[]);
+    cluster.nodes[first].stop();
+    cluster.await_healthy();
+    cluster.nodes[second].stop();
+    let file = "pg_wal/00000002.history";
+    let heard = fs::read_to_string(cluster.nodes[second].data().join(file)).unwrap();
+    // A cluster that continues from timeline 1, and a standby of it that has neither leader's WAL.
+    fs::remove_dir_all(cluster.nodes[second].data()).unwrap();
+    let copy = snapshot(&cluster.nodes[first]);
+    fs::rename(copy, cluster.nodes[second].data()).unwrap();
+    let standby = &mut cluster.nodes[second];
+    standby
+        .environment
+        .insert("PATRONI_TAGS_NOFAILOVER".to_owned(), "true".to_owned());
+    fs::write(standby.data().join(file), heard).unwrap();
+    crate::cluster::give(&standby.data().join(file));
+    standby.start();
+    wait_until("the standby runs", TIMEOUT, || standby.sql(ROWS).is_ok());
+
+    cluster.nodes[first].start();
+    cluster.await_healthy();
+    cluster.nodes[first].query("INSERT INTO t VALUES (2)");
+    await_rows(&cluster, "1,2");
+    assert!(
+        cluster.nodes[second]
+            .log()
+            .contains("a timeline that the cluster has abandoned")
+    );
+}
+
 #[test]
 fn a_former_leader_that_is_reverted_gets_the_commits_since_its_snapshot() {
     let etcd = Etcd::start();

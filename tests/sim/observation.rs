@@ -78,6 +78,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         standby_names: None,
         missing_slots: Vec::new(),
         missing_wal: None,
+        is_astray: false,
         cut: None,
         received_at: None,
         refusal: None,

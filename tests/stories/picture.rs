@@ -210,6 +210,7 @@ impl Picture {
                 standby_names: None,
                 missing_slots: Vec::new(),
                 missing_wal: None,
+                is_astray: false,
                 cut: None,
                 received_at: None,
                 refusal: None,
@@ -434,6 +435,7 @@ impl Picture {
                     _ => None,
                 }
             }
+            "astray" => self.obs.postgres.is_astray = true,
             "reloaded" => self.obs.tried.reloaded = true,
             "agent" => {
                 let ["since", time] = rest else {

@@ -10,6 +10,7 @@ use crate::postgres::comparison::{self, Server, Verdict};
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
+use crate::postgres::wal::history;
 use crate::postgres::wal::missing_wal::{self, MissingWal};
 use crate::postgres::{control, directory};
 use crate::postgres::{files::write, process::single_user};
@@ -61,13 +62,27 @@ impl JobContext {
             }
         };
         let agrees = matches!(divergence, Divergence::Prefix { .. });
+        if agrees && !running {
+            // The server would take the newest of them for its target.
+            for timeline in &compared.abandoned {
+                std::fs::remove_file(history::history_file(
+                    self.settings(),
+                    self.version,
+                    *timeline,
+                ))?;
+            }
+        }
         let missing_wal = match running && agrees && compared.is_segments_behind {
             true => self.missing_wal(with).await,
             false => None,
         };
+        let (settings, abandoned) = (self.settings(), &compared.abandoned);
         Ok(Ended {
             divergence: Some(divergence),
             missing_wal,
+            is_astray: running
+                && agrees
+                && history::awaits_abandoned(settings, self.version, abandoned),
             ..JobEnd::Done.into()
         })
     }

@@ -1221,6 +1221,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             standby_names: None,
             missing_slots: Vec::new(),
             missing_wal: None,
+            is_astray: false,
             cut: None,
             received_at: None,
             refusal: None,

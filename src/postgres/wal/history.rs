@@ -41,3 +41,14 @@ pub fn newest_timeline(settings: &Settings, version: PgVersion) -> Option<Timeli
 pub fn read_history(file: &Path) -> Option<Vec<HistoryEntry>> {
     parse_history(&fs::read_to_string(file).ok()?).ok()
 }
+
+/// Whether the running standby may be waiting for one of the `abandoned` timelines, and a restart would make it aim for a later one. A standby
+/// aims for the newest timeline that it has heard of, and changes only to a descendant of that (`rescanLatestTimeLine` in `xlogrecovery.c`).
+#[must_use]
+pub fn awaits_abandoned(settings: &Settings, version: PgVersion, abandoned: &[Timeline]) -> bool {
+    let modified = |path: PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
+    let started = modified(settings.data_dir.join("postmaster.opts"));
+    let later = newest_timeline(settings, version)
+        .filter(|it| abandoned.last().is_some_and(|last| it > last));
+    later.is_some_and(|it| modified(history_file(settings, version, it)) > started)
+}

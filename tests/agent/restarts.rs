@@ -8,7 +8,7 @@ use std::time::Duration;
 use howdah::clock;
 use rustix::process::{Signal, kill_process};
 
-use crate::cluster::{Cluster, Node, TIMEOUT, give, wait_until};
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 
 /// A `before_stop` command. If the file `slow` exists in the member's directory, it replaces `pg_hba.conf` with a named pipe. The next start then
 /// blocks until something is written to the pipe, and reacts to no signal except SIGKILL.
@@ -130,15 +130,14 @@ fn a_leader_that_was_frozen_in_the_middle_of_a_restart_does_not_start_as_a_prima
     assert_eq!(opened(), before, "it was a primary again");
 }
 
-/// A power cut has left an empty `postmaster.pid`, which makes every start and every crash recovery fail at once.
+/// A syntax error in `postgresql.auto.conf` makes every start and every crash recovery fail at once.
 #[test]
 fn what_fails_at_once_is_tried_less_and_less_often() {
     let mut cluster = Cluster::start(3);
     let old = cluster.await_primary();
     cluster.nodes[old].kill();
-    let lock = cluster.nodes[old].data().join("postmaster.pid");
-    fs::write(&lock, "").unwrap();
-    give(&lock);
+    let conf = cluster.nodes[old].data().join("postgresql.auto.conf");
+    fs::write(&conf, "= =\n").unwrap();
     cluster.await_other(old, TIMEOUT);
     let node = &mut cluster.nodes[old];
     node.start();
@@ -158,7 +157,7 @@ fn what_fails_at_once_is_tried_less_and_less_often() {
     let took = clock::now().since(first);
     println!("four attempts within {} ms", took.as_millis());
     assert!(took > Duration::from_secs(6), "{took:?}");
-    fs::remove_file(&lock).unwrap();
+    fs::write(&conf, "").unwrap();
     cluster.await_healthy();
 }
 

@@ -749,6 +749,30 @@ impl Instance {
         self.apply_error = error;
     }
 
+    /// Lets clients write as soon as the plan allows it, if nothing else in the plan has changed. [`Instance::settle_plan`] would first wait for the
+    /// rest of the turn, and for the server's list of settings.
+    pub(super) async fn open_to_clients(&mut self, limit: Duration) {
+        let is_primary = self.sample.as_ref().is_some_and(|it| !it.in_recovery);
+        if !self.is_closed || self.plan.waits_for_standbys || !is_primary {
+            return;
+        }
+        let opened = self.applied.as_deref().map(|applied| Plan {
+            waits_for_standbys: false,
+            ..applied.clone()
+        });
+        if opened.as_ref() != Some(&*self.plan) {
+            return;
+        }
+        let limits = self.control.as_ref().map(|control| control.limits);
+        let layout = self
+            .plan
+            .layout(self.version(), &StartAs::RunningPrimary, limits);
+        // After a failure the plan is still unsettled, and `settle_plan` reports why.
+        if self.write(&layout.wanted, limit).await.is_ok() && self.reload().is_ok() {
+            self.set_applied(Some(Arc::clone(&self.plan)));
+        }
+    }
+
     async fn apply_running(&mut self, now: Moment) -> anyhow::Result<()> {
         let version = self.version();
         let limits = self.control.as_ref().map(|control| control.limits);

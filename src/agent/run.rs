@@ -349,6 +349,7 @@ impl Agent {
             self.is_lease_waived = ha::is_lease_waived(&obs);
             self.instance
                 .set_waits_for_standbys(self.memory.waits_for_standbys());
+
             self.freeze_commits();
             self.monitors
                 .members_lease
@@ -357,6 +358,10 @@ impl Agent {
             // Only the last decision's wake-up time counts, because a renewal that was due has been made by then.
             wake_at = decision.wake_at;
             if decision.step == Step::Rest {
+                if self.job.running().is_none() {
+                    let limit = self.budget(super::FILE_IO_TIMEOUT);
+                    self.instance.open_to_clients(limit).await;
+                }
                 break;
             }
             tracing::debug!(step = ?decision.step, why = %why, "step");

@@ -14,7 +14,7 @@ use super::turn::Turn;
 
 /// Standbys that are up reconnect within this time, so the loop looks often for so long.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
-const FAST_POLL_MILLIS: u64 = 20;
+const FAST_POLL_MILLIS: u64 = 10;
 const SLOW_POLL_MILLIS: u64 = 500;
 
 /// Closes the server that this step makes a primary, if it may have commits that too few standbys have.

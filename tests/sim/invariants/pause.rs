@@ -12,7 +12,9 @@ pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
         Job::Restart { .. } => true,
         Job::Replace { because, .. } => because.on_request(),
         Job::Stop { purpose, .. } => {
+            // A primary keeps to its lease until it knows that the store lists it as running without one.
             matches!(purpose, StopPurpose::Switchover | StopPurpose::Maintenance)
+                || (*purpose == StopPurpose::StoreSilent && !world.knows_itself_unleased(node))
         }
         // If an earlier agent began the promotion, this job only waits for it.
         Job::Promote => named || world.nodes[node].pg.promoting,

@@ -7,6 +7,12 @@ use super::World;
 use crate::postgres::Server;
 
 impl World {
+    pub(crate) fn knows_itself_unleased(&self, node: usize) -> bool {
+        let n = &self.nodes[node];
+        let last = n.agent.as_ref().and_then(|agent| agent.last.as_ref());
+        last.is_some_and(|it| it.primaries.unleased.contains_key(&n.name))
+    }
+
     pub(super) fn ask_to_step_down(&mut self, node: usize, name: &MemberName) {
         let asked = self
             .index(name)

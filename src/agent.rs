@@ -201,6 +201,10 @@ struct TaskSettings {
     backup: watch::Sender<Option<Arc<config::Backup>>>,
     /// The password with which poolers look users up.
     pooler: watch::Sender<Option<config::Secret>>,
+    /// The `restore_command` of this cluster's standbys. It is sent in each turn in which inherited WAL waits for the archive.
+    inherited: watch::Sender<Option<String>>,
+    /// The configured settings of PostgreSQL, including those that the running version does not have.
+    parameters: watch::Sender<crate::postgres::files::params::Parameters>,
 }
 
 /// When the loop runs next if no event wakes it.

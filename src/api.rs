@@ -18,6 +18,7 @@ mod connections;
 mod dashboard;
 mod dynamic;
 mod explain;
+mod extraction;
 mod feed;
 mod hangups;
 pub mod health;
@@ -455,6 +456,9 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/backup", post(backups::post))
         .route("/replica_backup", post(backups::post_task))
         .route("/restore", post(backups::restore))
+        .route("/keep_backup", post(backups::keep))
+        .route("/extract", post(extraction::extract))
+        .route("/drops", post(extraction::drops))
         .route("/upgrade", post(upgrade::post))
         .route("/reindex", post(upgrade::reindex))
         .route("/sigterm", post(actions::sigterm))

@@ -6,10 +6,14 @@
 //! - `restoring` chooses the backup that a restore starts from.
 //! - `replica` describes the backups that a replica makes for the leader.
 //! - `timelines` finds the history that leads to a restore's target.
+//! - `configuration` decides which of its source's settings a restored cluster gets.
+//! - `extraction` describes requests for a part of the data.
 //! - `report` has the state that users see.
 //!
 //! The agent runs pgBackRest (`agent/tasks/backups.rs`).
 
+pub mod configuration;
+pub mod extraction;
 pub mod inventory;
 pub mod options;
 pub mod planning;

@@ -317,6 +317,18 @@ pub struct Status {
     /// Slots kept although their member is gone.
     pub retain_slots: Vec<String>,
     pub waypoint: Option<Waypoint>,
+    /// Where the WAL begins that the archive lacks, or `None` if the leader does not archive or does not say.
+    pub unarchived: Option<Unarchived>,
+}
+
+/// The first WAL segment that a primary has not archived. Standbys keep the WAL from there on, and the next leader archives it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unarchived {
+    pub by: MemberName,
+    /// The primary's own timeline. The segment may belong to an earlier one.
+    pub timeline: Timeline,
+    /// Where the segment begins.
+    pub lsn: Lsn,
 }
 
 /// A place in a primary's WAL, and what the WAL holds there (not in Patroni). Unlike a position, it shows whether another data directory has

@@ -142,6 +142,8 @@ enum Command {
     Backup(backups::Backup),
     /// Take the cluster back to an earlier moment.
     Restore(restore::Restore),
+    /// Get tables or one database back from an earlier moment, under a new name.
+    Extract(restore::Extract),
     /// Go on with another major version of PostgreSQL.
     Upgrade(upgrade::Upgrade),
     /// Rebuild the indexes whose text sorts otherwise on this system.
@@ -541,6 +543,7 @@ impl Session<'_> {
             Command::Explain(explain) => self.explain(explain).await,
             Command::Backup(backup) => self.backup(backup).await,
             Command::Restore(restore) => self.restore(restore).await,
+            Command::Extract(extract) => self.extract(extract).await,
             Command::Upgrade(upgrade) => self.upgrade(upgrade).await,
             Command::Reindex(cluster) => self.reindex(cluster).await,
             Command::Query(query) => self.query(query).await,

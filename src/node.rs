@@ -156,6 +156,8 @@ pub struct NodeView {
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
+    /// Why this standby cluster will never get newer data.
+    pub outdated: Option<String>,
     /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
     pub wal_link: WalLink,
     /// The leader that this member suspects of having failed, because it has been silent.
@@ -384,6 +386,7 @@ impl NodeView {
             scheduled_restart: None,
             watchdog_failed: false,
             cannot_serve: None,
+            outdated: None,
             wal_link: WalLink::Unknown,
             suspects: None,
             leader_watched: false,

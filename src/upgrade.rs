@@ -13,6 +13,8 @@ use crate::types::{PgVersion, WallTime};
 pub struct Report {
     /// The major versions whose binaries this member has, each as its first release.
     pub majors: Vec<PgVersion>,
+    /// The system identifier that this member's data had before its upgrade.
+    pub succeeds: Option<crate::types::SystemId>,
     /// The last upgrade that this member was asked to make.
     pub last: Option<Upgrade>,
     /// One sentence for each database that sorts text by other collation rules than this member's, with what to do about it.
@@ -28,6 +30,8 @@ pub struct Upgrade {
     pub since: WallTime,
     /// How long writes were unavailable, or why the upgrade failed and left the cluster unchanged. `None` while the upgrade is running.
     pub end: Option<Result<Duration, String>>,
+    /// What the user has to know about the result, such as extensions that could not be updated.
+    pub notes: Vec<String>,
 }
 
 /// A result of the checks before an upgrade.
@@ -52,6 +56,8 @@ pub enum UpgradeRequest {
         to: PgVersion,
         /// Runs the checks without upgrading.
         check: bool,
+        /// Makes a backup first, if the cluster has a repository.
+        backup: bool,
         /// Receives the findings. The upgrade has started unless one of them blocks it or `check` is set.
         reply: oneshot::Sender<Vec<Finding>>,
     },

@@ -17,7 +17,7 @@ if [ -z "${ALL:-}${CI:-}${TIERS:-}" ]; then
     TIERS="unit tidy stories postgres pid1 agent archive demo sim form"
     export HOWDAH_SIM_SEEDS=${HOWDAH_SIM_SEEDS:-2000} HOWDAH_ARCHIVE_SEEDS=${HOWDAH_ARCHIVE_SEEDS:-6} ARCHIVE_ON_HOST=1
     # Skip backups, copies and second sites. Their tests are the slowest, and little else depends on them.
-    export AGENT_WITHOUT="backups bucket copies drivers imports citus standby_cluster subscribers releases versions"
+    export AGENT_WITHOUT="backups bucket copies drivers extraction imports lost citus standby_cluster subscribers releases versions"
 elif [ -n "${ALL:-}" ]; then
     export HOWDAH_SWITCHOVERS=${HOWDAH_SWITCHOVERS:-50}
 elif [ -n "${CI:-}" ]; then

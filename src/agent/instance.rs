@@ -2,6 +2,7 @@
 //!
 //! This module observes and keeps state. Starting, stopping and similar work are jobs (`jobs`).
 
+pub(super) mod archive;
 mod arguments;
 pub(super) mod callbacks;
 mod cut;

@@ -7,6 +7,7 @@ mod create;
 mod import;
 mod launch;
 mod logical_slots;
+mod lost;
 mod promoting;
 mod rejoin;
 mod restore;
@@ -63,6 +64,13 @@ pub(super) enum SessionShutdown {
 #[derive(Clone)]
 pub(super) struct JobContext {
     pub(super) plan: Arc<Plan>,
+    /// The configuration and the initial dynamic one, for a bootstrap that may take another from a backup. `None` if the store has one.
+    pub(super) initial: Option<
+        Arc<(
+            crate::config::Config,
+            serde_json::Map<String, serde_json::Value>,
+        )>,
+    >,
     /// Runs the callbacks for events that happen within a job.
     pub(super) caller: CallbackRunner,
     pub(super) server: Server,

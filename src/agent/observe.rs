@@ -362,7 +362,10 @@ impl Agent {
             Job::Stop { .. } | Job::CheckDivergence { .. } | Job::CrashRecovery => {}
         }
         self.expect_callback(&job);
+        let has_configuration = obs.cluster().is_some_and(|it| it.config.is_some());
+        let initial = || (self.loaded.config.clone(), self.dynamic.document.clone()).into();
         let work = JobContext {
+            initial: (job == Job::Bootstrap && !has_configuration).then(initial),
             plan: self.instance.plan(),
             caller: self.instance.caller.clone(),
             server: self.instance.server.clone(),
@@ -435,6 +438,7 @@ impl Agent {
         let Some((job, ended)) = self.job.ended() else {
             return;
         };
+        let restored = ended.dynamic.clone();
         self.instance.missing_wal = ended.missing_wal.clone();
         self.instance.is_astray = ended.is_astray;
         if let Some(divergence) = ended.divergence.clone() {
@@ -527,6 +531,10 @@ impl Agent {
             | Job::CrashRecovery
             | Job::Rewind { .. } => {}
         }
+        if let Some(dynamic) = restored.filter(|_| self.applied.revision.is_none()) {
+            self.dynamic = *dynamic;
+            self.apply_configuration();
+        }
         self.settle_restart();
     }
 
@@ -577,6 +585,7 @@ impl Agent {
             self.note_opener(obs).await;
             self.watch_replayed_wal(obs).await;
             self.archive_placeholders(obs).await;
+            self.look_after_archive(obs).await;
             self.end_sparse_wal().await;
             let limit = self.budget(UPKEEP_TIMEOUT);
             let was_closed = self.instance.is_closed;

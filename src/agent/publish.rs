@@ -243,6 +243,7 @@ impl Agent {
             slots,
             retain_slots,
             waypoint: self.waypoint(obs).await,
+            unarchived: self.unarchived(known.unarchived.as_ref()),
         };
         if status == known {
             return Outcome::Done;

@@ -276,6 +276,9 @@ impl Agent {
             settings.clone_from(&effective.settings);
             changed
         });
+        self.task_settings
+            .parameters
+            .send_replace(effective.parameters.clone());
         let plan = Plan {
             me: self.me.clone(),
             slot: self.instance.plan().slot.clone(),

@@ -231,7 +231,17 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         client: client.clone(),
     };
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
-    let upgrades = tasks::upgrade::start(context.clone());
+    let (inherited, restore_command) = watch::channel(None);
+    tokio::task::spawn_local(tasks::inherited::archive(restore_command, context.clone()));
+    let (parameters, configured) = watch::channel(effective.parameters.clone());
+    let upgrades = tasks::upgrade::start(context.clone(), configured);
+    if let Some(followed) = config.bootstrap.restore.clone().filter(|it| it.follow) {
+        tokio::task::spawn_local(tasks::backups::followed::watch(
+            followed,
+            context.clone(),
+            view.clone(),
+        ));
+    }
     let backups = tasks::backups::start(context.clone(), backup_config);
     view.send_modify(|view| {
         let mut next = (**view).clone();
@@ -323,6 +333,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
             api: api_settings,
             backup,
             pooler,
+            inherited,
+            parameters,
         },
         memory: crate::ha::Memory::default(),
         view,

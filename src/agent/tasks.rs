@@ -2,6 +2,7 @@
 
 pub(super) mod backups;
 pub(super) mod citus;
+pub(super) mod inherited;
 pub(super) mod live;
 pub(super) mod pooler;
 pub(super) mod upgrade;

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 
 use crate::backup::inventory::{BackupInfo, Kind};
+use crate::backup::inventory::{Inventory, Part};
 use crate::backup::replica::Task;
 use crate::backup::report::{BackupRequest, Backups, Report, RequestOutcome, Restoration};
 use crate::backup::restoring::RestoreSpec;
@@ -32,8 +33,7 @@ const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) fn document(report: &Report) -> Value {
     let time = |at: Option<WallTime>| at.map(iso_utc);
     let ranges = report.ranges();
-    let every = ranges.iter();
-    let every = every.map(|(from, to)| json!({"from": iso_utc(*from), "to": iso_utc(*to)}));
+
     let backups = report.inventory.as_ref().map(|inventory| {
         let backups = inventory.backups().into_iter().map(entry);
         backups.collect::<Vec<Value>>()
@@ -48,9 +48,16 @@ pub(super) fn document(report: &Report) -> Value {
         "stanza": report.stanza,
         "repositories": repositories,
         "backups": backups,
+        "earlier": report.inventory.iter().flat_map(Inventory::earlier).filter(|it| !it.backups.is_empty()).map(earlier).collect::<Vec<Value>>(),
+        "gaps": report.gaps().into_iter().map(|(is_open, text)| json!({"text": text, "needs_backup": is_open})).collect::<Vec<Value>>(),
+        "extraction": report.extraction.as_ref().map(|it| json!({
+            "since": iso_utc(it.since),
+            "done": it.end.as_ref().and_then(|end| end.as_ref().ok()),
+            "failed": it.end.as_ref().and_then(|end| end.as_ref().err()),
+        })),
         "earliest": time(ranges.first().map(|range| range.0)),
         "latest": time(ranges.last().map(|range| range.1)),
-        "ranges": every.collect::<Vec<Value>>(),
+        "ranges": periods(&ranges),
         "trial": report.trial().map(|(at, failed)| json!({"at": iso_utc(at), "failed": failed})),
         "running": report.running.map(|(kind, since)| json!({"type": kind.word(), "since": iso_utc(since)})),
         "next": time(report.next),
@@ -66,11 +73,28 @@ pub(super) fn document(report: &Report) -> Value {
     })
 }
 
+fn periods(ranges: &[(WallTime, WallTime)]) -> Vec<Value> {
+    ranges
+        .iter()
+        .map(|(from, to)| json!({"from": iso_utc(*from), "to": iso_utc(*to)}))
+        .collect()
+}
+
+/// The backups from before an upgrade.
+fn earlier(part: &Part) -> Value {
+    json!({
+        "version": part.major.map(crate::types::PgVersion::major),
+        "backups": part.backups.iter().map(entry).collect::<Vec<Value>>(),
+        "ranges": periods(&part.ranges(part.segments.values().max().copied())),
+    })
+}
+
 fn restoration(restore: &Restoration) -> Value {
     json!({
         "target": restore.target,
         "since": iso_utc(restore.since),
         "disabled_subscriptions": restore.disabled,
+        "warnings": restore.warnings,
         "kept": restore.end.as_ref().and_then(|end| Some(end.as_ref().ok()?.display().to_string())),
         "failed": restore.end.as_ref().and_then(|end| end.as_ref().err()),
     })
@@ -86,6 +110,7 @@ fn entry(made: &BackupInfo) -> Value {
         "size": made.size,
         "stored": made.stored,
         "damaged": made.damaged,
+        "kept": made.is_kept,
     })
 }
 
@@ -94,14 +119,19 @@ pub(super) fn remarks(view: &NodeView) -> Vec<Value> {
     let report = view.backups.as_ref().map(|it| it.report.borrow().clone());
     let remarks = report.map(|report| report.remarks(clock::wall()));
     let remarks = remarks.into_iter().flatten();
+    let outdated = view
+        .outdated
+        .iter()
+        .map(|text| json!({"text": text, "warning": true}));
     remarks
         .map(|remark| json!({"text": remark.text, "warning": remark.is_warning}))
+        .chain(outdated)
         .collect()
 }
 
 impl Api {
     /// Returns the handle of the backup worker, or a 404 response if backups are not configured.
-    fn backups(&self) -> Result<Backups, Response<Body>> {
+    pub(super) fn backups(&self) -> Result<Backups, Response<Body>> {
         let backups = self.view().backups.clone();
         let is_configured = |backups: &Backups| !backups.report.borrow().repository.is_empty();
         backups.filter(is_configured).ok_or_else(|| {
@@ -153,6 +183,23 @@ pub(super) async fn post(State(api): State<Arc<Api>>, request: Request) -> Answe
     Ok(answer_to(&api, taken))
 }
 
+/// `POST /keep_backup`. The body is `{"backup": LABEL}`, with `"keep": false` to let the backup expire again.
+pub(super) async fn keep(State(api): State<Arc<Api>>, request: Request) -> Answer {
+    let body = read_object(request, BodyRequirement::Body).await?;
+    let label = body.get("backup").and_then(Value::as_str);
+    let is_kept = body
+        .get("keep")
+        .map_or(Some(true), crate::config::value::parse_bool);
+    let (label, is_kept) = label
+        .zip(is_kept)
+        .ok_or_else(|| api.text(400, "backup should be a label, and keep true or false"))?;
+    let taken = submit(&api.backups()?, WORKER_TIMEOUT, |reply| {
+        BackupRequest::Keep(label.to_owned(), is_kept, reply)
+    })
+    .await;
+    Ok(answer_to(&api, taken))
+}
+
 /// `POST /replica_backup`: the leader delegates a backup to this member, or asks for its progress.
 pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Body).await?;
@@ -174,7 +221,7 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
     }
 }
 
-/// `POST /restore`. The body has one of `target_time`, `target_name`, `target_lsn` and `target_xid`. It may also have `target_inclusive`,
+/// `POST /restore`. The body has one of `target_time`, `target_name`, `target_lsn`, `target_xid` and `target_backup`. It may also have `target_inclusive`,
 /// `target_timeline` and `backup`, as in the configuration. Alternatively, `undo` alone returns to the state before the last restore.
 pub(super) async fn restore(
     State(api): State<Arc<Api>>,
@@ -192,7 +239,7 @@ pub(super) async fn restore(
     Ok(answer_to(&api, taken))
 }
 
-fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
+pub(super) fn parse_restore(body: &Map<String, Value>) -> Result<RestoreSpec, String> {
     let text = |name: &str| match body.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -256,6 +303,7 @@ fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
         Some(RequestOutcome::Begun(kind)) => {
             api.text(202, &format!("A backup has begun: {}", kind.word()))
         }
+        Some(RequestOutcome::Done) => api.text(200, "Done"),
         Some(RequestOutcome::Restoring) => api.text(202, "A restore has begun"),
         Some(RequestOutcome::Busy(kind)) => api.text(
             409,

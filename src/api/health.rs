@@ -179,7 +179,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
     } else if has("read-only") && !has("sync") && !has("quorum") {
         primary || standby_leader || replica()
     } else if has("health") {
-        state == Some(PgState::Running)
+        state == Some(PgState::Running) && view.outdated.is_none()
     } else if cluster.is_some() {
         let duty = || sync_role(view, cluster);
         match path {
@@ -255,6 +255,9 @@ pub fn is_live(view: &NodeView, now: Moment) -> bool {
 /// Returns the first unmet condition of spec §6, as text for the log.
 pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), String> {
     let cluster = view.current_cluster(now).map(AsRef::as_ref);
+    if let Some(reason) = &view.outdated {
+        return Err(reason.clone());
+    }
     if view.is_leader(now) {
         return Ok(());
     }

@@ -275,6 +275,9 @@ pub(super) fn page(view: &NodeView, router: Option<&RouterCounters>, now: Moment
     );
 
     howdah_metrics(&mut page, view, now);
+    if view.settings.standby_cluster {
+        page.metric("howdah_source_upgraded", "gauge", "Value is 1 if the cluster whose archive this one follows has been upgraded, 0 otherwise.", u8::from(view.outdated.is_some()));
+    }
     if let Some(backups) = &view.backups {
         backup_metrics(&mut page, &backups.report.borrow());
     }
@@ -310,6 +313,22 @@ fn backup_metrics(page: &mut Page, report: &Report) {
             "gauge",
             "Bytes that the last backup has added to the repository.",
             last.map_or(0, |last| last.stored),
+        );
+        page.metric(
+            "howdah_archive_gaps",
+            "gauge",
+            "Gaps in the archived WAL since the oldest backup.",
+            inventory.lost().len(),
+        );
+        page.metric(
+            "howdah_archive_gaps_without_backup",
+            "gauge",
+            "Those of them that no backup follows yet.",
+            inventory
+                .lost()
+                .iter()
+                .filter(|(_, has_backup)| !has_backup)
+                .count(),
         );
     }
     let proven = report.trial().filter(|(_, failed)| failed.is_none());

@@ -28,6 +28,7 @@ fn document(report: &Report) -> Value {
     let majors: Vec<String> = report.majors.iter().map(|major| major.major()).collect();
     json!({
         "majors": majors,
+        "succeeds": report.succeeds.as_ref().map(crate::types::SystemId::as_str),
         "upgrade": report.last.as_ref().map(upgrade),
         "collations": report.collations,
         "reindex": report.rebuilt.as_ref().map(|end| json!({
@@ -42,6 +43,7 @@ fn upgrade(upgrade: &Upgrade) -> Value {
     json!({
         "to": upgrade.to.major(),
         "since": iso_utc(upgrade.since),
+        "notes": upgrade.notes,
         "seconds_without_writes": without.map(|it| it.as_millis() as f64 / 1000.0),
         "failed": upgrade.end.as_ref().and_then(|end| end.as_ref().err()),
     })
@@ -83,12 +85,21 @@ pub(super) async fn post(
     Extension(context): Extension<Context>,
     request: Request,
 ) -> Answer {
-    let body = read_object(request, BodyRequirement::Body).await?;
+    let mut body = read_object(request, BodyRequirement::Body).await?;
+    let backup = body
+        .shift_remove("backup")
+        .map_or(Some(true), |word| crate::config::value::parse_bool(&word));
+    let backup = backup.ok_or_else(|| api.text(400, "\"backup\" should be true or false"))?;
     let (to, check) = parse_request(&body).map_err(|wrong| api.text(400, wrong))?;
     let upgrades = api.upgrades()?;
     let _long = api.long_call(&context)?;
     let (reply, answer) = oneshot::channel();
-    let worker_request = UpgradeRequest::Upgrade { to, check, reply };
+    let worker_request = UpgradeRequest::Upgrade {
+        to,
+        check,
+        backup,
+        reply,
+    };
     let asking = async {
         upgrades.requests.send(worker_request).await.ok()?;
         answer.await.ok()
@@ -133,7 +144,7 @@ pub(super) async fn reindex(
 
 fn parse_request(body: &Map<String, Value>) -> Result<(PgVersion, bool), &'static str> {
     if body.keys().any(|key| key != "to" && key != "check") {
-        return Err("only \"to\" and \"check\" are known here");
+        return Err("only \"to\", \"check\" and \"backup\" are known here");
     }
     let to = match body.get("to") {
         Some(Value::String(text)) => PgVersion::from_major(text).ok(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::timelines::{Epoch, after};
+use super::timelines::{Cause, Epoch, Gap, after};
 use crate::timestamps::{self, Parsed};
 use crate::types::{Lsn, PgVersion, SystemId, Timeline, WallTime};
 
@@ -47,6 +47,8 @@ pub struct BackupInfo {
     pub began: WallTime,
     /// When the backup finished, to the second.
     pub ended: WallTime,
+    /// The start of the WAL that the backup needs.
+    pub start: Lsn,
     /// The end of the WAL that the backup needs.
     pub end: Lsn,
     pub timeline: Timeline,
@@ -60,6 +62,10 @@ pub struct BackupInfo {
     pub trial_succeeded_at: Option<WallTime>,
     /// When a trial restore of this backup last failed, and why.
     pub trial_failure: Option<(WallTime, String)>,
+    /// Whether the backup is exempt from expiry.
+    pub is_kept: bool,
+    /// The cluster's last dynamic configuration while this was its newest backup (`super::configuration`).
+    pub configuration: Option<String>,
 }
 
 impl BackupInfo {
@@ -74,6 +80,22 @@ impl BackupInfo {
     pub fn is_in(&self, epoch: &Epoch) -> bool {
         epoch.has(self.timeline, self.end)
     }
+
+    /// The first gap at which a recovery from this backup would end.
+    #[must_use]
+    pub fn gap_in<'a>(&self, epoch: &'a Epoch) -> Option<&'a Gap> {
+        epoch.gaps.iter().find(|gap| gap.end > self.start)
+    }
+
+    /// What is known to be wrong with the backup.
+    #[must_use]
+    pub fn flaw(&self) -> Option<&'static str> {
+        let failed = self.trial_failure.as_ref().map(|(at, _)| *at);
+        match self.damaged {
+            true => Some("has damaged pages"),
+            false => (failed > self.trial_succeeded_at).then_some("has failed its trial restore"),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -86,6 +108,9 @@ impl BackupInfo {
             kind: Kind::Full,
             began,
             ended: WallTime(began.0 + 60_000),
+            start: Lsn(1),
+            is_kept: false,
+            configuration: None,
             end: Lsn(1),
             timeline: Timeline(1),
             size: 0,
@@ -102,6 +127,12 @@ pub const TRIAL_PASSED_ANNOTATION: &str = "howdah-restored";
 /// The backup annotation that stores [`BackupInfo::trial_failure`]. Its value is a time, a space and the reason.
 pub const TRIAL_FAILED_ANNOTATION: &str = "howdah-restore-failed";
 
+/// The backup annotation that stores [`BackupInfo::is_kept`]. Its value is the time from which the backup is kept.
+pub const KEPT_ANNOTATION: &str = "howdah-kept";
+
+/// The backup annotation that stores [`BackupInfo::configuration`].
+pub const CONFIGURATION_ANNOTATION: &str = "howdah-configuration";
+
 /// A cluster's backups and archive for one major version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Part {
@@ -115,6 +146,10 @@ pub struct Part {
     pub archive: Option<String>,
     /// The periods between restores, oldest first. Empty if the timelines have not been read.
     pub epochs: Vec<Epoch>,
+    /// The size of a WAL segment, or `None` if no backup shows it.
+    pub segment_bytes: Option<u32>,
+    /// The archive's segments, or none if they have not been listed.
+    pub segments: std::sync::Arc<BTreeMap<String, WallTime>>,
 }
 
 impl Part {
@@ -125,20 +160,49 @@ impl Part {
             return Vec::new();
         };
         let latest = newest.map_or(last.since(), |newest| newest.max(last.since()));
-        let range = |epoch: Option<&Epoch>| {
-            let is_ours = |made: &&BackupInfo| epoch.is_none_or(|epoch| made.is_in(epoch));
-            let first = self.backups.iter().find(is_ours)?.since();
+        let range = |made: &BackupInfo, epoch: Option<&Epoch>| {
             let since = epoch.and_then(|epoch| epoch.since).map(after);
-            let until = epoch.and_then(|epoch| epoch.until).unwrap_or(latest);
-            let from = since.map_or(first, |since| since.max(first));
+            let mut until = epoch.and_then(|epoch| epoch.until).unwrap_or(latest);
+            if let Some(gap) = epoch.and_then(|epoch| made.gap_in(epoch)) {
+                // A recovery reaches a time only at a later commit.
+                until = until.min(WallTime(
+                    gap.last_commit.filter(|_| gap.start >= made.end)?.0 - 1,
+                ));
+            }
+            let from = since.map_or(made.since(), |since| since.max(made.since()));
             (from <= until).then_some((from, until))
         };
-        let mut ranges: Vec<_> = match &self.epochs[..] {
-            [] => range(None).into_iter().collect(),
-            epochs => epochs.iter().filter_map(|it| range(Some(it))).collect(),
-        };
+        let mut ranges = Vec::new();
+        for made in &self.backups {
+            match &self.epochs[..] {
+                [] => ranges.extend(range(made, None)),
+                epochs => ranges.extend(
+                    epochs
+                        .iter()
+                        .filter(|it| made.is_in(it))
+                        .filter_map(|it| range(made, Some(it))),
+                ),
+            }
+        }
         join(&mut ranges);
         ranges
+    }
+}
+
+impl Part {
+    /// The gaps that will stay, each with whether a backup has been made since.
+    #[must_use]
+    pub fn lost(&self) -> Vec<(&Gap, bool)> {
+        let mut lost: Vec<(&Gap, bool)> = Vec::new();
+        for epoch in self.epochs.iter().rev() {
+            for gap in epoch.gaps.iter().filter(|gap| gap.cause == Cause::Lost) {
+                let is_open = |last: &BackupInfo| last.is_in(epoch) && last.start < gap.end;
+                if lost.iter().all(|(known, _)| known.segment != gap.segment) {
+                    lost.push((gap, !self.backups.last().is_some_and(is_open)));
+                }
+            }
+        }
+        lost
     }
 }
 
@@ -195,6 +259,25 @@ impl Inventory {
             .collect();
         backups.sort_by_key(|made| made.ended);
         backups
+    }
+
+    /// The parts from before the cluster's last upgrade.
+    pub fn earlier(&self) -> impl Iterator<Item = &Part> {
+        self.repositories.iter().flat_map(|it| {
+            it.parts
+                .split_last()
+                .map_or(&[][..], |(_, earlier)| earlier)
+        })
+    }
+
+    /// [`Part::lost`] of all repositories.
+    #[must_use]
+    pub fn lost(&self) -> Vec<(&Gap, bool)> {
+        self.repositories
+            .iter()
+            .filter_map(Repository::present)
+            .flat_map(Part::lost)
+            .collect()
     }
 
     /// [`Part::ranges`] of all repositories together.
@@ -362,6 +445,9 @@ const DECRYPTION_ERRORS: [&str; 3] = [
     "key/value found outside of section",
 ];
 
+/// A part of the explanation for a repository whose passphrase is not known.
+pub const UNDECRYPTABLE: &str = "cannot be decrypted";
+
 /// Turns pgBackRest's message into an explanation of why a repository cannot be read.
 fn trouble(message: &str) -> String {
     let message = message.trim();
@@ -370,7 +456,7 @@ fn trouble(message: &str) -> String {
     }
     let file = message.split('\'').nth(1).unwrap_or("its files");
     format!(
-        "{file} cannot be decrypted: the passphrase is missing or not the one with which this repository was made (PATRONI_BACKUP_PASSPHRASE, for a \
+        "{file} {UNDECRYPTABLE}: the passphrase is missing or not the one with which this repository was made (PATRONI_BACKUP_PASSPHRASE, for a \
          new cluster of another one's backups PATRONI_RESTORE_PASSPHRASE), or the file is damaged"
     )
 }
@@ -395,11 +481,37 @@ fn part(database: &Database, stanza: &Stanza) -> Part {
     let archive = stanza.archive.iter().find(|it| is_its(&it.database));
     Part {
         owner: database.system_id.to_string().parse().ok(),
+        segment_bytes: segment_bytes(backups.clone()),
+        segments: std::sync::Arc::default(),
         backups: backups.filter_map(made).collect(),
         archive: archive.map(|wal| wal.id.clone()),
         epochs: Vec::new(),
         major: PgVersion::from_major(&database.version).ok(),
     }
+}
+
+/// The segment size with which each backup starts in the segment that it names. The repository does not state the size.
+fn segment_bytes<'a>(backups: impl Iterator<Item = &'a Entry>) -> Option<u32> {
+    let starts = backups.filter_map(|entry| {
+        let name = entry.archive.as_ref()?.start.as_ref()?;
+        let lsn: Lsn = entry.lsn.as_ref()?.start.parse().ok()?;
+        Some((
+            lsn.0 & 0xFFFF_FFFF,
+            u64::from_str_radix(name.get(16..24)?, 16).ok()?,
+        ))
+    });
+    let starts: Vec<(u64, u64)> = starts.collect();
+    let fits = |size: &u32| {
+        !starts.is_empty()
+            && starts
+                .iter()
+                .all(|(offset, number)| offset / u64::from(*size) == *number)
+    };
+    // The default comes first, because the first segment of every 4 GB fits several sizes.
+    [24].into_iter()
+        .chain(20..=30)
+        .map(|bits| 1 << bits)
+        .find(fits)
 }
 
 fn time(text: &str) -> Option<WallTime> {
@@ -425,6 +537,12 @@ fn made(entry: &Entry) -> Option<BackupInfo> {
         repository: entry.database.repository,
         label: entry.label.clone(),
         timeline: Timeline(timeline),
+        is_kept: remark(KEPT_ANNOTATION).is_some(),
+        configuration: remark(CONFIGURATION_ANNOTATION).map(str::to_owned),
+        start: match &entry.lsn {
+            Some(lsn) => lsn.start.parse().ok()?,
+            None => Lsn(end_of(entry.archive.as_ref()?.start.as_ref()?)?.0 - (1 << 24)),
+        },
         trial_succeeded_at: proven,
         trial_failure,
         kind,
@@ -499,6 +617,9 @@ mod tests {
             kind: Kind::Full,
             began: WallTime(1_797_908_758_000),
             ended: WallTime(1_797_908_767_000),
+            start: Lsn(0x200_0028),
+            is_kept: false,
+            configuration: None,
             end: Lsn(0x200_0100),
             size: 22_992_367,
             stored: 3_057_028,
@@ -508,6 +629,7 @@ mod tests {
             trial_failure: Some((WallTime(1_797_897_600_000), "it is torn".to_owned())),
         };
         assert_eq!(inventory.backups, [made]);
+        assert_eq!(inventory.segment_bytes, Some(16 << 20));
         assert_eq!(inventory.major, Some(PgVersion(150_000)));
         assert_eq!(inventory.archive.as_deref(), Some("15-1"));
     }
@@ -572,6 +694,7 @@ mod tests {
             until,
             opened: since,
             newest: None,
+            gaps: Vec::new(),
         };
         let epochs = vec![
             epoch(1, Vec::new(), None, Some(at(30))),

@@ -20,14 +20,25 @@ pub struct Due<Z: TimeZone> {
 /// The next scheduled backup for a repository, or `None` if no backup is scheduled.
 ///
 /// The first backup is due at once. So is the first one after a restore, because until then a recovery would have to replay all WAL from a backup
-/// that predates the restore.
+/// that predates the restore. The same goes for a gap in the archive. A cluster that had backups before an upgrade gets one after it, even without
+/// a schedule.
 #[must_use]
 pub fn next<Z: TimeZone>(backup: &Backup, there: &Repository, now: &DateTime<Z>) -> Option<Due<Z>> {
-    let schedule = backup.schedule.as_ref()?;
     let made = there.backups();
+    if made.is_empty() && there.parts.iter().any(|part| !part.backups.is_empty()) {
+        return Some(Due {
+            at: now.clone(),
+            kind: Kind::Full,
+        });
+    }
+    let schedule = backup.schedule.as_ref()?;
+    let has_gap = there
+        .present()
+        .is_some_and(|part| part.lost().iter().any(|(_, has_backup)| !has_backup));
     let epoch = there.present().and_then(|part| part.epochs.last());
     let at = match made.last() {
         None => now.clone(),
+        Some(_) if has_gap => now.clone(),
         Some(last) if epoch.is_some_and(|epoch| is_before(last, epoch)) => now.clone(),
         Some(last) => schedule.next_after(&in_zone(last.began, now)?)?,
     };
@@ -109,6 +120,25 @@ pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u
         .max(backup.keep)
 }
 
+/// The backups to remove so that `kept` full ones remain besides those that are exempt from expiry, or `None` if there is none of those. pgBackRest
+/// removes the backups that depend on one along with it.
+#[must_use]
+pub fn expired(there: &Repository, kept: u32) -> Option<Vec<&BackupInfo>> {
+    let all: Vec<&BackupInfo> = there.parts.iter().flat_map(|part| &part.backups).collect();
+    let sets: Vec<&[&BackupInfo]> = all.chunk_by(|_, next| next.kind != Kind::Full).collect();
+    let old = &sets[..sets
+        .len()
+        .saturating_sub(usize::try_from(kept).unwrap_or(usize::MAX))];
+    let expired = old.iter().flat_map(|set| match set[0].is_kept {
+        // The newest goes first, so that each is still there when its turn comes.
+        true => set[1..].iter().rev().copied().collect(),
+        false => vec![set[0]],
+    });
+    all.iter()
+        .any(|made| made.is_kept)
+        .then(|| expired.collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,6 +218,7 @@ mod tests {
             until: None,
             opened: Some(wall("02 15:00")),
             newest: None,
+            gaps: Vec::new(),
         });
         let next = |there: &Repository| next(&nightly, there, &at("02 15:01")).unwrap().at;
         assert_eq!(next(&there), at("02 15:01"));
@@ -245,5 +276,34 @@ mod tests {
             super::kept(&week, &upgraded, Full, now),
             super::kept(&week, &there, Full, now)
         );
+    }
+
+    #[test]
+    fn a_kept_backup_stays_alone_while_its_neighbours_expire() {
+        let made = |label: &str| BackupInfo {
+            kind: if label.ends_with('F') {
+                Kind::Full
+            } else {
+                Kind::Incremental
+            },
+            is_kept: label == "2F",
+            ..BackupInfo::full(label, WallTime(0))
+        };
+        let part = crate::backup::inventory::Part {
+            backups: ["1F", "1I", "2F", "2I", "2J", "3F", "4F", "4I"]
+                .map(made)
+                .to_vec(),
+            ..Default::default()
+        };
+        let there = Repository {
+            parts: vec![part],
+            ..Repository::default()
+        };
+        let labels: Vec<&str> = expired(&there, 1)
+            .unwrap()
+            .iter()
+            .map(|it| it.label.as_str())
+            .collect();
+        assert_eq!(labels, ["1F", "2J", "2I", "3F"]);
     }
 }

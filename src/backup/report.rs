@@ -35,6 +35,7 @@ pub struct Report {
     pub archive: Option<Archive>,
     /// The last restore to an earlier moment that this member was asked for.
     pub restore: Option<Restoration>,
+    pub extraction: Option<super::extraction::Progress>,
 }
 
 /// A restore of the running cluster to an earlier moment.
@@ -45,6 +46,8 @@ pub struct Restoration {
     pub since: WallTime,
     /// The subscriptions that the restore disabled, as text for users.
     pub disabled: Vec<String>,
+    /// In what way the restored data may be less than was asked for.
+    pub warnings: Vec<String>,
     /// The path at which the previous data directory is kept, or why the restore failed. `None` while the restore is running.
     pub end: Option<Result<PathBuf, String>>,
 }
@@ -129,6 +132,26 @@ impl Report {
         tried.flatten().max_by_key(|(at, _)| *at)
     }
 
+    /// One sentence for each gap in the archive, with whether it still lacks a backup.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<(bool, String)> {
+        let lost = self.inventory.iter().flat_map(Inventory::lost);
+        let told = lost.map(|(gap, has_backup)| {
+            let until = match has_backup {
+                true => "the moments between it and the next backup cannot be restored",
+                false => "nothing after it can be restored until there is a new backup",
+            };
+            (
+                !has_backup,
+                format!(
+                    "The archive has a gap from {} to {}, which begins with {}: {until}",
+                    gap.start, gap.end, gap.segment
+                ),
+            )
+        });
+        told.collect()
+    }
+
     /// Messages for users about what can be restored and what is wrong.
     #[must_use]
     pub fn remarks(&self, now: WallTime) -> Vec<Remark> {
@@ -166,6 +189,23 @@ impl Report {
                 format!("A restore was tried in vain on {}: {reason}", iso_utc(at)),
             ),
             None => {}
+        }
+        for (is_warning, text) in self.gaps() {
+            say(is_warning, text);
+        }
+        for made in self
+            .inventory
+            .iter()
+            .filter_map(|it| it.backups().pop())
+            .filter(|it| it.damaged)
+        {
+            say(
+                true,
+                format!(
+                    "The backup {} has damaged pages, and so has the database: PostgreSQL's pg_checksums finds them",
+                    made.label
+                ),
+            );
         }
         for doubt in &self.doubts {
             say(true, doubt.clone());
@@ -241,6 +281,8 @@ pub enum BackupRequest {
     Make(Option<Kind>, oneshot::Sender<RequestOutcome>),
     /// Restore the whole cluster to an earlier moment.
     Restore(RestoreSpec, oneshot::Sender<RequestOutcome>),
+    /// Exempt the backup with this label from expiry, or with `false` let it expire again.
+    Keep(String, bool, oneshot::Sender<RequestOutcome>),
 }
 
 /// The outcome of a request.
@@ -250,6 +292,8 @@ pub enum RequestOutcome {
     Begun(Kind),
     /// The cluster is being restored.
     Restoring,
+    /// The request has been carried out.
+    Done,
     /// Another backup is in progress.
     Busy(Kind),
     /// This member does not lead, or has no running server.
@@ -264,6 +308,7 @@ pub struct Backups {
     /// The current state of the backups.
     pub report: watch::Receiver<Arc<Report>>,
     pub requests: mpsc::Sender<BackupRequest>,
+    pub extractions: mpsc::Sender<super::extraction::Request>,
     /// The queue for backups that the leader asks this replica to make.
     pub tasks: mpsc::Sender<(Task, oneshot::Sender<Progress>)>,
     /// This member's certificate and key for backups made by a replica, or `None` if it takes no part in them.

@@ -1,7 +1,7 @@
 //! Chooses the backup that a restore starts from, and checks that the target can be reached, before hours are spent on copying.
 
 use super::inventory::{BackupInfo, Inventory, Part};
-use super::timelines::{Epoch, after};
+use super::timelines::{Epoch, Gap, after};
 use crate::config::Backup;
 use crate::config::restore::{CURRENT, Restore, Target};
 use crate::timestamps::{self, iso_utc};
@@ -47,6 +47,27 @@ pub enum Unreachable {
     NoHistory {
         /// The target's timeline.
         timeline: Timeline,
+    },
+    /// The archive lacks WAL between every backup and the target.
+    #[error(
+        "{target} cannot be restored, because {segment} is missing or damaged in the archive: what can be had is {range}"
+    )]
+    Gap {
+        /// The target, as text for users.
+        target: String,
+        segment: String,
+        /// The restorable range, as text for users.
+        range: String,
+    },
+    /// The archive ends with a major version of which there is no backup.
+    #[error(
+        "the cluster went on with PostgreSQL {major} after its last backup, and nothing that it wrote since can be restored. To do without that, \
+         set PATRONI_RESTORE_FROM and PATRONI_RESTORE_BACKUP={label}"
+    )]
+    Upgraded {
+        major: String,
+        /// The last backup before the upgrade.
+        label: String,
     },
     /// There is nothing to undo.
     #[error(
@@ -101,7 +122,7 @@ impl RestoreSpec {
             timeline: self.timeline.clone(),
             follow: false,
             replaces: true,
-            backup: self.backup.clone(),
+            backup: self.target.backup().or(self.backup.clone()),
         }
     }
 }
@@ -143,7 +164,11 @@ pub fn epoch<'a>(restore: &Restore, part: &'a Part) -> Option<&'a Epoch> {
             Target::Time(time) => [*time, *time + chrono::TimeDelta::microseconds(999)]
                 .into_iter()
                 .all(|time| epoch.contains(timestamps::wall(time))),
-            Target::End | Target::Name(_) | Target::Position(_) | Target::Transaction(_) => true,
+            Target::End
+            | Target::Name(_)
+            | Target::Position(_)
+            | Target::Transaction(_)
+            | Target::Backup(_) => true,
         };
         is_its_time && named.is_none_or(|made| made.is_in(epoch))
     };
@@ -184,6 +209,15 @@ pub fn choose<'a>(
     // A time between two epochs is in neither: the later one would give the rows from after the restore.
     let since = epoch.and_then(|epoch| epoch.since);
     let is_too_early = matches!((&restore.target, since), (Target::Time(time), Some(since)) if timestamps::wall(*time) < after(since));
+    let obstacle = |made: &BackupInfo| {
+        made.gap_in(epoch?)
+            .filter(|gap| is_in_the_way(gap, made, &restore.target))
+    };
+    let beyond = |gap: &Gap| Unreachable::Gap {
+        target: restore.target.to_string(),
+        segment: gap.segment.clone(),
+        range: range(part, newest),
+    };
     if let Some(label) = &restore.backup {
         let labels = backups.iter().map(|made| made.label.as_str());
         let named = backups.iter().find(|made| made.label == *label);
@@ -198,34 +232,66 @@ pub fn choose<'a>(
                 own: named.timeline,
             }),
             None if is_too_early && restore.timeline.parse::<u32>().is_err() => Err(outside()),
-            None => Ok(named),
+            None => obstacle(named).map_or(Ok(named), |gap| Err(beyond(gap))),
         };
     }
     let is_ours = |made: &&BackupInfo| epoch.is_none_or(|epoch| made.is_in(epoch));
     let ours: Vec<&BackupInfo> = backups.iter().filter(is_ours).collect();
-    let before = |is_before: &dyn Fn(&BackupInfo) -> bool| {
-        let mut latest_first = ours.iter().rev().copied();
-        latest_first.find(|made| is_before(made))
-    };
-    let last = ours.last().copied();
-    let chosen = match &restore.target {
-        Target::End => last,
+    // The backups that precede the target, with the best start first.
+    let latest_first = ours.iter().rev().copied();
+    let mut starts: Vec<&BackupInfo> = match &restore.target {
+        Target::End | Target::Backup(_) => latest_first.collect(),
         Target::Time(time) => {
             let at = time.timestamp_millis();
-            let latest = newest.max(last.map(|last| last.ended));
+            let latest = newest.max(ours.last().map(|last| last.ended));
             // A repository records times to the second, so the last WAL may have arrived at any point in that second.
             let is_too_late = newest.is_some() && latest.is_some_and(|latest| at > latest.0 + 999);
-            // The first backup may or may not have been complete at the target time. If there is no other, the recovery will show it.
-            let first = ours.first().copied();
-            let first = first.filter(|made| made.ended.0 <= at);
-            let made = before(&|made| made.since().0 <= at).or(first);
-            made.filter(|_| !is_too_late && !is_too_early)
+            if is_too_late || is_too_early {
+                return Err(outside());
+            }
+            // A backup may or may not have been complete within its last second. If there is no other, the recovery will show it.
+            let doubtful = ours
+                .iter()
+                .copied()
+                .filter(|made| (made.ended.0..made.since().0).contains(&at));
+            latest_first
+                .filter(|made| made.since().0 <= at)
+                .chain(doubtful)
+                .collect()
         }
-        Target::Position(lsn) => before(&|made| made.end <= *lsn),
+        Target::Position(lsn) => latest_first.filter(|made| made.end <= *lsn).collect(),
         // The target's position is unknown, so take the first backup, which precedes every reachable target.
-        Target::Name(_) | Target::Transaction(_) => ours.first().copied(),
+        Target::Name(_) | Target::Transaction(_) => {
+            let has_wal = |made: &&BackupInfo| {
+                !made.is_kept || epoch.and_then(|it| made.gap_in(it)).is_none()
+            };
+            ours.iter().copied().filter(has_wal).collect()
+        }
     };
-    chosen.ok_or_else(outside)
+    let best = *starts.first().ok_or_else(outside)?;
+    starts.retain(|made| obstacle(made).is_none());
+    let is_placed = !matches!(restore.target, Target::Name(_) | Target::Transaction(_));
+    let sound = starts
+        .iter()
+        .find(|made| is_placed && made.flaw().is_none());
+    match (sound.or(starts.first()), obstacle(best)) {
+        (Some(made), _) => Ok(made),
+        (None, Some(gap)) => Err(beyond(gap)),
+        (None, None) => Err(outside()),
+    }
+}
+
+/// Whether a recovery from `made` is known to end at `gap` before it reaches the target.
+fn is_in_the_way(gap: &Gap, made: &BackupInfo, target: &Target) -> bool {
+    gap.start < made.end
+        || match target {
+            Target::End => true,
+            Target::Time(time) => gap
+                .last_arrival
+                .is_some_and(|last| timestamps::wall(*time) >= after(last)),
+            Target::Position(lsn) => *lsn >= gap.start,
+            Target::Name(_) | Target::Transaction(_) | Target::Backup(_) => false,
+        }
 }
 
 /// Returns the restore as it must be given to PostgreSQL when it starts from this backup. The timeline is pinned, because newer ones may exist by the
@@ -240,11 +306,12 @@ pub fn with_pinned_timeline(
     let Some(epoch) = epoch else {
         return settled;
     };
-    settled.timeline = match epoch.timeline == made.timeline {
-        // The archive of a copied cluster lacks the history file of its first timeline.
-        true => CURRENT.to_owned(),
-        false => epoch.timeline.0.to_string(),
-    };
+    settled.timeline =
+        match epoch.timeline == made.timeline || matches!(restore.target, Target::Backup(_)) {
+            // The archive of a copied cluster lacks the history file of its first timeline.
+            true => CURRENT.to_owned(),
+            false => epoch.timeline.0.to_string(),
+        };
     if let (Target::End, None, Some((left, _))) = (&restore.target, &epoch.newest, epoch.restore())
     {
         // The archive has no WAL from after the restore. Without a target, PostgreSQL would replay the WAL that the restore abandoned.
@@ -271,6 +338,7 @@ pub fn recovery(
     }
     let target = match &restore.target {
         Target::End => return settings,
+        Target::Backup(_) => ("recovery_target", "immediate".to_owned()),
         Target::Time(time) => (
             "recovery_target_time",
             time.format("%Y-%m-%d %H:%M:%S%.6f%:z").to_string(),
@@ -302,7 +370,7 @@ pub fn seed<'a>(inventory: &'a Inventory, leader: &Leader, limit: u64) -> Option
     let last = last.max_by_key(|last| last.ended)?;
     let since = leader.position.ahead_of(last.end);
     let suits = last.timeline == leader.timeline && last.end <= leader.position;
-    (suits && !last.damaged && since <= limit && since <= last.size).then_some(last)
+    (suits && last.flaw().is_none() && since <= limit && since <= last.size).then_some(last)
 }
 
 #[cfg(test)]
@@ -375,6 +443,7 @@ mod tests {
             until,
             opened: since,
             newest: None,
+            gaps: Vec::new(),
         };
         let at = Some(WallTime(30_000_000));
         Part {
@@ -517,5 +586,36 @@ mod tests {
             let refused = chosen(variable, text).unwrap_err();
             assert!(refused.contains(reason), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_sound_backup_is_preferred_unless_a_gap_follows_it() {
+        let damaged = BackupInfo {
+            damaged: true,
+            start: Lsn(0x500_0000),
+            ..made("b", 200_000, 0x500_0100)
+        };
+        let part = Part {
+            backups: vec![made("a", 100_000, 0x300_0000), damaged],
+            ..Part::default()
+        };
+        let variables = [("PATRONI_SCOPE", "copy"), ("PATRONI_RESTORE_FROM", "/b")];
+        let loaded = Config::load(None, &FakeEnvironment::new(&variables)).unwrap();
+        let restore = loaded.config.bootstrap.restore.unwrap();
+        let chosen = |gap: Option<u64>| {
+            let mut epoch =
+                crate::backup::timelines::Tree::default().epoch(Timeline(1), Vec::new(), None);
+            epoch.gaps.extend(gap.map(|number| Gap {
+                segment: number.to_string(),
+                start: Lsn(number << 24),
+                end: Lsn((number + 1) << 24),
+                last_arrival: None,
+                last_commit: None,
+                cause: crate::backup::timelines::Cause::Lost,
+            }));
+            choose(&restore, &part, Some(&epoch), None).map(|made| made.label.as_str())
+        };
+        assert_eq!((chosen(None), chosen(Some(4))), (Ok("a"), Ok("b")));
+        assert!(matches!(chosen(Some(6)), Err(Unreachable::Gap { .. })));
     }
 }

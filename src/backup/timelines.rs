@@ -56,6 +56,32 @@ pub struct Epoch {
     pub opened: Option<WallTime>,
     /// The archive folder with the epoch's newest WAL, or `None` if it has no WAL yet.
     pub newest: Option<String>,
+    /// The WAL that the archive lacks on the way to the epoch's end, oldest first.
+    pub gaps: Vec<Gap>,
+}
+
+/// Segments in a row that the archive lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gap {
+    /// The name of the first of them.
+    pub segment: String,
+    pub start: Lsn,
+    pub end: Lsn,
+    /// When the last WAL before the gap was archived. No later time can be reached.
+    pub last_arrival: Option<WallTime>,
+    /// The time of the last commit before the gap, if it has been read. Every earlier time can be reached.
+    pub last_commit: Option<WallTime>,
+    pub cause: Cause,
+}
+
+/// Why an archive lacks WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    Lost,
+    /// The primary has yet to archive it.
+    Pending,
+    /// It has expired, and the backup before it is exempt from expiry.
+    Expired,
 }
 
 impl Epoch {
@@ -156,6 +182,21 @@ impl NewestSegment {
     }
 }
 
+/// The whole segments in the output of `repo-ls --output=json` for a WAL folder, each with the time of its arrival.
+///
+/// # Errors
+/// Fails if the text is not such a listing.
+pub fn whole_segments(text: &str) -> Result<Vec<(String, WallTime)>, serde_json::Error> {
+    let files: Folder = serde_json::from_str(text)?;
+    // A segment's name is followed by its checksum. A file that is still being written ends with `.tmp`.
+    let whole = files
+        .iter()
+        .filter(|(name, _)| name.get(24..25) == Some("-") && !name.ends_with(".tmp"));
+    Ok(whole
+        .filter_map(|(name, file)| Some((name.get(..24)?.to_owned(), WallTime(file.time? * 1000))))
+        .collect())
+}
+
 /// The top-level entries of an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tree {
@@ -187,6 +228,10 @@ impl Tree {
             }
         }
         Ok(tree)
+    }
+
+    pub fn folders(&self) -> impl Iterator<Item = &str> {
+        self.folders.iter().map(String::as_str)
     }
 
     /// The newest timeline of all.
@@ -242,6 +287,7 @@ impl Tree {
             until,
             opened: self.history_archived_at(timeline),
             newest: of_epoch.iter().find_map(folder).cloned(),
+            gaps: Vec::new(),
             ancestors,
         }
     }

@@ -613,7 +613,18 @@ pub fn parse_status(text: &str) -> Status {
         waypoint: data
             .get("waypoint")
             .and_then(|it| primaries::parse_waypoint(&unwrapped_json(it))),
+        unarchived: data
+            .get("unarchived")
+            .and_then(|it| parse_unarchived(&unwrapped_json(it))),
     }
+}
+
+fn parse_unarchived(value: &Value) -> Option<super::Unarchived> {
+    Some(super::Unarchived {
+        by: MemberName::new(value["by"].as_str()?).ok()?,
+        timeline: Timeline(value["timeline"].as_u64()?.try_into().ok()?),
+        lsn: Lsn(value["lsn"].as_u64()?),
+    })
 }
 
 /// Writes `status`; empty parts are left out, `retain_slots` is sorted.
@@ -638,6 +649,10 @@ pub fn status_text(status: &Status) -> String {
     }
     if let Some(waypoint) = &status.waypoint {
         data.insert("waypoint".to_owned(), primaries::waypoint_value(waypoint));
+    }
+    if let Some(super::Unarchived { by, timeline, lsn }) = &status.unarchived {
+        let value = serde_json::json!({"by": by.as_str(), "timeline": timeline.0, "lsn": lsn.0});
+        data.insert("unarchived".to_owned(), value);
     }
     compact(&data)
 }

@@ -32,6 +32,8 @@ pub struct Backup {
     pub replica_wal: u64,
     /// When a trial restore is due, or `None` for never.
     pub trial_schedule: Option<Schedule>,
+    /// Whether a cluster that has neither data nor an entry in the store is restored from these backups.
+    pub restore_if_lost: bool,
     /// Which member reads the database for a backup.
     pub from: Source,
     /// The port on which the leader's pgBackRest accepts the replica that makes a backup.
@@ -193,6 +195,7 @@ pub(super) fn section(
             .unsigned("backup.keep_days", 36_500)
             .unwrap_or_default(),
         replica_wal: replica_wal(reader),
+        restore_if_lost: reader.boolean("backup.restore_if_lost").unwrap_or(false),
         trial_schedule: schedule(reader, "backup.trial_schedule"),
         from: reader
             .word(

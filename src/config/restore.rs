@@ -43,6 +43,8 @@ pub enum Target {
     Position(Lsn),
     /// The end of a transaction.
     Transaction(u64),
+    /// The end of the backup with this label.
+    Backup(String),
 }
 
 /// Selects the cluster's last timeline, or the one that it was on at the target's time.
@@ -57,7 +59,13 @@ pub fn is_timeline(text: &str) -> bool {
 }
 
 /// The keys that give a target, in the configuration and in requests.
-pub const TARGETS: [&str; 4] = ["target_time", "target_name", "target_lsn", "target_xid"];
+pub const TARGETS: [&str; 5] = [
+    "target_time",
+    "target_name",
+    "target_lsn",
+    "target_xid",
+    "target_backup",
+];
 
 impl Target {
     /// Parses the target that is given under `name`, one of [`TARGETS`].
@@ -78,7 +86,21 @@ impl Target {
             "target_xid" => {
                 (text.parse().map(Target::Transaction)).map_err(|_| "is no number of a transaction")
             }
+            "target_backup" => Ok(Target::Backup(text.to_owned())),
             _ => Ok(Target::Name(text.to_owned())),
+        }
+    }
+
+    /// The label of the only backup from which this target can be reached.
+    #[must_use]
+    pub fn backup(&self) -> Option<String> {
+        match self {
+            Target::Backup(label) => Some(label.clone()),
+            Target::End
+            | Target::Time(_)
+            | Target::Name(_)
+            | Target::Position(_)
+            | Target::Transaction(_) => None,
         }
     }
 }
@@ -91,6 +113,7 @@ impl fmt::Display for Target {
             Target::Name(name) => write!(f, "the restore point {name:?}"),
             Target::Position(lsn) => write!(f, "position {lsn}"),
             Target::Transaction(id) => write!(f, "transaction {id}"),
+            Target::Backup(label) => write!(f, "the end of the backup {label}"),
         }
     }
 }
@@ -126,7 +149,7 @@ pub(super) fn section(
         reader.fault(
             "restore.from",
             "is where this cluster's own backups go, and a copy must not write into its source: give one of them another place, or this \
-             cluster another name with PATRONI_BACKUP_STANZA",
+             cluster another name with PATRONI_BACKUP_STANZA. To bring back a cluster that is lost, set PATRONI_BACKUP_RESTORE_IF_LOST=on instead",
         );
     }
     let given: Vec<&str> = (targets.iter().map(String::as_str))
@@ -158,10 +181,10 @@ pub(super) fn section(
         follow,
         replaces: reader.boolean("restore.replaces").unwrap_or(false),
         stanza,
+        backup: target.backup().or(plain(reader, "restore.backup")),
         target,
         inclusive: reader.boolean("restore.target_inclusive").unwrap_or(true),
         timeline,
-        backup: plain(reader, "restore.backup"),
     })
 }
 

@@ -1105,7 +1105,8 @@ fn build() -> Vec<Variable> {
                 Is("10240"),
                 "A new replica starts from the latest backup only if the WAL to replay is no larger than this, and no larger than the database. Otherwise it clones the leader. With 0, or in the synchronous modes, a new replica always clones the leader.",
             ),
-            (
+            ("restore_if_lost", Boolean, Is("false"), "Restores the newest state from the repository if no member has data and the store has no cluster. Meant to stay set."),
+(
                 "trial_schedule",
                 Text,
                 Is("off"),
@@ -1209,6 +1210,7 @@ fn build() -> Vec<Variable> {
                 NONE,
                 "Transaction ID to recover to.",
             ),
+("target_backup", Text, NONE, "Label of a backup to restore as it is, without the WAL that follows it."),
             (
                 "target_inclusive",
                 Boolean,

@@ -16,6 +16,9 @@ use super::{ClusterArgument, Done, Failure, Session, Target, error, yaml};
 
 /// The timeout for a request. The member queries the repository before it answers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for a request for which the leader reads its archive.
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(690);
+
 /// The interval between two polls of running work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many polls in a row may fail before the command gives up.
@@ -33,6 +36,90 @@ enum Action {
     List(List),
     /// Make a backup, and wait until it is complete.
     Now(Now),
+    /// Exempt a full backup from expiry.
+    Keep(Labelled),
+    /// Let a kept backup expire again.
+    Release(Labelled),
+    /// List the commits that dropped or truncated tables, to find the moment to go back to.
+    Drops(Drops),
+}
+
+#[derive(Debug, Args)]
+struct Labelled {
+    /// The backup, as `backup list` names it.
+    label: String,
+    #[command(flatten)]
+    cluster: ClusterArgument,
+}
+
+#[derive(Debug, Args)]
+struct Drops {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    /// The start of the period, with its zone. The default is an hour ago.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// The end of the period. The default is now.
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// Output format.
+    #[arg(short, long, value_enum, default_value_t)]
+    format: Format,
+}
+
+/// The leader, as a command that has work for it sees it.
+pub(super) struct Leader {
+    pub(super) name: MemberName,
+    pub(super) api_url: String,
+    pub(super) client: Client,
+}
+
+impl Leader {
+    /// `duty` completes the sentence "only that one …".
+    pub(super) async fn of(target: &Target, duty: &str) -> Result<Leader, Failure> {
+        let view = target.load().await?;
+        let peers = target.peers(view.system_ids())?;
+        match view
+            .cluster
+            .leader_member()
+            .and_then(|it| Some((it.name.clone(), it.api_url.clone()?)))
+        {
+            Some((name, api_url)) => Ok(Leader {
+                client: peers.member(&name),
+                name,
+                api_url,
+            }),
+            None => Err(Failure::Error(format!(
+                "the cluster has no leader, and only that one {duty}"
+            ))),
+        }
+    }
+
+    /// Sends a request, and returns the answer if the leader has accepted it.
+    pub(super) async fn post(
+        &self,
+        endpoint: &str,
+        body: &Value,
+        time_limit: Duration,
+    ) -> Result<String, Failure> {
+        let body = body.to_string();
+        let answer = self
+            .client
+            .call(
+                Method::POST,
+                &self.api_url,
+                endpoint,
+                Some(&body),
+                time_limit,
+            )
+            .await;
+        let answer = answer
+            .map_err(|error| Failure::Error(format!("{} does not answer: {error}", self.name)))?;
+        match answer.status {
+            200 | 202 => Ok(answer.body),
+            _ => Err(Failure::Error(answer.body)),
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -51,6 +138,9 @@ struct Now {
     /// What it has; without a word what the schedule would have it be.
     #[arg(short = 't', long = "type", value_enum)]
     kind: Option<Kind>,
+    /// Make a full backup that is exempt from expiry.
+    #[arg(long, conflicts_with = "kind")]
+    keep: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -68,6 +158,69 @@ impl Session<'_> {
         match arguments.action {
             Action::List(list) => self.list_backups(list).await,
             Action::Now(now) => self.make_backup(now).await,
+            Action::Keep(backup) => self.keep_backup(&backup, true).await,
+            Action::Release(backup) => self.keep_backup(&backup, false).await,
+            Action::Drops(drops) => self.list_drops(drops).await,
+        }
+    }
+
+    async fn keep_backup(&mut self, Labelled { label, cluster }: &Labelled, is_kept: bool) -> Done {
+        let leader = Leader::of(&self.open_default(cluster).await?, "changes backups").await?;
+        leader
+            .post(
+                "keep_backup",
+                &json!({"backup": label, "keep": is_kept}),
+                REQUEST_TIMEOUT,
+            )
+            .await?;
+        self.screen.line(&match is_kept {
+            true => format!("Backup {label} is kept until `patronictl backup release {label}`"),
+            false => format!("Backup {label} expires like any other"),
+        })
+    }
+
+    async fn list_drops(&mut self, arguments: Drops) -> Done {
+        let leader = Leader::of(
+            &self.open_default(&arguments.cluster).await?,
+            "searches the archive",
+        )
+        .await?;
+        let answer = leader
+            .post(
+                "drops",
+                &json!({"since": arguments.since, "until": arguments.until}),
+                SEARCH_TIMEOUT,
+            )
+            .await?;
+        let reported: Value = serde_json::from_str(&answer).map_err(|_| Failure::Error(answer))?;
+        match arguments.format {
+            Format::Json => return self.screen.exact_line(&json_text::render(&reported)),
+            Format::Yaml => return self.screen.exact_line(&yaml::document(&reported)),
+            Format::Pretty | Format::Tsv | Format::Topology => {}
+        }
+        let columns = [
+            column("Committed"),
+            column("Position"),
+            numbers("Transaction"),
+            column("Database"),
+            column("What"),
+        ];
+        let row = |it: &Value| {
+            ["at", "lsn", "xid", "database", "what"]
+                .map(|key| it[key].clone())
+                .to_vec()
+        };
+        let rows: Vec<Vec<Value>> = items(&reported["drops"]).map(row).collect();
+        self.screen
+            .text(&table::render(&columns, &rows, arguments.format, "\t"))?;
+        for warning in items(&reported["warnings"]).filter_map(Value::as_str) {
+            self.screen.line(&format!("Warning: {warning}"))?;
+        }
+        match rows.is_empty() || arguments.format == Format::Tsv {
+            true => Ok(()),
+            false => self
+                .screen
+                .line("The moment before one of them is --to-lsn POSITION --exclusive"),
         }
     }
 
@@ -87,15 +240,20 @@ impl Session<'_> {
             numbers("Stored"),
             column("Notes"),
         ];
-        let made = reported["backups"].as_array().into_iter().flatten();
-        let mut rows: Vec<Vec<Value>> = made.clone().map(row).collect();
+        let earlier = items(&reported["earlier"])
+            .flat_map(|part| items(&part["backups"]).map(|made| (made, part["version"].as_str())));
+        let made = earlier.chain(items(&reported["backups"]).map(|made| (made, None)));
+        let mut rows: Vec<Vec<Value>> = made
+            .clone()
+            .map(|(made, version)| row(made, version))
+            .collect();
         let mut columns = columns.to_vec();
         if reported["repositories"]
             .as_array()
             .is_some_and(|it| it.len() > 1)
         {
             columns.insert(1, numbers("Repository"));
-            for (row, made) in rows.iter_mut().zip(made) {
+            for (row, (made, _)) in rows.iter_mut().zip(made) {
                 row.insert(1, made["repository"].clone());
             }
         }
@@ -112,50 +270,57 @@ impl Session<'_> {
 
     async fn make_backup(&mut self, arguments: Now) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let view = target.load().await?;
-        let peers = target.peers(view.system_ids())?;
-        let cluster = view.cluster;
-        let leader = cluster.leader_member();
-        let Some((name, api_url)) = leader.and_then(|it| Some((&it.name, it.api_url.as_deref()?)))
-        else {
-            return error("the cluster has no leader, and only that one makes backups");
-        };
-        let client = peers.member(name);
-        let kind = arguments.kind.map(|kind| match kind {
-            Kind::Full => "full",
-            Kind::Diff => "diff",
-            Kind::Incr => "incr",
-        });
+        let leader = Leader::of(&target, "makes backups").await?;
+        let name = &leader.name;
+        let kind = arguments
+            .kind
+            .or(arguments.keep.then_some(Kind::Full))
+            .map(|kind| match kind {
+                Kind::Full => "full",
+                Kind::Diff => "diff",
+                Kind::Incr => "incr",
+            });
         let before = newest(&ask(&target).await?);
-        let body = json!({ "type": kind }).to_string();
-        let asking = client.call(
-            Method::POST,
-            api_url,
-            "backup",
-            Some(&body),
-            REQUEST_TIMEOUT,
-        );
-        let answer = asking
-            .await
-            .map_err(|error| Failure::Error(format!("{name} does not answer: {error}")))?;
-        if answer.status != 202 {
-            return error(answer.body);
-        }
-        self.screen.line(&answer.body)?;
-        let made = follow(&client, api_url, "backups", |reported| {
+        self.screen.line(
+            &leader
+                .post("backup", &json!({ "type": kind }), REQUEST_TIMEOUT)
+                .await?,
+        )?;
+        let made = follow(&leader.client, &leader.api_url, "backups", |reported| {
             if reported["running"].is_object() {
                 return None;
             }
             let made = newest(reported).filter(|made| Some(made) != before.as_ref());
+            let is_damaged = items(&reported["backups"])
+                .last()
+                .is_some_and(|last| last["damaged"] == true);
             let trouble = reported["trouble"].as_str().map(str::to_owned);
-            Some(made.ok_or_else(|| {
+            Some(made.map(|label| (label, is_damaged)).ok_or_else(|| {
                 trouble.unwrap_or_else(|| {
                     format!("{name} has given the backup up: it does not lead any more")
                 })
             }))
         });
-        let label = made.await?.map_err(Failure::Error)?;
-        self.screen.line(&format!("Backup {label} is complete"))
+        let (label, is_damaged) = made.await?.map_err(Failure::Error)?;
+        if is_damaged {
+            return error(format!(
+                "Backup {label} is complete, but has damaged pages: the log of {name} names the files. A restore starts from an earlier backup if it can"
+            ));
+        }
+        self.screen.line(&format!("Backup {label} is complete"))?;
+        match arguments.keep {
+            true => {
+                self.keep_backup(
+                    &Labelled {
+                        label,
+                        cluster: arguments.cluster,
+                    },
+                    true,
+                )
+                .await
+            }
+            false => Ok(()),
+        }
     }
 }
 
@@ -224,18 +389,28 @@ async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Valu
         .map_err(|error| Failure::Error(format!("{api_url} tells nothing of {endpoint}: {error}")))
 }
 
-fn row(made: &Value) -> Vec<Value> {
-    let damaged = match made["damaged"] == true {
-        true => "has damaged pages",
-        false => "",
-    };
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
+    list.as_array().into_iter().flatten()
+}
+
+/// `version` is the major version of a backup from before an upgrade.
+fn row(made: &Value, version: Option<&str>) -> Vec<Value> {
+    let flags = [("damaged", "has damaged pages"), ("kept", "kept")].into_iter();
+    let flags = flags
+        .filter(|(key, _)| made[key] == true)
+        .map(|(_, note)| note.to_owned());
+    let notes: Vec<String> = version
+        .map(|it| format!("PostgreSQL {it}"))
+        .into_iter()
+        .chain(flags)
+        .collect();
     vec![
         made["label"].clone(),
         made["type"].clone(),
         time(&made["ended"]).into(),
         size(&made["size"]).into(),
         size(&made["stored"]).into(),
-        damaged.into(),
+        notes.join(", ").into(),
     ]
 }
 
@@ -284,6 +459,17 @@ fn remarks(reported: &Value) -> Vec<String> {
         )),
         _ => lines.push("Nothing can be restored yet".to_owned()),
     }
+    for part in items(&reported["earlier"]).filter(|part| items(&part["ranges"]).count() > 0) {
+        let version = part["version"].as_str().unwrap_or_default();
+        lines.push(format!(
+            "Can be restored into a new cluster of PostgreSQL {version}: every moment {}",
+            ranges(part)
+        ));
+    }
+    lines.extend(
+        items(&reported["gaps"])
+            .filter_map(|gap| Some(format!("Warning: {}", gap["text"].as_str()?))),
+    );
     if let Value::Object(running) = &reported["running"] {
         let kind = running["type"].as_str().unwrap_or_default();
         let since = time(&running["since"]);

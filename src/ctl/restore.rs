@@ -1,13 +1,13 @@
 //! `restore` (not in Patroni): restores a running cluster to an earlier point in time. The leader does the work, and this command asks for
-//! confirmation, sends the request and waits.
+//! confirmation, sends the request and waits. `extract` does the same for tables or one database, and discards nothing.
 
 use std::time::Duration;
 
 use clap::Args;
-use hyper::Method;
+
 use serde_json::{Map, Value, json};
 
-use super::backups::{ask, follow, time};
+use super::backups::{Leader, SEARCH_TIMEOUT, ask, follow, items, time};
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader archives its WAL and queries the repository before it answers.
@@ -17,6 +17,35 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) struct Restore {
     #[command(flatten)]
     cluster: ClusterArgument,
+    #[command(flatten)]
+    moment: Moment,
+    /// Do not ask.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Extract {
+    #[command(flatten)]
+    cluster: ClusterArgument,
+    #[command(flatten)]
+    moment: Moment,
+    /// The database.
+    #[arg(long, value_name = "NAME")]
+    database: String,
+    /// A table, as it is written in SQL. Can be repeated. Without it, the whole database is taken.
+    #[arg(long = "table", value_name = "NAME")]
+    tables: Vec<String>,
+    /// The new schema for the tables, or the name of the new database. The default has the present time in it.
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<String>,
+    /// Leave a file for pg_restore on the leader, and change nothing in the cluster.
+    #[arg(long, conflicts_with = "name")]
+    dump: bool,
+}
+
+#[derive(Debug, Args)]
+struct Moment {
     #[command(flatten)]
     target: Target,
     /// Stop just before the target.
@@ -28,9 +57,6 @@ pub(super) struct Restore {
     /// Begin with this backup instead of the one that suits the target.
     #[arg(long, value_name = "LABEL")]
     backup: Option<String>,
-    /// Do not ask.
-    #[arg(long)]
-    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -51,9 +77,12 @@ struct Target {
     /// The end of a transaction.
     #[arg(long, value_name = "NUMBER")]
     to_xid: Option<String>,
+    /// The end of a backup, without the WAL that follows it.
+    #[arg(long, value_name = "LABEL")]
+    to_backup: Option<String>,
 }
 
-impl Restore {
+impl Moment {
     /// Returns the body of the request, and a description of the target for the user.
     fn request_body(&self) -> (Value, String) {
         let target = &self.target;
@@ -66,6 +95,7 @@ impl Restore {
             ("target_name", &target.to_name, "the restore point "),
             ("target_lsn", &target.to_lsn, "position "),
             ("target_xid", &target.to_xid, "transaction "),
+            ("target_backup", &target.to_backup, "the backup "),
         ];
         let mut request_body = Map::new();
         let mut shown = String::new();
@@ -90,18 +120,47 @@ impl Restore {
 }
 
 impl Session<'_> {
+    pub(super) async fn extract(&mut self, arguments: Extract) -> Done {
+        let leader = Leader::of(
+            &self.open_default(&arguments.cluster).await?,
+            "can extract from its backups",
+        )
+        .await?;
+        let name = &leader.name;
+        let (mut body, _) = arguments.moment.request_body();
+        body["database"] = arguments.database.into();
+        body["tables"] = arguments.tables.into();
+        body["as"] = arguments.name.into();
+        body["dump"] = arguments.dump.into();
+        leader.post("extract", &body, SEARCH_TIMEOUT).await?;
+        self.screen.line(&format!(
+            "{name} restores beside its data; the cluster goes on"
+        ))?;
+        let done = follow(&leader.client, &leader.api_url, "backups", |reported| {
+            let end = &reported["extraction"];
+            let forgotten = end
+                .is_null()
+                .then(|| format!("{name} has been restarted, and has given the extraction up"));
+            match end["done"].is_array() {
+                true => Some(Ok(end["done"].clone())),
+                false => end["failed"]
+                    .as_str()
+                    .map(str::to_owned)
+                    .or(forgotten)
+                    .map(Err),
+            }
+        });
+        let lines = done.await?.map_err(Failure::Error)?;
+        items(&lines)
+            .filter_map(Value::as_str)
+            .try_for_each(|line| self.screen.line(line))
+    }
+
     pub(super) async fn restore(&mut self, arguments: Restore) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let view = target.load().await?;
-        let peers = target.peers(view.system_ids())?;
-        let cluster = view.cluster;
-        let leader = cluster.leader_member();
-        let Some((name, api_url)) = leader.and_then(|it| Some((&it.name, it.api_url.as_deref()?)))
-        else {
-            return error("the cluster has no leader, and only that one can take it back");
-        };
-        let client = peers.member(name);
-        let (request_body, shown) = arguments.request_body();
+        let leader = Leader::of(&target, "can take it back").await?;
+        let name = &leader.name;
+        let (request_body, shown) = arguments.moment.request_body();
         if !arguments.force {
             let reported = ask(&target).await?;
             // No upper limit is shown, because the leader first archives any WAL that is not archived yet.
@@ -118,30 +177,23 @@ impl Session<'_> {
                 return error("Aborted restore");
             }
         }
-        let body = request_body.to_string();
-        let asking = client.call(
-            Method::POST,
-            api_url,
-            "restore",
-            Some(&body),
-            REQUEST_TIMEOUT,
-        );
-        let answer = asking
-            .await
-            .map_err(|error| Failure::Error(format!("{name} does not answer: {error}")))?;
-        if answer.status != 202 {
-            return error(answer.body);
-        }
+        leader
+            .post("restore", &request_body, REQUEST_TIMEOUT)
+            .await?;
         self.screen.line(&format!(
             "{name} restores beside its data; clients go on until that is done"
         ))?;
-        let kept = follow(&client, api_url, "backups", |reported| {
+        let kept = follow(&leader.client, &leader.api_url, "backups", |reported| {
             let end = &reported["restore"];
             if let Some(kept) = end["kept"].as_str() {
                 let disabled = end["disabled_subscriptions"].as_array();
                 let disabled = disabled.into_iter().flatten().filter_map(Value::as_str);
                 let disabled: Vec<&str> = disabled.collect();
-                return Some(Ok((kept.to_owned(), disabled.join(", "))));
+                return Some(Ok((
+                    kept.to_owned(),
+                    disabled.join(", "),
+                    end["warnings"].clone(),
+                )));
             }
             let failed = end["failed"].as_str().map(str::to_owned);
             let forgotten = end.is_null().then(|| {
@@ -149,7 +201,10 @@ impl Session<'_> {
             });
             failed.or(forgotten).map(Err)
         });
-        let (kept, disabled) = kept.await?.map_err(Failure::Error)?;
+        let (kept, disabled, warnings) = kept.await?.map_err(Failure::Error)?;
+        for warning in items(&warnings).filter_map(Value::as_str) {
+            self.screen.line(&format!("Warning: {warning}"))?;
+        }
         if !disabled.is_empty() {
             self.screen.line(&format!(
                 "Disabled, since their publishers do not send again what the cluster had: the subscriptions {disabled}. ALTER SUBSCRIPTION … ENABLE lets \

@@ -1,18 +1,17 @@
 //! `upgrade` (not in Patroni): upgrades the cluster to another major version of PostgreSQL. The leader does the work, and this command asks for
 //! confirmation, sends the request and waits.
 
+mod undo;
+
 use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cluster::{Initialize, Status, SyncState, wire};
-use crate::dcs::{Document, Expect, Refusal, Write};
 use crate::peers::Client;
-use crate::types::Revision;
 
-use super::backups::follow;
+use super::backups::{follow, items};
 use super::{ClusterArgument, Done, Failure, Session, error};
 
 /// The timeout for the request. The leader runs `pg_upgrade`'s checks against the running server before it answers.
@@ -21,7 +20,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(660);
 #[derive(Debug, Args)]
 pub(super) struct Upgrade {
     /// The major version, such as 18.
-    #[arg(required_unless_present = "undo")]
+    #[arg(required_unless_present_any = ["undo", "redo"])]
     to: Option<String>,
     #[command(flatten)]
     cluster: ClusterArgument,
@@ -31,6 +30,12 @@ pub(super) struct Upgrade {
     /// Go on with the data from before an upgrade, where the member that has the upgraded ones is lost.
     #[arg(long, conflicts_with_all = ["to", "check"])]
     undo: bool,
+    /// Go on with the upgraded data after an undo, where no member has the data from before any more.
+    #[arg(long, conflicts_with_all = ["to", "check", "undo"])]
+    redo: bool,
+    /// Make no backup before the upgrade.
+    #[arg(long, requires = "to")]
+    no_backup: bool,
     /// Do not ask.
     #[arg(long)]
     force: bool,
@@ -39,7 +44,10 @@ pub(super) struct Upgrade {
 impl Session<'_> {
     pub(super) async fn upgrade(&mut self, arguments: Upgrade) -> Done {
         let Some(to) = &arguments.to else {
-            return self.undo_upgrade(&arguments).await;
+            return match arguments.redo {
+                true => self.redo_upgrade(&arguments).await,
+                false => self.undo_upgrade(&arguments).await,
+            };
         };
         let target = self.open_default(&arguments.cluster).await?;
         let view = target.load().await?;
@@ -52,7 +60,7 @@ impl Session<'_> {
             return error("the cluster has no leader, and only that one can upgrade it");
         };
         let client = peers.member(name);
-        let found = ask(&client, api_url, to, true).await?;
+        let found = ask(&client, api_url, to, true, arguments.no_backup).await?;
         self.show(&found)?;
         if is_blocked(&found) {
             return error(format!("{} stays as it is until that is done", target.name));
@@ -64,14 +72,14 @@ impl Session<'_> {
         }
         if !arguments.force {
             let question = format!(
-                "Nobody can write to {} for some seconds, and its replicas are copied anew. Upgrade it to PostgreSQL {to}?",
+                "Nobody can write to {} for some seconds. Upgrade it to PostgreSQL {to}?",
                 target.name
             );
             if !self.screen.confirm(&question)? {
                 return error("Aborted upgrade");
             }
         }
-        let found = ask(&client, api_url, to, false).await?;
+        let found = ask(&client, api_url, to, false, arguments.no_backup).await?;
         if found["begun"] != true {
             self.show(&found)?;
             return error(format!("{} stays as it is", target.name));
@@ -80,7 +88,7 @@ impl Session<'_> {
         let without = follow(&client, api_url, "upgrade", |reported| {
             let upgrade = &reported["upgrade"];
             if let Some(seconds) = upgrade["seconds_without_writes"].as_f64() {
-                return Some(Ok(seconds));
+                return Some(Ok((seconds, upgrade["notes"].clone())));
             }
             let failed = upgrade["failed"].as_str().map(str::to_owned);
             let forgotten = upgrade.is_null().then(|| {
@@ -88,9 +96,12 @@ impl Session<'_> {
             });
             failed.or(forgotten).map(Err)
         });
-        let seconds = without.await?.map_err(|reason| {
+        let (seconds, notes) = without.await?.map_err(|reason| {
             Failure::Error(format!("{} stays as it is: {reason}", target.name))
         })?;
+        for note in items(&notes).filter_map(Value::as_str) {
+            self.screen.line(&format!("Note: {note}"))?;
+        }
         self.screen.line(&format!(
             "{} runs PostgreSQL {to}. Nobody could write for {seconds:.1} s; the replicas follow by themselves",
             target.name
@@ -109,84 +120,21 @@ impl Session<'_> {
         }
         Ok(())
     }
-
-    /// Puts the previous system identifier back in the store. Until then, no member can lead with data from before the upgrade.
-    async fn undo_upgrade(&mut self, arguments: &Upgrade) -> Done {
-        let target = self.open_default(&arguments.cluster).await?;
-        let loaded = target.load().await?;
-        let cluster = &loaded.cluster;
-        let (Some(before), Initialize::Done(_)) =
-            (cluster.predecessors().last(), &cluster.initialize)
-        else {
-            return error(format!("{} has not been upgraded", target.name));
-        };
-        if let Some(leader) = &cluster.leader {
-            return error(format!(
-                "{} leads with the upgraded data: stop it first, if its PostgreSQL is of no use",
-                leader.name
-            ));
-        }
-        if !arguments.force {
-            let question = format!(
-                "Everything that was committed since the upgrade will be gone. Go on with the data of {} from before it?",
-                target.name
-            );
-            if !self.screen.confirm(&question)? {
-                return error("Aborted");
-            }
-        }
-        // The next leader adds its own timelines.
-        let mut history = cluster.history.clone().unwrap_or_default();
-        history
-            .entries
-            .retain(|entry| entry.predecessor().is_some());
-        history.entries.pop();
-        let revision = |at: Option<Revision>| at.map_or(Expect::Absent, Expect::At);
-        // The order matters: the history comes last, because it is the only record of the previous identifier. The status and sync documents are
-        // reset because they describe the lost data: its WAL positions and its synchronous standbys.
-        let steps = [
-            (
-                Document::Status,
-                wire::status_text(&Status::default()),
-                Expect::Anything,
-            ),
-            (
-                Document::Sync,
-                wire::sync_text(&SyncState::default()),
-                revision(cluster.sync.revision),
-            ),
-            (
-                Document::Initialize,
-                before.to_string(),
-                revision(cluster.initialize_revision),
-            ),
-            (
-                Document::History,
-                wire::history_text(&history),
-                revision(cluster.history_revision),
-            ),
-        ];
-        for (document, text, expect) in steps {
-            match target.store.put(document, &text, expect).await {
-                Write::Done(_) => {}
-                Write::Refused(Refusal::Rejected(why)) => {
-                    return error(format!("the store refuses to go back: {why}"));
-                }
-                Write::Refused(Refusal::Precondition) => {
-                    return error("the cluster has changed meanwhile: look at it and try again");
-                }
-                Write::Unknown(unknown) => return error(unknown.to_string()),
-            }
-        }
-        self.screen.line(&format!(
-            "{} goes on with the data from before the upgrade",
-            target.name
-        ))
-    }
 }
 
-async fn ask(client: &Client, api_url: &str, to: &str, check: bool) -> Result<Value, Failure> {
-    let body = json!({"to": to, "check": check}).to_string();
+async fn ask(
+    client: &Client,
+    api_url: &str,
+    to: &str,
+    check: bool,
+    no_backup: bool,
+) -> Result<Value, Failure> {
+    let mut body = json!({"to": to, "check": check});
+    // A member of an older release refuses a key that it does not know.
+    if no_backup {
+        body["backup"] = false.into();
+    }
+    let body = body.to_string();
     let asking = client.call(
         Method::POST,
         api_url,

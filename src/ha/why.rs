@@ -946,7 +946,8 @@ impl Why {
             )
             .waits_for("the leader with the upgraded data"),
             Why::UpgradeTakenBack => {
-                says("the upgrade of the data here was taken back; they make way for those of the next leader").waits_for("a leader")
+                says("the upgrade of this member's data was undone, and the data is kept aside once a member with the older data leads; if there is none, \
+                 `patronictl upgrade --redo` goes on with the upgraded data").waits_for("a leader")
             }
 
             Why::RestartingInPlace { crashed: true } => says("starting primary after failure").waits_for(POSTGRES_START),

@@ -58,6 +58,8 @@ pub struct Sample {
     pub replaying: bool,
     /// `restore_command` is set. Always `false` before PostgreSQL 12.
     pub restores: bool,
+    /// `archive_mode` is `on`, so the server archives only the WAL that it writes as a primary.
+    pub archives: bool,
     /// `synchronous_commit`, reduced to which position of a standby counts: `remote_apply`, `remote_write`, or otherwise `on`.
     pub synchronous_commit: String,
     pub synchronous_standby_names: String,
@@ -455,7 +457,8 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
          {slots}, \
          {replaying}, \
          {limits}, \
-         checkpointing \
+         checkpointing, \
+         current_setting('archive_mode') \
          FROM (SELECT pg_is_in_recovery() AS in_recovery, {checkpointing} AS checkpointing OFFSET 0) q"
     )
 }
@@ -511,6 +514,7 @@ fn understand(at: Moment, version: PgVersion, row: &[Option<String>]) -> Option<
             .and_then(|t| serde_json::from_str(t).ok())
             .map(|settings| limits(&settings)),
         checkpointing: text(17) == Some("t"),
+        archives: text(18) == Some("on"),
         streams_by_title: false,
     })
 }

@@ -5,8 +5,11 @@
 //! only the links are made ([`Prepared::link`]). The upgrade can be reverted until a server has been started on the new directory ([`marks`]).
 
 pub mod marks;
+mod parameters;
 mod rehearsal;
+pub mod slots;
 mod sorting;
+pub mod standby;
 pub mod user_files;
 
 use std::fs;
@@ -38,23 +41,14 @@ use crate::types::PgVersion;
 
 use sorting::CollationReindex;
 
-/// The configuration file of both servers during the upgrade. Like the access file [`HBA_FILE`], it is in the working directory.
+/// The configuration files of the new and the old server during the upgrade. Like the access file [`HBA_FILE`], they are in the working directory.
 const CONFIG_FILE: &str = "upgrade.conf";
+const OLD_CONFIG_FILE: &str = "old-upgrade.conf";
 const HBA_FILE: &str = "access.conf";
 /// The file that passes [`Prepared`] to the job that stops the server.
 const PREPARED_FILE: &str = "prepared.json";
 /// The file that holds the reason why the upgrade failed.
 const FAILURE_FILE: &str = "failure";
-/// The options that point both servers to their configuration. The paths are relative to the working directory, because the options go through a
-/// shell and an absolute path may contain any character.
-const SERVER_OPTIONS: &str = "-c config_file=upgrade.conf -c hba_file=access.conf";
-
-/// Reads the settings that both servers take from the running one. Extensions may need to be preloaded, and a large schema needs as many locks as it
-/// has tables.
-const SHARED_SETTINGS_SQL: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
-    'shared_preload_libraries', 'max_connections', 'max_locks_per_transaction', 'max_worker_processes', 'max_wal_senders',
-    'max_replication_slots', 'max_prepared_transactions', 'wal_level')";
-
 /// Finds the bootstrap superuser, as which `pg_upgrade` must connect.
 const BOOTSTRAP_SUPERUSER_SQL: &str =
     "SELECT rolname::text FROM pg_catalog.pg_roles WHERE oid = 10";
@@ -111,15 +105,19 @@ pub struct Preparation {
     pub new_programs: PathBuf,
     /// The new major version.
     pub to: PgVersion,
+    /// The configured settings, including those that only the new version has.
+    pub configured: Parameters,
 }
 
-/// The problems that the preparation has found, which do not prevent the upgrade from being tried.
+/// The problems that the preparation has found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PredictedProblems {
     /// Settings that the new major version does not have.
     pub gone: Vec<String>,
-    /// The new version's errors when it restored the schema. `pg_upgrade` will most likely fail because of them.
+    /// The new version's errors when it restored the schema. `pg_upgrade` would fail because of them.
     pub refused: Vec<String>,
+    /// The extensions that have no update to their new version, each with its database.
+    pub stuck_extensions: Vec<String>,
     /// What the new version sorts differently. These indexes are rebuilt while no client can write.
     pub resorted: Vec<StaleObjects>,
 }
@@ -132,10 +130,14 @@ pub struct Prepared {
     founder: String,
     #[serde(default)]
     sorting: Vec<CollationReindex>,
+    /// Lines for the new version's configuration file that keep a limit of the old one.
+    #[serde(default)]
+    added_settings: String,
 }
 
 /// The working directory of the upgrade's programs, where they leave their reports.
-fn work_dir(data_dir: &Path) -> PathBuf {
+#[must_use]
+pub fn work_dir(data_dir: &Path) -> PathBuf {
     with_suffix(&Replacement::Upgrade.staging_path(data_dir), ".work")
 }
 
@@ -233,11 +235,12 @@ impl Preparation {
             .get(0);
         let version = session.version().await?;
         let control = control::read(&self.settings).await?;
-        self.configure(&session, &work).await?;
+        let added_settings = self.configure(&session, &work).await?;
         let gone = self.try_configuration(&work).await?;
         self.initdb(&session, &founder, &control, &new).await?;
         let empty = self.new_settings(new.clone());
-        let rehearsed = rehearsal::rehearse(&self.settings, &empty, &work, version).await?;
+        let rehearsed =
+            rehearsal::rehearse(&self.settings, &empty, &work, version, &founder).await?;
         let (sorting, resorted) = rehearsed.sorting;
         // `pg_upgrade` needs an empty cluster, and the rehearsal has filled this one.
         Replacement::Upgrade.begin(data_dir)?;
@@ -248,6 +251,7 @@ impl Preparation {
             new_programs: self.new_programs.clone(),
             founder,
             sorting,
+            added_settings,
         };
         prepared.run(&self.settings, "--check").await?;
         let text = serde_json::to_vec(&prepared).map_err(io::Error::other)?;
@@ -256,6 +260,7 @@ impl Preparation {
         Ok(PredictedProblems {
             gone,
             refused: rehearsed.refused,
+            stuck_extensions: rehearsed.stuck_extensions,
             resorted,
         })
     }
@@ -292,28 +297,36 @@ impl Preparation {
         Ok(())
     }
 
-    /// Writes the configuration and access files that both servers use during the upgrade.
-    async fn configure(&self, session: &Session, work: &Path) -> Result<(), UpgradeError> {
-        let shared = session.query(SHARED_SETTINGS_SQL, &[]).await?;
-        let mut shared: Parameters = shared
-            .iter()
-            .map(|row| (row.get::<_, String>(0), row.get::<_, String>(1)))
-            .collect();
-        shared.set("logging_collector", "off");
+    /// Writes the configuration and access files for both servers during the upgrade. Returns the lines that the new server needs afterwards too.
+    async fn configure(&self, session: &Session, work: &Path) -> Result<String, UpgradeError> {
+        let known = introspect::known_names(&self.new_settings(work.to_owned())).await?;
+        let running = parameters::Running::read(session).await?;
+        let (mut old, mut new) = (
+            running.for_old_server(),
+            running.for_new_server(&self.configured, &known),
+        );
+        // The file that takes these is shared with the old version if it is outside the data directory.
+        let added = match self.settings.config_dir == self.settings.data_dir {
+            true => running.successors(&new, &known),
+            false => Parameters::new(),
+        };
+        added.iter().for_each(|(name, value)| new.set(name, value));
         // Keep subscriptions from running. From 17 on, `pg_upgrade` does that itself.
         if subscriptions::exist(session.version().await?)
             && let Some((name, value)) = subscriptions::NO_WORKERS.split_once('=')
         {
-            shared.set(name, value);
+            old.set(name, value);
+            new.set(name, value);
         }
         for (name, text) in [
-            (CONFIG_FILE, render::settings(&shared).as_str()),
+            (OLD_CONFIG_FILE, render::settings(&old).as_str()),
+            (CONFIG_FILE, render::settings(&new).as_str()),
             (HBA_FILE, "local all all trust\n"),
         ] {
             let path = work.join(name);
             fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
         }
-        Ok(())
+        Ok(render::settings(&added))
     }
 
     /// Checks that the new major version accepts the existing configuration files. Returns the settings that it does not have.
@@ -407,7 +420,54 @@ impl Prepared {
         let known = introspect::known_names(&new).await?;
         let place = Replacement::Upgrade.staging_path(&settings.data_dir);
         let base = &settings.config_base_name;
-        Ok(user_files::copy(&settings.data_dir, &place, base, &known)?)
+        let gone = user_files::copy(&settings.data_dir, &place, base, &known)?;
+        let base = place.join(format!("{base}.base.conf"));
+        if !self.added_settings.is_empty() {
+            let append = || {
+                let mut file = fs::OpenOptions::new()
+                    .append(true)
+                    .create(true)
+                    .open(&base)?;
+                io::Write::write_all(&mut file, format!("\n{}", self.added_settings).as_bytes())?;
+                file.sync_all()
+            };
+            append().map_err(FileError::wrap("write", &base))?;
+        }
+        Ok(gone)
+    }
+
+    /// The settings for the new binaries and the directory that has been linked and is not in place yet.
+    #[must_use]
+    pub fn staged(&self, settings: &Settings) -> Settings {
+        Settings {
+            data_dir: Replacement::Upgrade.staging_path(&settings.data_dir),
+            bin_dir: Some(self.new_programs.clone()),
+            ..settings.clone()
+        }
+    }
+
+    /// Creates logical slots in the linked directory. That touches no table, so the old directory stays usable.
+    ///
+    /// # Errors
+    /// A slot could not be created.
+    pub async fn create_slots(
+        &self,
+        settings: &Settings,
+        slots: &[slots::Slot],
+        archives: bool,
+    ) -> Result<(), UpgradeError> {
+        let (new, work) = (self.staged(settings), work_dir(&settings.data_dir));
+        for slot in slots {
+            sorting::execute(
+                &new,
+                &work,
+                archives,
+                &slot.database,
+                &[&slot.creation(false)],
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     /// Rebuilds the indexes that the new binaries sort differently. Call it once the new directory is in place and before a server is started there.
@@ -472,8 +532,13 @@ impl Prepared {
                 &Replacement::Upgrade.staging_path(&settings.data_dir),
             ))
             .arg(format!("--username={}", self.founder))
-            .arg(format!("--old-options={SERVER_OPTIONS}"))
-            .arg(format!("--new-options={SERVER_OPTIONS}"))
+            // The paths are relative to the working directory, because the options go through a shell.
+            .arg(format!(
+                "--old-options=-c config_file={OLD_CONFIG_FILE} -c hba_file={HBA_FILE}"
+            ))
+            .arg(format!(
+                "--new-options=-c config_file={CONFIG_FILE} -c hba_file={HBA_FILE}"
+            ))
             .arg(format!(
                 "--jobs={}",
                 std::thread::available_parallelism().map_or(1, NonZero::get)

@@ -2,9 +2,11 @@
 
 pub mod archive;
 pub mod archiver;
+pub mod commits;
 pub mod consumers;
 pub mod content;
 pub mod history;
+pub mod inherited;
 pub mod logical;
 pub mod missing_wal;
 pub mod older_wal;

@@ -171,16 +171,28 @@ fn a_second_repository_has_its_own_backups_and_one_that_is_lost_is_not_missed() 
     });
 }
 
-/// A second cluster with the same name uses the same repository.
+/// A second cluster with the same name is given the same repository, once it has data.
 #[test]
 fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same() {
     let dir = repository();
     let first = Cluster::start_with(1, &[at(dir.path())]);
     first.nodes[0].await_backups(&["full"]);
-    let second = Cluster::start_with(1, &[at(dir.path())]);
+    let mut second = Cluster::start(1);
+    let (name, place) = at(dir.path());
+    second.nodes[0].stop();
+    second.nodes[0]
+        .environment
+        .insert(name.to_owned(), place.to_owned());
+    second.nodes[0].start();
+    second.await_healthy();
     let node = &second.nodes[0];
     node.await_trouble("belongs to another cluster");
     node.await_log("give it a name of its own with PATRONI_BACKUP_STANZA");
+    assert_eq!(
+        node.kinds(),
+        [""; 0],
+        "the first one's backups are not told as its own"
+    );
     for _ in 1..=3 {
         node.query("CREATE TABLE IF NOT EXISTS t (v int); INSERT INTO t VALUES (1)");
         node.query("SELECT pg_switch_wal()");

@@ -22,7 +22,7 @@ fn program() -> PathBuf {
 }
 
 /// An S3 server with an empty bucket `shop`, behind a TLS proxy at `port`.
-struct Bucket {
+pub(crate) struct Bucket {
     server: Child,
     /// The server's own port, without TLS.
     plain: u16,
@@ -33,7 +33,7 @@ struct Bucket {
 
 impl Bucket {
     /// Starts a server whose certificate expires in the year `until`. If `open`, it accepts any key. Otherwise it rejects every key.
-    fn start(until: i32, open: bool) -> Bucket {
+    pub(crate) fn start(until: i32, open: bool) -> Bucket {
         // The first request creates the bucket, so it must pass without a valid key.
         Bucket::start_after(until, (!open).then_some(1))
     }
@@ -90,7 +90,7 @@ impl Bucket {
         self.members(1, more)
     }
 
-    fn members(&self, count: usize, more: &[(&'static str, &str)]) -> Cluster {
+    pub(crate) fn members(&self, count: usize, more: &[(&'static str, &str)]) -> Cluster {
         let mut variables = self.variables();
         variables.extend(
             more.iter()

@@ -21,6 +21,10 @@ pub(crate) enum Step {
     Switchover,
     /// Promotes a standby that lacks the last `lost` rows.
     Failover { lost: u32 },
+    /// Makes the standby lead, after a switchover or after the leader is lost with its data. With `lags`, the archive refuses WAL until then.
+    NewLeader { is_lost: bool, lags: bool },
+    /// Loses every volume except the repositories, and starts the members again.
+    LoseEverything,
     /// Archives the current segment as a partial one, as another server would that forks from the timeline here and then disappears.
     StrayPartial,
     /// Restores the cluster in place to an earlier moment.
@@ -72,6 +76,8 @@ pub(crate) struct History {
     pub(crate) repositories: usize,
     /// Whether pgBackRest pushes and fetches WAL asynchronously, in its own background processes.
     pub(crate) asynchronous: bool,
+    /// Whether a second member streams from the leader.
+    pub(crate) has_standby: bool,
     pub(crate) steps: Vec<Step>,
     /// A fault that is injected between Howdah and the programs that it calls.
     pub(crate) fault: Option<Fault>,
@@ -93,7 +99,7 @@ pub(crate) enum Fault {
     Postgres(&'static str),
 }
 
-/// Generates the history for `seed`. Upgrades use a separate random stream, so the other steps are the same without them.
+/// Generates the history for `seed`. Upgrades and members use separate random streams, so the other steps are the same without them.
 pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
     let mut upgrades = Rng::new(!seed);
     let mut may_upgrade = may_upgrade && upgrades.per_mille(250);
@@ -120,7 +126,38 @@ pub(crate) fn of(seed: u64, may_upgrade: bool) -> History {
             may_upgrade = end != Upgrade::Succeeds;
         }
     }
+    let mut members = Rng::new(seed ^ 0x5EED);
+    let has_standby = members.per_mille(350);
+    if has_standby {
+        let mut new_leader = || Step::NewLeader {
+            is_lost: members.per_mille(500),
+            lags: members.per_mille(700),
+        };
+        for step in steps
+            .iter_mut()
+            .filter(|it| matches!(it, Step::Switchover | Step::Failover { .. }))
+        {
+            *step = new_leader();
+        }
+        if !steps.iter().any(|it| matches!(it, Step::NewLeader { .. })) {
+            steps.splice(1..1, [new_leader(), Step::Write(1)]);
+        }
+    }
+    if members.per_mille(250) {
+        let is_healthy = |at: &usize| {
+            let mut before = steps[..*at].iter().rev();
+            matches!(
+                before.find(|it| matches!(it, Step::RepositoryFault { .. } | Step::Mend)),
+                None | Some(Step::Mend)
+            )
+        };
+        let places: Vec<usize> = (1..=steps.len()).filter(is_healthy).collect();
+        let at =
+            places[usize::try_from(members.next() % u64::try_from(places.len()).unwrap()).unwrap()];
+        steps.splice(at..at, [Step::LoseEverything, Step::Write(1)]);
+    }
     History {
+        has_standby,
         keep,
         repositories,
         asynchronous: rng.per_mille(100),

@@ -1,6 +1,6 @@
 //! Random histories of a cluster with an archive, checked against a model of what must be restorable.
 //!
-//! A seed decides what happens to a real member with real PostgreSQL and pgBackRest. The model tracks which rows exist at each moment. At the end,
+//! A seed decides what happens to one or two real members with PostgreSQL and pgBackRest. The model tracks which rows exist at each moment. At the end,
 //! what the cluster offers is restored and compared: all of it for every hundredth seed, and a sample for the others. `HOWDAH_ARCHIVE_EVERYTHING=1`
 //! restores all of it for every seed. `HOWDAH_ARCHIVE_SEEDS` sets the number of seeds, `HOWDAH_ARCHIVE_SEED` runs one, and
 //! `HOWDAH_ARCHIVE_UPGRADES=1` adds major upgrades.
@@ -32,6 +32,7 @@ mod small;
 mod ask;
 mod copies;
 mod history;
+mod members;
 mod model;
 mod planted;
 mod repository;
@@ -77,11 +78,11 @@ fn run(template: &Template, history: &History, seed: u64) -> Result<(), String> 
         };
         let done = going();
         told.clone_from(&site.told);
-        if done.is_err() {
-            let log = site.node().log();
+        for node in site.members().iter().filter(|_| done.is_err()) {
+            let log = node.log();
             let lines: Vec<&str> = log.lines().filter(|line| !line.starts_with(' ')).collect();
             let last = &lines[lines.len().saturating_sub(LINES)..];
-            told.extend(last.iter().map(|line| format!("    {line}")));
+            told.extend(last.iter().map(|line| format!("    {}: {line}", node.name)));
         }
         done
     };
@@ -100,7 +101,8 @@ fn whatever_is_offered_can_be_restored() {
     let seeds = number("HOWDAH_ARCHIVE_SEEDS").or(one.map(|_| 1));
     let seeds = seeds.unwrap_or(SEEDS);
     let template = Template::shared();
-    let upgradable = number("HOWDAH_ARCHIVE_UPGRADES").map(|_| Template::for_upgrades());
+    let may_upgrade = number("HOWDAH_ARCHIVE_UPGRADES").is_some();
+    let whole = Template::whole();
     let everything = number("HOWDAH_ARCHIVE_EVERYTHING") == Some(1);
     let option = if everything { " EVERYTHING=1" } else { "" };
     let next = AtomicU64::new(first);
@@ -112,12 +114,12 @@ fn whatever_is_offered_can_be_restored() {
             if seed >= first + seeds {
                 return;
             }
-            let mut history = history::of(seed, upgradable.is_some());
+            let mut history = history::of(seed, may_upgrade);
             if everything {
                 history.extent = Extent::Everything;
             }
-            let needed = upgradable.as_ref().filter(|_| history.has_upgrades());
-            let done = run(needed.unwrap_or(&template), &history, seed);
+            let needs_whole = history.has_upgrades() || history.has_standby;
+            let done = run(if needs_whole { &whole } else { &template }, &history, seed);
             let count = ended.fetch_add(1, Ordering::Relaxed) + 1;
             if count.is_multiple_of(50) {
                 println!("{count} histories");

@@ -19,6 +19,7 @@ fn history(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> Histor
         keep: Some(2),
         repositories: 1,
         asynchronous: false,
+        has_standby: false,
         steps: steps.to_vec(),
         fault,
         time_limit,
@@ -81,9 +82,10 @@ fn a_restore_does_not_wait_for_the_asynchronous_archiver() {
 
 #[test]
 fn a_segment_that_is_lost_is_found() {
-    // Of all archived files, only WAL segments have names that end in a hex digit.
+    // Of all archived files, only WAL segments have names that end in a hex digit. No backup must heal the gap.
     let fault = r#"case "$*" in *archive-push*[0-9A-F])
         n=$(cat "$0.count" 2>/dev/null || echo 0); echo $((n + 1)) >"$0.count"; [ "$n" != 1 ] || exit 0 ;;
+        *" backup") exit 1 ;;
     esac"#;
     let steps = [
         WRITE,
@@ -96,6 +98,76 @@ fn a_segment_that_is_lost_is_found() {
     ];
     let words = "a new cluster of the end of the archive from repository 1 is offered, and:";
     is_found(Fault::Pgbackrest(fault), &steps, 6, words);
+}
+
+fn with_standby(fault: Option<Fault>, steps: &[Step], time_limit: Duration) -> Result<(), String> {
+    run(
+        &Template::whole(),
+        &History {
+            has_standby: true,
+            ..history(fault, steps, time_limit)
+        },
+        0,
+    )
+}
+
+#[test]
+fn the_archive_stays_whole_when_leaders_and_volumes_are_lost() {
+    let [lost, handed_over] = [true, false].map(|is_lost| Step::NewLeader {
+        is_lost,
+        lags: true,
+    });
+    with_standby(
+        None,
+        &[
+            WRITE,
+            lost,
+            WRITE,
+            handed_over,
+            WRITE,
+            Step::LoseEverything,
+            WRITE,
+        ],
+        TIMEOUT,
+    )
+    .unwrap();
+}
+
+/// With this fault, only the server that has written a segment archives it.
+#[test]
+fn a_new_leader_that_does_not_archive_for_the_last_one_is_found() {
+    let fault = r#"case "$*" in *archive-push*[0-9A-F])
+        for file; do :; done; [ ! -e "pg_wal/archive_status/${file##*/}.inherited" ] || exit 0 ;;
+    esac"#;
+    let steps = [
+        WRITE,
+        Step::NewLeader {
+            is_lost: true,
+            lags: true,
+        },
+    ];
+    let found = with_standby(
+        Some(Fault::Pgbackrest(fault)),
+        &steps,
+        Duration::from_secs(60),
+    )
+    .unwrap_err();
+    assert!(
+        found.contains("the archive has the last leader's"),
+        "{found}"
+    );
+}
+
+/// With this fault, a cluster that has lost everything finds no backups and begins empty.
+#[test]
+fn a_cluster_that_does_not_come_back_is_found() {
+    let fault = r#"case "$*" in *" info") [ -e "$(dirname "${1#--config=}")/../data/PG_VERSION" ] || { echo '[]'; exit; } ;; esac"#;
+    is_found(
+        Fault::Pgbackrest(fault),
+        &[WRITE, Step::LoseEverything],
+        0,
+        "a member takes writes",
+    );
 }
 
 #[test]

@@ -101,6 +101,19 @@ impl Repository {
         fs::rename(self.elsewhere(), &self.dir).unwrap();
     }
 
+    /// Whether the archive has these segments, except for those that have expired.
+    pub(crate) fn has_segments(&self, segments: &[String]) -> bool {
+        let mut files = Vec::new();
+        collect(&self.dir.join("archive"), &mut files);
+        let names = files
+            .iter()
+            .filter_map(|path| Some(path.file_name()?.to_str()?.split_once('-')?.0));
+        let names: Vec<&str> = names.filter(|name| name.len() == 24).collect();
+        segments
+            .iter()
+            .all(|it| names.contains(&it.as_str()) || names.iter().all(|name| *name > it.as_str()))
+    }
+
     /// How many backups were completed since the last check.
     pub(crate) fn news(&self) -> usize {
         let there = complete(&self.dir);

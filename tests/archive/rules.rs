@@ -27,6 +27,7 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Checked<
     let mut rng = Rng::new(seed ^ 0xA5);
     site.archive_all()?;
     site.has_its_backups(New::Exactly(0))?;
+    site.await_standby()?;
     refuses_what_is_gone(site, &mut rng)?;
     match extent {
         Extent::Sample => restores_a_sample(site, seed, &mut rng)?,
@@ -34,7 +35,8 @@ pub(crate) fn at_the_end(site: &mut Site, seed: u64, extent: Extent) -> Checked<
     }
     // Also restore the cluster in place.
     site.take(Step::Restore(rng.next()))?;
-    site.take(Step::Write(1))
+    site.take(Step::Write(1))?;
+    site.await_standby()
 }
 
 /// Restores a new cluster to every offered time, position and name, and to the end of each repository.

@@ -1,4 +1,4 @@
-//! The cluster whose archive is tested: one real member on real PostgreSQL with its repositories, and the model that follows it.
+//! The cluster whose archive is tested: its real members and repositories, and the model that follows it.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -78,8 +78,10 @@ pub(crate) struct Site {
     pub(crate) keep: Option<usize>,
     /// The marks of the old version that a new cluster must still be able to restore.
     pub(crate) offered_before_upgrade: Vec<usize>,
-    /// The old version's backups stay in the repositories, and the member lists only the current version's.
-    pub(crate) backups_before_upgrade: Vec<String>,
+    /// The segments that waited for the archive when the leader changed.
+    pub(crate) owed: Vec<String>,
+    /// The directory of the wrappers that all members find first.
+    programs: PathBuf,
     /// The number of the last row that was written.
     last: u32,
     /// The timeout for each wait.
@@ -95,7 +97,7 @@ pub(crate) struct Site {
 impl Site {
     /// Starts a member from a copy of the template.
     pub(crate) fn start(template: &Template, history: &History) -> Checked<Site> {
-        let mut cluster = Cluster::prepare(1);
+        let mut cluster = Cluster::prepare(if history.has_standby { 3 } else { 1 });
         let node = &mut cluster.nodes[0];
         let mut mounted: Vec<Box<dyn std::any::Any>> = Vec::new();
         for repository in 0..history.repositories {
@@ -119,6 +121,7 @@ impl Site {
             node.environment.insert(name.to_owned(), value);
         };
         let programs = node.dir.join("programs");
+        set("PATRONI_BACKUP_RESTORE_IF_LOST", "on".to_owned());
         set("PATH", format!("{}:/usr/bin:/bin", programs.display()));
         if let Some(Fault::Postgres(script)) = history.fault {
             for program in fs::read_dir(PROGRAMS).unwrap() {
@@ -136,7 +139,23 @@ impl Site {
             set("PATRONI_BACKUP_KEEP", keep.to_string());
             set("PATRONI_BACKUP_KEEP_DAYS", "0".to_owned());
         }
-        node.start();
+        if let [first, second, witness] = &mut cluster.nodes[..] {
+            // Both have the same data, and the election decides which one leads.
+            copy(&first.data(), &second.data());
+            let shared = first
+                .environment
+                .iter()
+                .filter(|(name, _)| !name.starts_with("PATRONI_RAFT"));
+            second
+                .environment
+                .extend(shared.map(|(name, value)| (name.clone(), value.clone())));
+            small(second);
+            if history.has_upgrades() {
+                crate::upgrades::install(second);
+            }
+            crate::members::make_witness(witness);
+        }
+        cluster.nodes.iter_mut().for_each(Node::start);
         cluster.mounted = mounted;
         let mut site = Site {
             cluster,
@@ -144,14 +163,15 @@ impl Site {
             model: Model::begin(seen),
             keep: history.keep,
             offered_before_upgrade: Vec::new(),
-            backups_before_upgrade: Vec::new(),
+            owed: Vec::new(),
+            programs: programs.clone(),
             last: 0,
             time_limit: history.time_limit,
             unsure: Rows::new(),
             backup_overdue: false,
             told: Vec::new(),
         };
-        site.await_writes()?;
+        site.find_leader()?;
         site.mark(&[])?;
         within(site.time_limit, "the repository is known", || {
             backups(site.node())["earliest"].is_string().then_some(())
@@ -239,6 +259,8 @@ impl Site {
                 self.say("goes on after a stop");
             }
             Step::Failover { lost } => self.fail_over(lost)?,
+            Step::NewLeader { is_lost, lags } => self.new_leader(is_lost, lags)?,
+            Step::LoseEverything => self.lose_everything()?,
             Step::StrayPartial => self.archive_a_partial()?,
             Step::Restore(choice) => self.restore_in_place(choice)?,
             Step::Undo => self.undo()?,
@@ -246,7 +268,7 @@ impl Site {
             Step::RepositoryFault { repository, harm } => {
                 self.repositories[repository].harm(harm);
                 if harm == RepositoryFault::Slow {
-                    replace(&self.programs(), Path::new(PGBACKREST), "sleep 0.5");
+                    replace(&self.programs, Path::new(PGBACKREST), "sleep 0.5");
                 }
                 self.say(&format!("has repository {} {harm:?}", repository + 1));
             }
@@ -255,14 +277,10 @@ impl Site {
         Ok(())
     }
 
-    fn programs(&self) -> PathBuf {
-        self.node().dir.join("programs")
-    }
-
     /// Repairs the repositories, waits until the pending WAL is archived, and makes a backup if one may be overdue.
     fn mend(&mut self) -> Checked<()> {
         self.repositories.iter_mut().for_each(Repository::mend);
-        let slow = self.programs().join("pgbackrest");
+        let slow = self.programs.join("pgbackrest");
         if slow.exists() {
             fs::remove_file(slow).unwrap();
         }
@@ -398,10 +416,15 @@ impl Site {
         let told = backups(self.node());
         let listed = told["backups"].as_array().ok_or("no backups are told")?;
         let label = |made: &serde_json::Value| made["label"].as_str().unwrap().to_owned();
-        let mut listed: Vec<String> = listed.iter().map(label).collect();
+        let earlier = told["earlier"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .flat_map(|part| part["backups"].as_array().unwrap());
+        let mut listed: Vec<String> = listed.iter().chain(earlier).map(label).collect();
         listed.sort();
         let mut there = self.known_backups();
-        there.retain(|label| !self.backups_before_upgrade.contains(label));
+
         there.sort();
         match listed == there {
             true => Ok(()),
@@ -416,15 +439,26 @@ impl Site {
         known.cloned().collect()
     }
 
-    /// Waits until all WAL written so far is archived.
-    pub(crate) fn archive_all(&self) -> Checked<()> {
-        let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready'";
+    /// Waits until all WAL written so far is archived, whichever member has written it.
+    pub(crate) fn archive_all(&mut self) -> Checked<()> {
+        let waiting = "SELECT count(*) FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name ~ '[.](ready|inherited)$'";
         // Commit once more, because recovery only recognizes a target time by the first commit after it.
         let end = ["SELECT txid_current()", "SELECT pg_switch_wal()"];
         run(self.node(), &end)?;
         within(self.time_limit, "all WAL is archived", || {
             (run(self.node(), &[waiting]).ok()? == "0").then_some(())
-        })
+        })?;
+        let owed = std::mem::take(&mut self.owed);
+        within(
+            self.time_limit,
+            &format!("the archive has the last leader's {owed:?}"),
+            || {
+                self.repositories
+                    .iter()
+                    .all(|it| it.has_segments(&owed))
+                    .then_some(())
+            },
+        )
     }
 }
 

@@ -38,9 +38,10 @@ impl Template {
         })
     }
 
-    /// Creates a template that keeps the template databases, which `pg_upgrade` needs.
-    pub(crate) fn for_upgrades() -> Template {
-        Template::make(CREATE_TABLE).unwrap()
+    /// Creates a template that keeps the template databases, which `pg_upgrade` and `pg_rewind` need, and has a role for standbys.
+    pub(crate) fn whole() -> Template {
+        Template::make(&[CREATE_TABLE, "CREATE ROLE replicator LOGIN REPLICATION\n"].concat())
+            .unwrap()
     }
 
     fn make(statements: &str) -> Checked<Template> {

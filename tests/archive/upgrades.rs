@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::ask::{Checked, run, within};
+use crate::ask::{Checked, backups, run, within};
 use crate::cluster::{Node, PROGRAMS};
 use crate::history::Upgrade;
 use crate::repository::{New, replace};
@@ -33,7 +33,7 @@ pub(crate) fn install(node: &mut Node) {
 }
 
 impl Site {
-    /// Runs an upgrade. Checks that the cluster keeps its rows however the upgrade ends, and has a new backup if it succeeds.
+    /// Runs an upgrade. Checks that the cluster keeps its rows however the upgrade ends, and has a backup before it and after a successful one.
     pub(crate) fn upgrade(&mut self, end: Upgrade) -> Checked<()> {
         let real = Path::new(NEWER_PROGRAMS).join("pg_upgrade");
         let fault = match end {
@@ -44,6 +44,8 @@ impl Site {
         let script = format!(r#"case "$*" in *--check*|*--version*) ;; *) {fault} ;; esac"#);
         replace(&newer_programs(self.node()), &real, &script);
         let (rows, offered) = (self.model.last().seen.rows.clone(), self.offered()?);
+        self.await_standby()?;
+        let logged = self.node().log().len();
         let report = self.await_upgrade()?;
         self.goes_on_with(&rows, &rows)?;
         self.mark(&[])?;
@@ -53,19 +55,37 @@ impl Site {
         if version.starts_with(NEWER) != succeeds || report["failed"].is_null() != succeeds {
             return Err(format!("the upgrade left version {version}: {report}"));
         }
-        if self.node().log().contains("WAL could not be archived") {
+        if self.node().log()[logged..].contains("WAL could not be archived") {
             return Err("the archive lacks the last WAL before the upgrade".to_owned());
         }
         if !succeeds {
-            return Ok(());
+            return self.has_its_backups(New::Exactly(1));
         }
         self.model.upgrade();
-        self.backups_before_upgrade = self.known_backups();
+
         // With a retention limit, later backups expire those of the old version.
         if self.keep.is_none() {
             self.offered_before_upgrade = offered;
         }
-        self.await_backups(New::Exactly(1))
+        within(self.time_limit, "the new version has its backups", || {
+            let told = backups(self.node());
+            let is_upgraded =
+                self.keep.is_some() || told["earlier"].as_array()?.len() == self.repositories.len();
+            let fresh = told["backups"].as_array()?.iter().filter(|it| {
+                !self
+                    .known_backups()
+                    .contains(&it["label"].as_str().unwrap().to_owned())
+            });
+            let fresh = fresh.count() == self.repositories.len()
+                && told["backups"].as_array()?.len() == self.repositories.len();
+            (is_upgraded && fresh && told["running"].is_null()).then_some(())
+        })?;
+        // A retention limit may expire the backup before the upgrade at once.
+        self.has_its_backups(if self.keep.is_none() {
+            New::Exactly(2)
+        } else {
+            New::Any
+        })
     }
 
     fn await_upgrade(&self) -> Checked<Value> {

@@ -3,7 +3,7 @@
 use howdah::clock;
 
 use crate::client::{Recorder, longest_gap};
-use crate::cluster::{Node, TIMEOUT};
+use crate::cluster::{Cluster, Node, Store, TIMEOUT, await_quorum};
 use crate::docker::{Lab, docker, image_of_major, image_with_older};
 use crate::report::Report;
 use crate::scene::FINE;
@@ -21,6 +21,68 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
         let values = (0..runs).map(|_| without_writes(scale)).collect();
         report.medians(what, "s", values);
     }
+    for (size, scale) in [("300 MB", 20), ("3 GB", 200)] {
+        for (mode, strict) in [("quorum", "false"), ("strict quorum", "true")] {
+            let values = (0..runs).map(|_| of_three_members(scale, strict)).collect();
+            report.medians(
+                &format!("three members with {size}, {mode} commits"),
+                "s",
+                values,
+            );
+        }
+    }
+}
+
+/// Like `without_writes`, for a cluster with two standbys. The time ends when they have followed.
+fn of_three_members(scale: u32, strict: &str) -> f64 {
+    let strict = format!("PATRONI_SYNCHRONOUS_MODE_STRICT={strict}");
+    // The load takes all the machine has, and must not cost the leader its lease.
+    let settings = [
+        "PATRONI_SYNCHRONOUS_MODE=quorum",
+        &strict,
+        "PATRONI_TTL=30",
+        "PATRONI_LOOP_WAIT=10",
+        "PATRONI_RETRY_TIMEOUT=10",
+    ];
+    let mut cluster = Cluster::start_without_waiting("bench-upgrade", Store::Raft, 0, &[]);
+    let mounts =
+        ["1", "2", "3"].map(|name| format!("{}:/var/lib/postgresql", cluster.lab.volume(name)));
+    for image in [image_of_major(15), image_with_older(17)] {
+        for node in std::mem::take(&mut cluster.nodes) {
+            node.container.stop();
+            docker(&["rm", &node.container.full]);
+        }
+        cluster.nodes = (0..3)
+            .map(|at| cluster.start_member_of(&image, at + 1, 3, &settings, &["-v", &mounts[at]]))
+            .collect();
+        cluster.await_healthy();
+        await_quorum(&cluster.nodes);
+        if image == image_of_major(15) {
+            cluster
+                .primary()
+                .container
+                .shell(&format!(
+                    "pgbench -qiU postgres -I dtGvp -s {scale} postgres"
+                ))
+                .unwrap();
+            for node in [cluster.primary()].into_iter().chain(&cluster.nodes) {
+                node.container
+                    .shell("psql -qU postgres -c checkpoint")
+                    .unwrap();
+            }
+        }
+    }
+    let leader = cluster.primary();
+    let recorder = Recorder::every(FINE, leader, &cluster.all());
+    recorder.written_after(clock::now(), TIMEOUT);
+    leader
+        .container
+        .exec(&["patronictl", "upgrade", "17", "--force"])
+        .unwrap();
+    cluster.await_healthy();
+    await_quorum(&cluster.nodes);
+    recorder.written_after(clock::now(), TIMEOUT);
+    longest_gap(&recorder.finish()).as_secs_f64()
 }
 
 /// Upgrades a database with `scale` times 100,000 `pgbench` accounts. Returns the longest time without a write, in seconds.

@@ -87,7 +87,7 @@ fn clients_miss_a_moment_and_no_data() {
     );
     let refused = upgrade(leader, &["18"]).unwrap_err();
     assert!(refused.contains("and none of 18"), "{refused}");
-    let checked = upgrade(leader, &["17", "--check"]).unwrap();
+    let checked = upgrade(leader, &["17", "--check"]).unwrap_err();
     assert!(checked.contains("old_snapshot_threshold"), "{checked}");
     assert!(
         checked.contains("column pg_stat_bgwriter.buffers_backend does not exist"),
@@ -103,6 +103,10 @@ fn clients_miss_a_moment_and_no_data() {
     let leader = cluster.primary();
     assert_eq!((major(leader), sql(leader, CHECKSUM)), (15, before.clone()));
     sql(leader, "drop view gone");
+    sql(
+        leader,
+        "create unlogged table scratch (v int primary key); create table empty (); create sequence counted; select setval('counted', 7)",
+    );
     assert_eq!(major(leader), 15);
 
     let recorder = Recorder::start(leader, &cluster.all());
@@ -128,14 +132,29 @@ fn clients_miss_a_moment_and_no_data() {
         wait_until("nothing is left over", TIMEOUT, || {
             leftovers(node).is_empty()
         });
+        assert_eq!(
+            node.container.logs().contains("upgraded in place"),
+            node.name() != leader.name()
+        );
     }
     let refused = upgrade(leader, &["17"]).unwrap_err();
     assert!(refused.contains("17 runs already"), "{refused}");
+    let refused = upgrade(leader, &["--undo"]).unwrap_err();
+    assert!(
+        refused.contains("no running member has the data from before"),
+        "{refused}"
+    );
 
     // After a failover, the next leader has the same data, version and history.
     leader.container.kill();
     let next = cluster.await_new_primary(leader);
     assert_eq!(sql(next, CHECKSUM), before);
+    sql(
+        next,
+        "insert into scratch values (1); insert into empty default values; create extension amcheck",
+    );
+    sql(next, "select bt_index_check('pgbench_accounts_pkey', true)");
+    assert_eq!(sql(next, "select nextval('counted') > 7"), "t");
     leader.container.start();
     cluster.await_healthy();
     let history = next.get("/history").unwrap().1;
@@ -204,6 +223,25 @@ fn the_others_go_on_with_the_old_data_when_the_upgraded_ones_are_lost() {
     leader.container.start();
     cluster.await_healthy();
     assert_eq!(major(&leader), 15);
+    let kept = leader
+        .container
+        .shell(&format!("cat {VOLUME}/data.undone-upgrade/PG_VERSION"))
+        .unwrap();
+    assert_eq!(kept.trim(), "17");
+}
+
+#[test]
+fn an_undo_whose_old_data_is_lost_too_can_be_taken_back() {
+    let (cluster, leader, before) = upgrade_and_kill_leader("upgrade-redo", &[]);
+    let others = cluster.others(&leader);
+    upgrade(others[0], &["--undo"]).unwrap();
+    others.iter().for_each(|other| other.container.kill());
+    leader.container.start();
+    wait_until("the upgrade is redone", TIMEOUT, || {
+        upgrade(&leader, &["--redo"]).is_ok()
+    });
+    leader.await_primary();
+    assert_eq!((major(&leader), sql(&leader, CHECKSUM)), (17, before));
 }
 
 /// The other members have higher timelines and votes from before the upgrade. Neither may block the only member with the upgraded data.
@@ -298,6 +336,15 @@ fn goes(from: u32, to: u32, place: &str) {
         new.container.exec(&backup).is_ok()
     });
     assert!(made(&new) >= 1);
+    let listed = new
+        .container
+        .exec(&["patronictl", "backup", "list"])
+        .unwrap();
+    assert_eq!(
+        listed.matches(&format!("| PostgreSQL {from} ")).count(),
+        2,
+        "{listed}"
+    );
     let told: Value = serde_json::from_str(&new.get("/upgrade").unwrap().1).unwrap();
     assert!(told["upgrade"]["seconds_without_writes"].as_f64().unwrap() < LIMIT.as_secs_f64());
 
@@ -324,7 +371,7 @@ fn goes(from: u32, to: u32, place: &str) {
     assert_eq!(sql(&copy, "select to_regclass('later')"), "");
 }
 
-/// A view uses a column that the new version lacks. `pg_upgrade --check` misses that, so the upgrade fails after the server has been stopped.
+/// `pg_upgrade` fails once it has linked the files, after the server has been stopped.
 #[test]
 fn the_archive_goes_on_after_a_failed_upgrade() {
     let lab = Lab::new("upgrade-failed");
@@ -345,13 +392,13 @@ fn the_archive_goes_on_after_a_failed_upgrade() {
     old.container.stop();
     docker(&["rm", &old.container.full]);
     let node = run(&image_with_older(17));
-    sql(
-        &node,
-        "create view gone as select buffers_backend from pg_stat_bgwriter",
-    );
+    let failing = r#"cd /usr/lib/postgresql/17/bin && mv pg_upgrade real_upgrade
+        printf '#!/bin/sh\n/usr/lib/postgresql/17/bin/real_upgrade "$@" || exit\n[ "$1" != --link ]\n' >pg_upgrade && chmod 755 pg_upgrade"#;
+    docker(&["exec", "-u", "0", &node.container.full, "sh", "-c", failing]);
     // The second attempt must cope with what the first left behind.
     for _ in 1..=2 {
-        upgrade(&node, &["17"]).unwrap_err();
+        let failed = upgrade(&node, &["17"]).unwrap_err();
+        assert!(failed.contains("upgrades its data"), "{failed}");
         node.await_primary();
         sql(&node, "create table if not exists t (); drop table t");
         sql(&node, "select pg_switch_wal()");
@@ -437,6 +484,111 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
         node.container.exec(&backup).is_ok()
     });
     goes_back(&node);
+}
+
+/// A subscriber and a standby cluster that follows the archive depend on a cluster that is upgraded.
+#[test]
+fn nothing_downstream_loses_rows_or_stops_in_silence() {
+    let lab = Lab::new("upgrade-downstream");
+    let backups = format!("{}:/backups", lab.volume("backups"));
+    let run = |name: &str, image: &str, volume: &str, variables: &[&str]| {
+        let mount = format!("{volume}:{VOLUME}");
+        let mut options = vec![
+            "-v",
+            &mount,
+            "-v",
+            &backups,
+            "-e",
+            "PATRONI_SUPERUSER_PASSWORD=super",
+        ];
+        options.extend(variables.iter().flat_map(|variable| ["-e", variable]));
+        Node {
+            container: lab.run(name, image, &options, &[]),
+            password: "super".to_owned(),
+        }
+    };
+    let shop = [
+        "PATRONI_SCOPE=shop",
+        "PATRONI_BACKUP_REPOSITORY=/backups",
+        "PATRONI_POSTGRESQL_PARAMETERS={wal_level: logical, shared_preload_libraries: 'pg_cron,pgaudit', cron.database_name: app}",
+        "PATRONI_SLOTS={feed: {type: logical, database: postgres, plugin: pgoutput}}",
+    ];
+    let (older, both, data) = (image_of_major(15), image_with_older(17), lab.volume("data"));
+    let old = run("shop", &older, &data, &shop);
+    old.await_primary();
+    sql(
+        &old,
+        "create table sales (v serial primary key); create publication sold for table sales",
+    );
+    sql(&old, "create database app");
+    old.container
+        .exec(&[
+            "psql",
+            "-U",
+            "postgres",
+            "app",
+            "-c",
+            "create extension pg_cron; create extension pgaudit",
+        ])
+        .unwrap();
+    wait_until("there is a backup", TIMEOUT, || made(&old) == 1);
+    old.container.stop();
+    docker(&["rm", &old.container.full]);
+    let node = run("shop", &both, &data, &shop);
+    let subscriber = run(
+        "subscriber",
+        &both,
+        &lab.volume("subscriber"),
+        &["PATRONI_SCOPE=subscriber"],
+    );
+    let follows = [
+        "PATRONI_SCOPE=site",
+        "PATRONI_RESTORE_FROM=/backups",
+        "PATRONI_RESTORE_STANZA=shop",
+        "PATRONI_RESTORE_FOLLOW=on",
+    ];
+    let site = run("site", &both, &lab.volume("site"), &follows);
+    node.await_primary();
+    subscriber.await_primary();
+    let health = || site.get("/health").map(|(status, _)| status);
+    wait_until("the site follows", TIMEOUT, || health() == Some(200));
+
+    sql(
+        &node,
+        "select pg_replication_slot_advance('feed', pg_current_wal_lsn())",
+    );
+    sql(&node, "insert into sales default values");
+    let refused = upgrade(&node, &["17", "--check"]).unwrap_err();
+    assert!(refused.contains("would miss changes: feed"), "{refused}");
+    sql(&subscriber, "create table sales (v int primary key)");
+    let options = "create_slot = false, slot_name = feed, copy_data = false";
+    sql(
+        &subscriber,
+        &format!(
+            "create subscription sold connection 'host=shop user=postgres password=super' publication sold with ({options})"
+        ),
+    );
+    let count = "select count(*) from sales";
+    wait_until("rows arrive", TIMEOUT, || sql(&subscriber, count) == "1");
+
+    let writing = "touch /tmp/on; while [ -e /tmp/on ]; do psql -qU postgres -c 'insert into sales default values'; sleep 0.05; done; touch /tmp/off";
+    docker(&["exec", "-d", &node.container.full, "sh", "-c", writing]);
+    let said = upgrade(&node, &["17"]).unwrap();
+    assert!(said.contains("pgaudit in app had no update"), "{said}");
+    node.container.shell("rm /tmp/on").unwrap();
+    wait_until("the writer has ended", TIMEOUT, || {
+        node.container.shell("test -e /tmp/off").is_ok()
+    });
+    let written = sql(&node, count);
+    wait_until("the subscriber has every row", TIMEOUT, || {
+        sql(&subscriber, count) == written
+    });
+
+    wait_until("the site says that it is outdated", TIMEOUT, || {
+        health() == Some(503)
+    });
+    let explained = site.container.exec(&["patronictl", "explain"]).unwrap();
+    assert!(explained.contains("gets no more changes"), "{explained}");
 }
 
 #[test]

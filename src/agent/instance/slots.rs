@@ -287,6 +287,14 @@ impl Agent {
         };
         let mut desired = slots::desired(&inputs);
         slots::add_permanent_physical(&mut desired, &inputs, &self.physical_slots());
+        if !is_leader && inputs.use_slots && !inputs.nofailover && version.at_least(11) {
+            let position =
+                Some(cluster.status.optime).filter(|_| slots::is_comparable(mine, leaders));
+            let slot = leader_member
+                .map(cluster::Member::slot_name)
+                .filter(|slot| *slot != own_slot);
+            self.keep_unarchived(&mut desired, slot.map(|slot| (slot, position)));
+        }
         let configured = self.logical_slots();
         let (mut logical, taken) = slots::permanent_logical(&inputs, &configured);
         let may_be_permanent = inputs.use_slots && version.at_least(11);

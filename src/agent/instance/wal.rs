@@ -22,6 +22,7 @@ pub(in crate::agent) struct WalState {
     pub(in crate::agent) last_replayed: LastReplayed,
     /// The waypoint that the running server was last found to have.
     has: Option<Waypoint>,
+    pub(in crate::agent) archive: super::archive::ArchiveState,
 }
 
 impl Agent {

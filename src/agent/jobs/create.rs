@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::Value;
 
+use super::restore::DataOrigin;
 use crate::agent::instance::plan::{Restored, StartAs};
 use crate::agent::instance::server_files::ServerFiles;
 use crate::agent::job::Ended;
 use crate::agent::tasks::backups::end_of_archive;
-use crate::backup::timelines::NewestSegment;
 use crate::ha::observation::JobEnd;
 use crate::postgres::copies;
 use crate::postgres::directory;
@@ -27,26 +27,10 @@ use crate::postgres::{self, LocalHost, Settings, bootstrap, files::write};
 
 use super::JobContext;
 
-/// Where the data of a new cluster came from.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum DataOrigin<'a> {
-    /// A bootstrap method from the configuration.
-    Method,
-    /// A backup. The recovery must reach at least `end`.
-    Backup {
-        end: Option<&'a NewestSegment>,
-        /// The new cluster replaces the one that made the backup.
-        replaces: bool,
-    },
-}
-
 impl JobContext {
     pub(super) async fn bootstrap(&self) -> anyhow::Result<Ended> {
         match self.create_cluster().await {
-            Ok(raised) => Ok(Ended {
-                raised: Some(raised),
-                ..JobEnd::Done.into()
-            }),
+            Ok(ended) => Ok(ended),
             Err(error) => {
                 if let Some(postmaster) = self.postmaster() {
                     stop::stop(
@@ -71,14 +55,26 @@ impl JobContext {
         }
     }
 
-    async fn create_cluster(&self) -> anyhow::Result<PendingRestart> {
-        let settings = self.settings();
+    async fn create_cluster(&self) -> anyhow::Result<Ended> {
         for warning in &self.plan.bootstrap.warnings {
             tracing::warn!("{warning}");
         }
-        if let Some(restore) = &self.plan.bootstrap.restore {
+        if let Some(restore) = self.own_backups().await?.as_ref().or(self
+            .plan
+            .bootstrap
+            .restore
+            .as_ref())
+        {
             return self.restore_cluster(restore).await;
         }
+        Ok(Ended {
+            raised: Some(self.create_empty().await?),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    async fn create_empty(&self) -> anyhow::Result<PendingRestart> {
+        let settings = self.settings();
         let never = std::future::pending::<()>;
         match &self.plan.bootstrap.custom {
             Some(section) => {
@@ -299,13 +295,12 @@ impl JobContext {
             .plan
             .layout(self.version, &StartAs::Restored(&restored), None);
         // The data includes the original's subscriptions and scheduled jobs, which a copy must not run a second time.
-        let is_copy = matches!(
-            origin,
-            DataOrigin::Backup {
-                replaces: false,
-                ..
-            }
-        );
+        let is_copy = matches!(origin, DataOrigin::Backup(it) if !it.restore.replaces);
+        // A timeline that reached the cluster's own archive from an incomplete recovery would pass for the newest state.
+        let is_own = matches!(origin, DataOrigin::Backup(it) if it.is_own);
+        if is_own {
+            layout.arguments.push("--archive_command=".to_owned());
+        }
         if is_copy {
             layout.arguments.extend(copies::quiet(self.version));
         }
@@ -317,13 +312,11 @@ impl JobContext {
             self.spawn_postmaster(&layout).await?;
             self.end_of_recovery().await?;
             match (origin, restore_command_without_target(section)) {
-                (DataOrigin::Backup { end: Some(end), .. }, _) => {
-                    end_of_archive::check(settings, end).await?;
-                }
+                (DataOrigin::Backup(recovered), _) => self.check_recovery(recovered).await?,
                 (DataOrigin::Method, Some(command)) => {
                     end_of_archive::probe(settings, command).await?
                 }
-                (DataOrigin::Backup { end: None, .. }, _) | (DataOrigin::Method, None) => {}
+                (DataOrigin::Method, None) => {}
             }
             // Disable subscriptions and scheduled jobs before the hook, which may enable them.
             if is_copy {
@@ -341,6 +334,7 @@ impl JobContext {
         let is_for_method = matches!(origin, DataOrigin::Method);
         let restart = (is_for_method && restored.without_hot_standby(self.version))
             || is_copy
+            || is_own
             || self.plan.effective.parameters.get("hba_file").is_some()
             || !layout.raised.is_empty();
         let postmaster = self

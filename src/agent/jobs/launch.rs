@@ -285,9 +285,8 @@ impl JobContext {
         if let Some(postmaster) = self.postmaster() {
             self.checkpoint_before_stop().await;
             let sessions = match data {
-                // An upgrade keeps logical slots only from version 17 on.
-                Data::Upgraded if self.version.at_least(17) => SessionShutdown::DrainedForUpgrade,
-                Data::Present | Data::Restored | Data::Upgraded => SessionShutdown::Drained,
+                Data::Upgraded => SessionShutdown::DrainedForUpgrade,
+                Data::Present | Data::Restored => SessionShutdown::Drained,
             };
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;

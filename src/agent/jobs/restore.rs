@@ -18,14 +18,48 @@ use crate::config::restore::{Restore, Target};
 use crate::postgres::bootstrap;
 use crate::postgres::directory;
 use crate::postgres::directory::exchange::Replacement;
-use crate::postgres::files::params::PendingRestart;
+
 use crate::postgres::files::write;
 use crate::postgres::wal::archive;
 use crate::types::PgVersion;
 use crate::{causes, clock};
 
 use super::JobContext;
-use super::create::DataOrigin;
+use crate::agent::instance::effective::Effective;
+use crate::agent::instance::files::write_into_data;
+use crate::agent::job::Ended;
+use crate::agent::tasks::backups::{end_of_archive, half_dropped};
+use crate::backup::configuration::{self, Kinship};
+use crate::config::backup::Stanza;
+use crate::config::dynamic::Dynamic;
+use crate::ha::observation::JobEnd;
+use crate::postgres::stop::{self, Mode};
+
+/// Where the data of a new cluster came from.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DataOrigin<'a> {
+    /// A bootstrap method from the configuration.
+    Method,
+    Backup(&'a Recovered<'a>),
+}
+
+/// A recovery from a backup, with what is needed to check its result.
+#[derive(Debug)]
+pub(super) struct Recovered<'a> {
+    /// The restore as it was configured.
+    pub(super) restore: &'a Restore,
+    /// The backups are this cluster's own.
+    pub(super) is_own: bool,
+    source: &'a Address,
+    found: &'a Found,
+    /// The recovery is the repetition of one that ended within `DROP DATABASE`.
+    is_repeated: bool,
+}
+
+/// The recovery has to be repeated with this target.
+#[derive(Debug, thiserror::Error)]
+#[error("the recovery has ended within DROP DATABASE")]
+struct Repeat(Restore);
 
 impl JobContext {
     /// Replaces the data directory with the files that were restored beside it. The current dynamic configuration is copied over, because a member
@@ -51,10 +85,7 @@ impl JobContext {
     }
 
     /// Creates the cluster from the backup that suits the target. A target that is known to be unreachable is refused before anything is copied.
-    pub(super) async fn restore_cluster(
-        &self,
-        restore: &Restore,
-    ) -> anyhow::Result<PendingRestart> {
+    pub(super) async fn restore_cluster(&self, restore: &Restore) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let data_dir = &settings.data_dir;
         program::configure_source(restore, data_dir)
@@ -74,7 +105,7 @@ impl JobContext {
         fitting
             .as_ref()
             .unwrap_or(self)
-            .restore_found(restore, &source, &memory, &found)
+            .restore_found(restore, &source, &memory, &found, None)
             .await
     }
 
@@ -84,7 +115,8 @@ impl JobContext {
         source: &Address,
         memory: &UnreachedTarget,
         found: &Found,
-    ) -> anyhow::Result<PendingRestart> {
+        earlier: Option<Restore>,
+    ) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let data_dir = &settings.data_dir;
         let Found { backup, range, .. } = found;
@@ -96,7 +128,15 @@ impl JobContext {
             restore.target
         );
         let command = source.restore(backup, data_dir);
-        let section = section(&found.restore, source, command, found.major);
+        for warning in &found.warnings {
+            tracing::warn!("{warning}");
+        }
+        let section = section(
+            earlier.as_ref().unwrap_or(&found.restore),
+            source,
+            command,
+            found.major,
+        );
         let never = std::future::pending::<()>();
         let copying = bootstrap::custom(settings, "restore", &section, &self.plan.scope, never);
         if let Err(error) = copying.await {
@@ -113,20 +153,41 @@ impl JobContext {
         // The source's archive settings would write into the source's archive.
         archive::forget_commands(settings)?;
         write::copy_to_config_dir(settings)?;
-        // PostgreSQL itself checks that an explicit target is reached, so only a restore to the end needs a check here.
-        let end = found.newest.as_ref();
-        let end = end.filter(|_| found.restore.target == Target::End);
-        let replaces = restore.replaces;
-        let origin = DataOrigin::Backup { end, replaces };
-        match self.finish_custom(&section, origin).await {
+        let own = self.plan.backup.as_ref();
+        let is_own = own.is_some_and(|own| {
+            own.repository.place == restore.from.place && own.stanza == restore.stanza
+        });
+        let recovered = Recovered {
+            restore,
+            is_own,
+            source,
+            found,
+            is_repeated: earlier.is_some(),
+        };
+        let (configured, dynamic) = self.with_saved_configuration(&recovered)?;
+        let finished = configured
+            .finish_custom(&section, DataOrigin::Backup(&recovered))
+            .await;
+        match finished.map_err(anyhow::Error::downcast::<Repeat>) {
             Ok(raised) => {
                 memory.forget();
                 if let Err(error) = program::forget_source(data_dir) {
                     tracing::warn!("the configuration of the restore stays behind: {error}");
                 }
-                Ok(raised)
+                Ok(Ended {
+                    raised: Some(raised),
+                    dynamic,
+                    ..JobEnd::Done.into()
+                })
             }
-            Err(error) if restore.target != Target::End && self.postmaster().is_none() => {
+            Err(Ok(Repeat(earlier))) => {
+                if let Some(postmaster) = self.postmaster() {
+                    stop::stop(settings, &postmaster, Mode::Immediate, None, &mut ()).await?;
+                }
+                directory::remove(data_dir, directory::Removal::OwnUnfinished)?;
+                Box::pin(self.restore_found(restore, source, memory, found, Some(earlier))).await
+            }
+            Err(Err(error)) if restore.target != Target::End && self.postmaster().is_none() => {
                 // PostgreSQL recognises a target time only by the first commit after it.
                 let advice = match restore.target {
                     Target::Time(_) => {
@@ -135,7 +196,8 @@ impl JobContext {
                     Target::End
                     | Target::Name(_)
                     | Target::Position(_)
-                    | Target::Transaction(_) => "",
+                    | Target::Transaction(_)
+                    | Target::Backup(_) => "",
                 };
                 let reason = format!(
                     "{}; {} was not reached: what can be had is {range}{advice}",
@@ -145,8 +207,120 @@ impl JobContext {
                 memory.keep(&reason);
                 Err(anyhow!(reason))
             }
-            Err(error) => Err(error),
+            Err(Err(error)) => Err(error),
         }
+    }
+
+    /// A copy of this `JobContext` that runs the restored files with the dynamic configuration from the backups, and that configuration.
+    fn with_saved_configuration(
+        &self,
+        recovered: &Recovered<'_>,
+    ) -> anyhow::Result<(JobContext, Option<Box<Dynamic>>)> {
+        let Recovered {
+            restore,
+            is_own,
+            found,
+            ..
+        } = recovered;
+        let mut configured = self.clone();
+        let plan = std::sync::Arc::make_mut(&mut configured.plan);
+        // The hook has run on this data.
+        plan.bootstrap.post_bootstrap.take_if(|_| *is_own);
+        let data_dir = &self.settings().data_dir;
+        let of_backup =
+            || serde_json::from_slice(&fs::read(data_dir.join(DYNAMIC_CACHE_FILE)).ok()?).ok();
+        let saved = found
+            .configuration
+            .as_deref()
+            .and_then(configuration::decode)
+            .or_else(of_backup);
+        let (Some((config, initial)), Some(saved)) = (self.initial.as_deref(), saved) else {
+            return Ok((configured, None));
+        };
+        let has_its_name = restore.stanza
+            == Stanza::of_cluster(&config.scope, config.citus.as_ref().map(|it| it.group));
+        let (kinship, why) = match is_own {
+            true => (
+                Kinship::Same,
+                "a variable overrides them, or they do not outlast a restore",
+            ),
+            false if restore.replaces || has_its_name => (
+                Kinship::Successor,
+                "a variable overrides them, or they belong to the old cluster alone",
+            ),
+            false => (
+                Kinship::Copy,
+                "a copy gets them only with PATRONI_RESTORE_REPLACES=on",
+            ),
+        };
+        let document = configuration::of_restored(
+            &saved,
+            initial,
+            &config.bootstrap.from_environment,
+            kinship,
+        );
+        let left_out = configuration::left_out(&saved, &document);
+        if !left_out.is_empty() {
+            tracing::warn!(
+                "these settings of {} are not restored, because {why}: {}",
+                restore.stanza.as_str(),
+                left_out.join(", ")
+            );
+        }
+        let (dynamic, _) =
+            Dynamic::read(&document).context("use the dynamic configuration from the backups")?;
+        // The next agent starts from this file if the store has not got the configuration by then.
+        write_into_data(
+            data_dir,
+            DYNAMIC_CACHE_FILE,
+            &Value::Object(document).to_string(),
+        )?;
+        let programs = plan.effective.settings.bin_dir.take();
+        plan.effective = Effective::build(config, &dynamic, None).0;
+        plan.effective.settings.bin_dir = programs;
+        Ok((configured, Some(Box::new(dynamic))))
+    }
+
+    /// Checks that the running server, whose recovery has ended, has all that was asked for.
+    pub(super) async fn check_recovery(&self, recovered: &Recovered<'_>) -> anyhow::Result<()> {
+        let Recovered {
+            restore,
+            source,
+            found,
+            ..
+        } = recovered;
+        let settings = self.settings();
+        // PostgreSQL itself checks that an explicit target is reached.
+        if let (Target::End, Some(newest)) = (&found.restore.target, &found.newest) {
+            end_of_archive::check(settings, newest).await?;
+        }
+        if recovered.is_own {
+            self.check_nobody_has_data()?;
+            if source::find(restore, source).await?.newest != found.newest {
+                bail!(
+                    "the archive of {} has grown during the restore, so that cluster still runs somewhere: nothing is restored",
+                    restore.stanza.as_str()
+                );
+            }
+        }
+        let warnings = half_dropped::find(settings).await?;
+        let work = WorkDirectory::of(&settings.data_dir);
+        if !warnings.is_empty()
+            && !recovered.is_repeated
+            && let Some(earlier) = half_dropped::before_the_drop(
+                (source, &work),
+                settings,
+                &found.backup,
+                &found.restore,
+            )
+            .await?
+        {
+            return Err(Repeat(earlier).into());
+        }
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
     }
 }
 

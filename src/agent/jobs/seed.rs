@@ -75,6 +75,12 @@ impl JobContext {
             return Ok(None);
         }
         let data_dir = &self.settings().data_dir;
+        // A cluster makes backups only after its promotion, and from then on its source is older than they are.
+        if self.system_id.is_none() && self.own_backups().await?.is_some() {
+            anyhow::bail!(
+                "this cluster has been promoted and has backups of its own: remove PATRONI_RESTORE_FOLLOW to restore them"
+            );
+        }
         let address = Address::of_source(restore, data_dir);
         let found = source::find(restore, &address).await?;
         Ok(Some(method(address.restore(&found.backup, data_dir))))

@@ -130,6 +130,8 @@ impl JobContext {
                 SessionShutdown::CutOff => Duration::ZERO,
             },
             consumers: time_for_consumers(sessions, bound),
+            settles_slots: sessions == SessionShutdown::DrainedForUpgrade
+                && !self.version.at_least(17),
             hooks,
         };
         Ok(stop::stop(self.settings(), postmaster, mode, bound, &mut drained).await?)
@@ -172,6 +174,8 @@ struct Drained<'a, Inner> {
     work: &'a JobContext,
     limit: Duration,
     consumers: Option<Duration>,
+    /// The server is stopped for an upgrade in which `pg_upgrade` does not look after the logical slots.
+    settles_slots: bool,
     hooks: &'a mut Inner,
 }
 
@@ -185,19 +189,23 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
             Some(time_limit) => Consumers::find(work.settings(), time_limit).await,
             None => Consumers::default(),
         };
-        if limit.is_zero() {
-            return consumers;
+        if !limit.is_zero() {
+            // From here on, routers send no clients to this member. The flag is cleared when the job ends.
+            work.view
+                .send_modify(|view| Arc::make_mut(view).draining = true);
+            match drain::drain(work.settings(), limit).await {
+                Ok(0) => {}
+                Ok(count) => tracing::warn!(
+                    "{count} sessions were still in a transaction after {} s and are cut off (drain_timeout)",
+                    limit.as_secs_f32()
+                ),
+                Err(error) => tracing::debug!("sessions are not ended before the stop: {error}"),
+            }
         }
-        // From here on, routers send no clients to this member. The flag is cleared when the job ends.
-        work.view
-            .send_modify(|view| Arc::make_mut(view).draining = true);
-        match drain::drain(work.settings(), limit).await {
-            Ok(0) => {}
-            Ok(count) => tracing::warn!(
-                "{count} sessions were still in a transaction after {} s and are cut off (drain_timeout)",
-                limit.as_secs_f32()
-            ),
-            Err(error) => tracing::debug!("sessions are not ended before the stop: {error}"),
+        if self.settles_slots
+            && let Err(error) = crate::postgres::upgrade::slots::settle(work.settings()).await
+        {
+            tracing::warn!("cannot wait for the consumers of logical slots: {error:#}");
         }
         consumers
     }

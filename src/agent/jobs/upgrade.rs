@@ -1,17 +1,22 @@
-//! Upgrades the data to another major version while the server is stopped: the leader's with `pg_upgrade`, the other members' by a copy.
+//! Upgrades the data to another major version while the server is stopped: the leader's with `pg_upgrade`, the other members' from the leader's result or by a copy.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, anyhow, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
+use crate::agent::instance::plan::{StartAs, address_of};
 use crate::ha::decision::ReplaceReason;
 use crate::ha::observation::Upstream;
+use crate::ha::observation::{Divergence, JobEnd};
 use crate::postgres::directory::exchange::Replacement;
+use crate::postgres::files::write;
+use crate::postgres::sql::Target;
 use crate::postgres::stop::Mode;
-use crate::postgres::upgrade::{Prepared, marks};
+use crate::postgres::upgrade::standby::{self, Manifest, Origin};
+use crate::postgres::upgrade::{Prepared, marks, slots};
 use crate::postgres::wal::archive;
 use crate::postgres::{control, directory};
 use crate::{causes, clock};
@@ -21,12 +26,9 @@ use super::{Ended, JobContext, Reporter, SessionShutdown};
 /// How long the archive may take to accept at least one more segment before the upgrade. Writes are down meanwhile, and the archive was up to date
 /// before.
 const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a standby with data from before the upgrade may take to stop.
-const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Prepares the place for a second copy beside the data. Returns the reason if there can be no such copy.
-fn staging_obstacle(data_dir: &Path) -> Option<String> {
-    if let Err(error) = Replacement::Upgrade.begin(data_dir) {
+fn staging_obstacle(replacement: Replacement, data_dir: &Path) -> Option<String> {
+    if let Err(error) = replacement.begin(data_dir) {
         return Some(error.to_string());
     }
     let (size, free) = (directory::size(data_dir), directory::free_space(data_dir));
@@ -35,7 +37,7 @@ fn staging_obstacle(data_dir: &Path) -> Option<String> {
     if free >= needed {
         return None;
     }
-    if let Err(error) = Replacement::Upgrade.clear(data_dir) {
+    if let Err(error) = replacement.clear(data_dir) {
         tracing::warn!("{error}");
     }
     let (needed, free) = (needed >> 20, free >> 20);
@@ -70,13 +72,33 @@ impl JobContext {
         let settings = self.settings();
         let data_dir = &settings.data_dir;
         let prepared = Prepared::read(data_dir)?;
-        let before = control::read(settings).await?.system_id;
+        let before = control::read(settings).await?;
+        let slots = match self.version.at_least(17) {
+            true => Vec::new(),
+            false => slots::settled(settings, self.version, &before)?,
+        };
+        let origin = Origin::of(settings, self.version, &before);
         // Archive all WAL first, because this directory is not used again unless the upgrade fails.
         let archives = self.archive_everything().await?;
         let _reversible = RollbackGuard(self);
         for gone in prepared.link(settings).await? {
             tracing::warn!("not known any more, and left out: {gone}");
         }
+        let staged = prepared.staged(settings);
+        if self.has_other_members()
+            && let Err(error) =
+                async { standby::pack(settings, self.version, &before, origin?, &staged).await }
+                    .await
+        {
+            standby::remove(&staged.data_dir);
+            tracing::warn!(
+                "the standbys cannot be upgraded in place, and will be cloned: {error:#}"
+            );
+        }
+        prepared
+            .create_slots(settings, &slots, archives)
+            .await
+            .context("make the logical slots again")?;
         // Without the lease, another leader continues with the old data, so this member must keep it too.
         if self.leased && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; the data stay as they were");
@@ -84,7 +106,7 @@ impl JobContext {
         if self.gate.is_shut() {
             bail!("cancelled; the data stay as they were");
         }
-        marks::write(&Replacement::Upgrade.staging_path(data_dir), &before)?;
+        marks::write(&staged.data_dir, &before.system_id)?;
         Replacement::Upgrade.exchange(data_dir)?;
         if let Err(error) = prepared.reindex_collations(settings, archives).await {
             tracing::error!(
@@ -117,42 +139,149 @@ impl JobContext {
         }
     }
 
-    /// Copies the leader's upgraded data. Until that is done only the leader has it, so the old data is kept if there is room for both. If the leader
-    /// is lost meanwhile, the cluster can continue with the old data.
+    fn has_other_members(&self) -> bool {
+        let view = self.view.borrow();
+        view.current_cluster(clock::now())
+            .is_none_or(|cluster| cluster.members.len() > 1)
+    }
+
+    /// Gets the leader's data after an upgrade, or after its undoing. Until that is done only the leader has it, so the local data is kept as long
+    /// as possible. If the leader is lost meanwhile, the cluster can continue with that data.
     pub(super) async fn follow_upgrade(
         &self,
         from: &Upstream,
         reporter: &Reporter,
     ) -> anyhow::Result<Ended> {
-        let settings = self.settings();
-        let data_dir = &settings.data_dir;
+        let data_dir = &self.settings().data_dir;
         let because = ReplaceReason::Upgraded;
         self.check_source(from, true).await?;
-        if let Some(reason) = staging_obstacle(data_dir) {
-            tracing::warn!("the data from before the upgrade are given up first: {reason}");
-            return self.replace(from, because, reporter).await;
-        }
-        // Stop the standby, so that clients do not read stale data from before the upgrade.
+        // Stop the standby, so that clients do not read stale data.
         if let Some(postmaster) = self.postmaster() {
-            let limit = Some(STANDBY_STOP_TIMEOUT);
-            let sessions = SessionShutdown::Drained;
-            self.stop_server(&postmaster, Mode::Fast, limit, sessions, &mut ())
-                .await?;
+            self.stop_server(
+                &postmaster,
+                Mode::Fast,
+                None,
+                SessionShutdown::Drained,
+                &mut (),
+            )
+            .await?;
             self.caller.run_callback(&self.plan, CallbackState::stopped);
         }
-        let mut beside = self.clone();
-        let place = &mut Arc::make_mut(&mut beside.plan).effective.settings;
-        if place.config_dir == place.data_dir {
-            place.config_dir = Replacement::Upgrade.staging_path(data_dir);
+        if marks::predecessor(data_dir).is_some_and(|it| Some(&it) == self.system_id.as_ref()) {
+            return self.follow_undo(from, reporter).await;
         }
-        place.data_dir = Replacement::Upgrade.staging_path(data_dir);
-        let copied = beside.copy_from(from, Some(because), reporter).await?;
-        // The copy may include the old data that the leader kept from its own upgrade.
-        Replacement::Upgrade.clear_copy(&beside.settings().data_dir)?;
+        let copied = match self.link_upgrade(from).await {
+            Ok(linked) => linked,
+            Err(error) => {
+                tracing::warn!(
+                    "this standby cannot be upgraded in place, and is cloned: {error:#}"
+                );
+                if let Some(reason) = staging_obstacle(Replacement::Upgrade, data_dir) {
+                    tracing::warn!("the data from before the upgrade are given up first: {reason}");
+                    return self.replace(from, because, reporter).await;
+                }
+                self.clone_beside(from, reporter).await?
+            }
+        };
         let before = Replacement::Upgrade.exchange(data_dir)?;
         if let Err(error) = directory::remove(&before, directory::Removal::ReplacedByUpgrade) {
             tracing::warn!("{} stays: {}", before.display(), error.source);
         }
         Ok(copied)
+    }
+
+    /// Clones a cluster that has undone its upgrade. The upgraded data may be the only copy of the writes since the upgrade, so it stays.
+    async fn follow_undo(&self, from: &Upstream, reporter: &Reporter) -> anyhow::Result<Ended> {
+        let data_dir = &self.settings().data_dir;
+        if let Some(reason) = staging_obstacle(Replacement::Undo, data_dir) {
+            bail!(
+                "the upgrade was undone, and the upgraded data cannot be kept beside a clone ({reason}): stop this member, and move or delete its data"
+            );
+        }
+        let copied = self.clone_beside(from, reporter).await?;
+        let kept = Replacement::Undo.exchange(data_dir)?;
+        tracing::warn!(
+            "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until somebody removes it",
+            kept.display()
+        );
+        Ok(copied)
+    }
+
+    /// A copy of this `JobContext` that works on the directory which is to replace the data directory.
+    fn beside(&self) -> JobContext {
+        let mut beside = self.clone();
+        let place = &mut Arc::make_mut(&mut beside.plan).effective.settings;
+        let staging = Replacement::Upgrade.staging_path(&place.data_dir);
+        if place.config_dir == place.data_dir {
+            place.config_dir.clone_from(&staging);
+        }
+        place.data_dir = staging;
+        beside
+    }
+
+    async fn clone_beside(&self, from: &Upstream, reporter: &Reporter) -> anyhow::Result<Ended> {
+        let beside = self.beside();
+        let copied = beside
+            .copy_from(from, Some(ReplaceReason::Upgraded), reporter)
+            .await?;
+        // The copy may include the old data that the leader kept from its own upgrade.
+        Replacement::Upgrade.clear_copy(&beside.settings().data_dir)?;
+        Ok(copied)
+    }
+
+    /// Makes the upgraded directory from the leader's bundle and this standby's own tables (`postgres::upgrade::standby`).
+    async fn link_upgrade(&self, from: &Upstream) -> anyhow::Result<Ended> {
+        let settings = self.settings();
+        let new = self
+            .with_binaries_of(from)
+            .await?
+            .context("the leader does not tell its version")?
+            .beside();
+        let address = address_of(from).ok_or_else(|| anyhow!("the leader has no address"))?;
+        let target = Target::remote(
+            &address,
+            &settings.database,
+            settings.rewind_credentials(new.version),
+        );
+        let leader = target.of_system(self.system_id.clone()).connect().await?;
+        let manifest = Manifest::fetch(&leader).await?;
+        let before = control::read(settings).await?.system_id;
+        let staging = Replacement::Upgrade.begin(&settings.data_dir)?;
+        manifest
+            .unpack(&leader, self.clone_rate(), settings, &staging)
+            .await?;
+        if self.plan.backup.is_none() && !manifest.is_continued_by(&leader).await? {
+            bail!("the leader has removed the WAL that follows its upgrade");
+        }
+        marks::write_for_standby(&staging, &before)?;
+        write::write(
+            new.settings(),
+            &new.plan
+                .layout(new.version, &StartAs::Standby(from), None)
+                .wanted,
+        )?;
+        tracing::info!("this standby's data is upgraded in place");
+        Ok(Ended {
+            follows: Some(from.clone()),
+            divergence: Some(Divergence::Unchecked),
+            ..JobEnd::Done.into()
+        })
+    }
+
+    /// The bytes per second to which `max-rate` limits a clone.
+    fn clone_rate(&self) -> Option<u64> {
+        let (options, _) = crate::postgres::files::options::parse(
+            "pg_basebackup",
+            &self.plan.effective.basebackup,
+            &[],
+        );
+        let rate = options
+            .iter()
+            .find_map(|option| option.strip_prefix("--max-rate="))?;
+        let (number, unit) = match rate.strip_suffix('M') {
+            Some(number) => (number, 1 << 20),
+            None => (rate.trim_end_matches('k'), 1 << 10),
+        };
+        Some((number.trim().parse::<f64>().ok()? * f64::from(unit)) as u64)
     }
 }

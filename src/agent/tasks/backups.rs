@@ -3,11 +3,19 @@
 //!
 //! Nothing here can delay a change of leader: pgBackRest runs at low priority, and a backup is cancelled as soon as this member stops leading.
 
+mod archived;
 mod delegate;
 pub(in crate::agent) mod end_of_archive;
+mod extract;
+pub(in crate::agent) mod followed;
+mod gaps;
+pub(in crate::agent) mod half_dropped;
 mod histories;
 mod in_place;
 pub(in crate::agent) mod program;
+mod recovery;
+mod removals;
+mod role;
 mod scratch;
 pub(in crate::agent) mod source;
 mod standby;
@@ -15,6 +23,7 @@ mod storage_check;
 mod tls_identity;
 mod trial;
 mod unmounted;
+mod upkeep;
 mod waiting;
 
 use std::sync::Arc;
@@ -33,12 +42,12 @@ use crate::backup::report::{self, BackupRequest, Backups, Report, RequestOutcome
 use crate::backup::restoring::RestoreSpec;
 use crate::config::backup::Source;
 use crate::config::{Backup, Config};
-use crate::node::{NodeView, ViewReceiver};
+
 use crate::postgres::Settings;
 use crate::postgres::directory;
 use crate::postgres::sql::{SqlError, Target};
 use crate::postgres::upgrade::marks;
-use crate::types::{Moment, PgState, SystemId, WallTime};
+use crate::types::{SystemId, WallTime};
 use crate::{causes, clock};
 
 use super::{Context, update_report};
@@ -46,6 +55,7 @@ use crate::agent::log_dedup::LogDedup;
 use delegate::Delegate;
 use histories::Histories;
 use program::ProgramError;
+use role::{is_responsible, is_tester, leadership_changed, responsibility_ended};
 use unmounted::MissingRepositories;
 
 /// How often the repository's contents are read again. Other members or programs may change the repository too.
@@ -143,6 +153,13 @@ pub(in crate::agent) fn start(
         client,
         tls_identity: tls_identity.clone(),
     };
+    let (extractions, requests) = mpsc::channel(4);
+    tokio::task::spawn_local(extract::serve(
+        requests,
+        backup_config.clone(),
+        context.clone(),
+        report.clone(),
+    ));
     let (sender, requests) = mpsc::channel(16);
     let worker = BackupWorker {
         backup_config,
@@ -157,11 +174,16 @@ pub(in crate::agent) fn start(
         histories: Histories::default(),
         logged: LogDedup::default(),
         waits: LogDedup::default(),
+        gaps: LogDedup::default(),
+        unsaved: LogDedup::default(),
+        saved: None,
+        last_commits: upkeep::LastCommits::default(),
     };
     tokio::task::spawn_local(worker.run());
     Backups {
         report: reports,
         requests: sender,
+        extractions,
         tasks,
         tls_identity,
     }
@@ -184,6 +206,11 @@ struct BackupWorker {
     logged: LogDedup,
     /// Suppresses repeats of the log line about WAL that waits for the archive.
     waits: LogDedup,
+    gaps: LogDedup,
+    unsaved: LogDedup,
+    /// The dynamic configuration that the last round tried to record.
+    saved: Option<Arc<serde_json::Map<String, serde_json::Value>>>,
+    last_commits: upkeep::LastCommits,
 }
 
 /// A request that only the leader can serve.
@@ -193,6 +220,8 @@ enum LeaderRequest {
     Backup(Option<Kind>),
     /// A restore in place to an earlier moment.
     Restore(RestoreSpec),
+    /// Whether the backup with this label is exempt from expiry.
+    Keep(String, bool),
 }
 
 /// The result of a trial restore.
@@ -307,7 +336,17 @@ impl BackupWorker {
             tokio::select! {
                 request = self.requests.recv() => {
                     match request {
-                        Some(BackupRequest::Look(reply)) => self.look(reply).await,
+                        Some(BackupRequest::Look(reply)) => {
+                            self.look(reply).await;
+                            // That reading may have found a gap.
+                            if was_on_duty && self.failed == 0 && self.report.borrow().next.is_some_and(|at| at <= clock::wall()) {
+                                return true;
+                            }
+                        }
+                        Some(BackupRequest::Keep(label, is_kept, reply)) => {
+                            self.asked = Some((LeaderRequest::Keep(label, is_kept), reply));
+                            return true;
+                        }
                         Some(BackupRequest::Make(kind, reply)) => {
                             self.asked = Some((LeaderRequest::Backup(kind), reply));
                             return true;
@@ -324,18 +363,40 @@ impl BackupWorker {
                     if changed.is_err() {
                         return false;
                     }
-                    if is_responsible(&self.context.view.borrow_and_update(), clock::now()) != was_on_duty {
+                    let view = self.context.view.borrow_and_update();
+                    let is_unsaved = was_on_duty && self.failed == 0 && view.configuration != self.saved;
+                    if is_unsaved || is_responsible(&view, clock::now()) != was_on_duty {
                         return true;
                     }
                 }
                 () = tokio::time::sleep_until(check_archive), if was_on_duty => {
                     let settings = self.context.settings();
+                    let was_behind = self.is_behind();
                     self.check_archive(&settings).await;
+                    // A backlog can also end because WAL has been dropped.
+                    if was_behind && self.report.borrow().archive.as_ref().is_some_and(|it| it.waiting == 0) {
+                        return true;
+                    }
                     check_archive = clock::beat(ARCHIVE_CHECK_INTERVAL);
                 }
                 () = &mut over => return true,
             }
         }
+    }
+
+    /// Whether WAL has been waiting for more than a moment, or the archive lacks some that is still to come.
+    fn is_behind(&self) -> bool {
+        let report = self.report.borrow();
+        let parts = report
+            .inventory
+            .iter()
+            .flat_map(|it| &it.repositories)
+            .filter_map(Repository::present);
+        let mut gaps = parts
+            .flat_map(|part| &part.epochs)
+            .flat_map(|epoch| &epoch.gaps);
+        report.archive.as_ref().is_some_and(|it| it.waiting > 1)
+            || gaps.any(|gap| gap.cause == crate::backup::timelines::Cause::Pending)
     }
 
     /// Publishes the state of WAL archiving, and logs an error if the archive is behind.
@@ -383,7 +444,19 @@ impl BackupWorker {
         settings: &Settings,
     ) -> Result<Inventory, ProgramError> {
         let address = Address::of(backup, &settings.data_dir);
-        let mut inventory = program::survey(&address, &mut self.histories).await?;
+        let view = self.context.view.borrow().clone();
+        let unarchived = view
+            .current_cluster(clock::now())
+            .and_then(|it| it.status.unarchived.as_ref());
+        let mut inventory = program::survey(
+            &address,
+            &mut self.histories,
+            view.system_id.as_ref().zip(unarchived),
+        )
+        .await?;
+        self.last_commits
+            .fill_in(&address, settings, &mut inventory)
+            .await;
         if let Some(tried) = &self.tried
             && let parts = inventory
                 .repositories
@@ -397,16 +470,44 @@ impl BackupWorker {
             }
         }
         let now = clock::wall();
-        let next = (inventory.repositories.iter())
+        // Users must not take another cluster's backups for this one's.
+        let mut own = inventory.clone();
+        let known = [
+            view.system_id.clone(),
+            marks::predecessor(&settings.data_dir),
+        ];
+        for there in own
+            .repositories
+            .iter_mut()
+            .filter(|_| view.system_id.is_some())
+        {
+            if !there
+                .parts
+                .iter()
+                .any(|part| part.owner.is_none() || known.contains(&part.owner))
+            {
+                there.parts.clear();
+            }
+        }
+        let next = (own.repositories.iter())
             .filter_map(|it| planning::next(backup, it, &local(now)))
             .min_by_key(|next| next.at);
         update_report(&self.report, |report| {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
-            report.inventory = Some(inventory.clone());
+            report.inventory = Some(own);
             report.read_at = Some(now);
             report.next = next.map(|next| WallTime(next.at.timestamp_millis()));
         });
+        let open = self
+            .report
+            .borrow()
+            .gaps()
+            .into_iter()
+            .find(|(is_open, _)| *is_open);
+        if let Some((_, text)) = open.filter(|(_, text)| self.gaps.is_new_line(text)) {
+            tracing::error!("backups: {text}");
+        }
         // Every reading counts, so that a directory is remembered as soon as its stanza has been created or upgraded.
         let ours = self.context.view.borrow().system_id.clone();
         if let Some(ours) = ours {
@@ -425,6 +526,8 @@ impl BackupWorker {
             report.repository = backup.repository.place.to_string();
             report.stanza = backup.stanza.as_str().to_owned();
         });
+        self.saved
+            .clone_from(&self.context.view.borrow().configuration);
         let inventory = self.read(backup, settings).await?;
         self.consider_trial(backup, settings, &inventory).await;
         let system_id = {
@@ -560,6 +663,7 @@ impl BackupWorker {
         }
         let inventory = self.admit(backup, settings, inventory, &ours).await?;
         keep_wal(backup, settings, options::Archive::Kept).await;
+        self.save_configuration(&address, &inventory).await;
         let mut trouble = match check_archiving(&address, settings).await {
             Ok(()) => None,
             // A repository that refuses WAL does not stop backups to the others. A restore is refused meanwhile, because that repository would never
@@ -576,6 +680,16 @@ impl BackupWorker {
         let wanted = match self.asked.take() {
             Some((LeaderRequest::Restore(restore_spec), reply)) => {
                 return Ok(self.restore(backup, settings, &restore_spec, reply).await);
+            }
+            Some((LeaderRequest::Keep(label, is_kept), reply)) => {
+                let kept = upkeep::keep(&address, &inventory, &label, is_kept).await;
+                self.read(backup, settings).await?;
+                let outcome = kept.map_or_else(
+                    |error| RequestOutcome::Trouble(causes::line(&error)),
+                    |()| RequestOutcome::Done,
+                );
+                let _gone = reply.send(outcome).is_err();
+                None
             }
             Some((LeaderRequest::Backup(wanted), reply)) => Some((wanted, reply)),
             None => None,
@@ -611,11 +725,26 @@ impl BackupWorker {
                     });
                 }
             }
-            self.read(backup, settings).await?;
+            let inventory = self.read(backup, settings).await?;
+            self.save_configuration(&address, &inventory).await;
         }
         match trouble {
             Some(trouble) => Err(trouble),
             None => Ok(None),
+        }
+    }
+
+    /// A failure is no reason to make no backup, because each backup has the configuration of its own time.
+    async fn save_configuration(&mut self, address: &Address, inventory: &Inventory) {
+        let Some(document) = self.saved.clone() else {
+            return;
+        };
+        if let Err(error) = upkeep::save_configuration(address, inventory, &document).await
+            && self.unsaved.is_new_line(&error.to_string())
+        {
+            tracing::warn!(
+                "backups: changes of the dynamic configuration reach the repository only with the next backup: {error}"
+            );
         }
     }
 
@@ -638,6 +767,15 @@ impl BackupWorker {
             match there.present().and_then(|part| part.owner.as_ref()) {
                 Some(theirs) if theirs == ours => {}
                 Some(theirs) if predecessor.as_ref() == Some(theirs) => is_older = true,
+                // The cluster has returned to its data from before an upgrade.
+                Some(_)
+                    if there
+                        .parts
+                        .iter()
+                        .any(|part| part.owner.as_ref() == Some(ours)) =>
+                {
+                    is_older = true
+                }
                 Some(theirs) => {
                     // Drop the WAL. Otherwise PostgreSQL would keep it for an archive that never accepts it, until the disk is full.
                     keep_wal(backup, settings, options::Archive::Dropped).await;
@@ -687,7 +825,7 @@ impl BackupWorker {
                 done = &mut work => return done,
                 Some(request) = self.requests.recv() => match request {
                     BackupRequest::Look(reply) => self.look(reply).await,
-                    BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) => {
+                    BackupRequest::Make(_, reply) | BackupRequest::Restore(_, reply) | BackupRequest::Keep(_, _, reply) => {
                         let _gone = reply.send(busy.clone()).is_err();
                     }
                 },
@@ -714,7 +852,13 @@ impl BackupWorker {
         });
         tracing::info!("backups: making one, {}", kind.word());
         let address = Address::of(backup, &settings.data_dir);
-        let kept = planning::kept(backup, there, kind, clock::wall());
+        let retained = planning::kept(backup, there, kind, clock::wall());
+        let expires_singly = upkeep::expires_singly(there);
+        let kept = if expires_singly {
+            program::KEEP_ALL
+        } else {
+            retained
+        };
         let spec = delegate::BackupSpec {
             backup,
             settings,
@@ -725,10 +869,13 @@ impl BackupWorker {
         let delegate = self.delegate.clone();
         let making = async {
             let making = async {
-                if delegate.make(spec).await {
-                    return Ok(());
+                if !delegate.make(spec).await {
+                    program::make(&address, settings, there.number, kind, kept, None).await?;
                 }
-                program::make(&address, settings, there.number, kind, kept, None).await
+                match expires_singly {
+                    true => upkeep::expire(&address, there.number, retained).await,
+                    false => Ok(()),
+                }
             };
             match is_alone {
                 true => making.await,
@@ -745,8 +892,7 @@ impl BackupWorker {
                 made = &mut making => break made,
                 Some(request) = self.requests.recv() => match request {
                     BackupRequest::Look(reply) => self.look(reply).await,
-                    BackupRequest::Make(_, reply) => {
-                        let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
+                    BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
                     }
                     BackupRequest::Restore(restore_spec, reply) => {
                         tracing::warn!("backups: the {} one is given up for a restore", kind.word());
@@ -796,11 +942,6 @@ fn named(backup: &Backup, number: u32) -> String {
     }
 }
 
-/// Whether this member is responsible for the backups: it is the leader, its PostgreSQL takes writes, and this is not a standby cluster.
-fn is_responsible(view: &NodeView, now: Moment) -> bool {
-    view.takes_writes(now) && view.system_id.is_some() && !view.settings.standby_cluster
-}
-
 async fn try_restore(
     backup: &Backup,
     settings: &Settings,
@@ -808,46 +949,6 @@ async fn try_restore(
 ) -> Result<(), trial::TrialError> {
     let address = Address::of(backup, &settings.data_dir);
     trial::run(&address, settings, made).await
-}
-
-/// Whether this member runs the trial restores. The first running replica does, or the leader if there is none.
-fn is_tester(view: &NodeView, now: Moment) -> bool {
-    let Some(cluster) = view.current_cluster(now) else {
-        return false;
-    };
-    let leader = cluster.leader.as_ref().map(|leader| &leader.name);
-    let mut replicas = (cluster.members.values())
-        .filter(|it| Some(&it.name) != leader && it.state == Some(PgState::Running));
-    match replicas.next() {
-        Some(first) => first.name == view.name,
-        None => leader == Some(&view.name),
-    }
-}
-
-/// Completes when this member begins or ceases to lead.
-async fn leadership_changed(mut view: ViewReceiver) {
-    let leads = view.borrow_and_update().is_leader(clock::now());
-    while view.changed().await.is_ok() {
-        if view.borrow_and_update().is_leader(clock::now()) != leads {
-            return;
-        }
-    }
-}
-
-/// Completes when this member stops being responsible for the backups ([`is_responsible`]).
-async fn responsibility_ended(mut view: ViewReceiver) {
-    loop {
-        let now = clock::now();
-        let until = {
-            let view = view.borrow_and_update();
-            view.leader_until.filter(|_| is_responsible(&view, now))
-        };
-        let Some(until) = until else { return };
-        tokio::select! {
-            changed = view.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(now.until(until)) => {}
-        }
-    }
 }
 
 fn local(at: WallTime) -> chrono::DateTime<Local> {
@@ -900,7 +1001,7 @@ async fn archive(settings: &Settings) -> Result<report::Archive, SqlError> {
         .query_one(
             "WITH waiting AS (
                 SELECT count(*) AS segments, min((pg_stat_file('pg_wal/archive_status/' || name, true)).modification) AS since
-                FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready'
+                FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name LIKE '%.ready' OR name LIKE '%.inherited'
              )
              SELECT segments, extract(epoch FROM since)::float8,
                 extract(epoch FROM coalesce((pg_stat_file('pg_wal/' || last_archived_wal, true)).modification, last_archived_time))::float8,

@@ -1,6 +1,7 @@
 //! The task that upgrades a running cluster to another major version. The leader runs all possible checks while clients are still served. The loop
 //! stops the server only if no check blocks the upgrade (`agent::jobs::upgrade`, `ha::upgrade`).
 
+mod backup;
 mod checks;
 mod collations;
 mod finish;
@@ -16,8 +17,9 @@ use tokio::task::spawn_blocking;
 use crate::clock;
 use crate::ha::decision::Data;
 use crate::node::{Command, CommandSender, RestartOutcome, ViewReceiver};
+use crate::postgres::files::params::Parameters;
 use crate::postgres::majors;
-use crate::postgres::sql::Target;
+use crate::postgres::sql::{Session, SqlError, Target};
 use crate::postgres::upgrade::{self, Prepared};
 use crate::postgres::wal::archiver::{self, CatchUpError};
 use crate::postgres::{Settings, directory};
@@ -35,7 +37,10 @@ const ARCHIVE_PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Starts the task, which ends with the agent.
-pub(in crate::agent) fn start(context: Context) -> Upgrades {
+pub(in crate::agent) fn start(
+    context: Context,
+    configured: watch::Receiver<Parameters>,
+) -> Upgrades {
     let (report, reports) = watch::channel(Arc::default());
     let watching = collations::watch(
         context.view.clone(),
@@ -46,6 +51,7 @@ pub(in crate::agent) fn start(context: Context) -> Upgrades {
     let (sender, requests) = mpsc::channel(16);
     let worker = UpgradeWorker {
         context,
+        configured,
         report,
         requests,
         looked: None,
@@ -59,6 +65,8 @@ pub(in crate::agent) fn start(context: Context) -> Upgrades {
 
 struct UpgradeWorker {
     context: Context,
+    /// The configured settings of PostgreSQL.
+    configured: watch::Receiver<Parameters>,
     report: watch::Sender<Arc<Report>>,
     requests: mpsc::Receiver<UpgradeRequest>,
     /// When the installed major versions were last listed.
@@ -77,13 +85,24 @@ impl UpgradeWorker {
                     let _gone = reply.send(()).is_err();
                 }
                 UpgradeRequest::Rebuild(reply) => self.rebuild(reply).await,
-                UpgradeRequest::Upgrade { to, check, reply } => self.take(to, check, reply).await,
+                UpgradeRequest::Upgrade {
+                    to,
+                    check,
+                    backup,
+                    reply,
+                } => self.take(to, check, backup, reply).await,
             }
         }
     }
 
     /// Publishes which major versions are installed. The result is cached, because any client of the API can ask for it.
     async fn look(&mut self) {
+        let data_dir = self.context.settings().data_dir;
+        let succeeds = spawn_blocking(move || upgrade::marks::predecessor(&data_dir))
+            .await
+            .ok()
+            .flatten();
+        update_report(&self.report, |report| report.succeeds = succeeds);
         let now = clock::now();
         if self
             .looked
@@ -98,9 +117,15 @@ impl UpgradeWorker {
         });
     }
 
-    async fn take(&mut self, to: PgVersion, check: bool, reply: oneshot::Sender<Vec<Finding>>) {
+    async fn take(
+        &mut self,
+        to: PgVersion,
+        check: bool,
+        backup: bool,
+        reply: oneshot::Sender<Vec<Finding>>,
+    ) {
         let settings = self.context.settings();
-        let examining = self.examine(&settings, to);
+        let examining = self.examine(&settings, to, backup);
         let findings = examining.await;
         let blocked = findings.iter().any(|finding| finding.blocks);
         // If the caller has gone away, it cannot learn that the upgrade begins, so the upgrade does not begin.
@@ -114,6 +139,7 @@ impl UpgradeWorker {
                 to,
                 since: clock::wall(),
                 end: None,
+                notes: Vec::new(),
             });
         });
         tracing::warn!(
@@ -121,10 +147,22 @@ impl UpgradeWorker {
             to.major()
         );
         let (view, settings_now) = (self.context.view.clone(), self.context.settings.clone());
-        let upgrading = upgrade_now(view, settings_now, self.context.commands.clone(), to);
+        let commands = self.context.commands.clone();
+        let upgrading = async {
+            if backup {
+                backup::make(&view).await.map_err(|reason| format!("the backup before the upgrade has failed, and --no-backup does without it: {reason}"))?;
+            }
+            let without = upgrade_now(view, settings_now.clone(), commands, to).await?;
+            let settings = settings_now.borrow().clone();
+            Ok::<_, String>((without, finish::update_extensions(&settings).await))
+        };
         let end = self
             .run_while_answering(upgrading, "an upgrade is under way")
             .await;
+        let (end, notes) = match end {
+            Ok((without, notes)) => (Ok(without), notes),
+            Err(reason) => (Err(reason), Vec::new()),
+        };
         match &end {
             Ok(without) => tracing::warn!(
                 "the cluster runs PostgreSQL {}; nobody could write for {} ms",
@@ -136,11 +174,14 @@ impl UpgradeWorker {
         let is_done = end.is_ok();
         update_report(&self.report, |report| {
             if let Some(last) = &mut report.last {
-                last.end = Some(end);
+                (last.end, last.notes) = (Some(end), notes);
             }
         });
         match is_done {
-            true => self.finish().await,
+            true => {
+                self.tidy().await;
+                finish::finish(self.context.clone()).await;
+            }
             false => self.abandon(&settings).await,
         }
     }
@@ -192,6 +233,23 @@ async fn beside<T: Send + 'static>(
     Ok(spawn_blocking(move || runtime.block_on(work())).await?)
 }
 
+/// A session for commits of Howdah's own, in a database whose changes no logical slot has to deliver.
+async fn aside(settings: &Settings) -> Result<Session, SqlError> {
+    let target = Target::local(settings)
+        .named("Patroni")
+        .statement_limit(None);
+    match target.clone().database("template1").connect().await {
+        Err(_) => target.connect().await,
+        connected => connected,
+    }
+}
+
+/// Commits as a client would. In a synchronous mode that waits for a standby, but only if the transaction has written something.
+async fn commit(settings: &Settings) -> Result<(), SqlError> {
+    let write = "SET synchronous_commit = on; SELECT pg_catalog.lo_unlink(pg_catalog.lo_create(0))";
+    aside(settings).await?.execute(write).await
+}
+
 /// Asks the loop to carry out the upgrade, and waits for the new server. Returns how long writes were unavailable.
 async fn upgrade_now(
     mut view: ViewReceiver,
@@ -210,7 +268,7 @@ async fn upgrade_now(
         let session = Target::local(&settings).named("Patroni").connect().await?;
         archiver::catch_up(&session, ARCHIVE_PROGRESS_TIMEOUT).await?;
         // The moment before the upgrade is the one that users will want back. The stop archives this commit.
-        Ok::<_, CatchUpError>(archiver::mark_time(&session).await?)
+        Ok::<_, CatchUpError>(archiver::mark_time(&aside(&settings).await?).await?)
     };
     archived.await.map_err(|error| error.to_string())?;
     let (reply, outcome) = oneshot::channel();
@@ -256,8 +314,8 @@ async fn upgrade_now(
                 let view = view.borrow_and_update();
                 let version = view.postgres.as_ref().map(|it| it.server_version);
                 let is_new = version.is_some_and(|it| it.first_of_major() == to);
-                if is_new && view.takes_writes(now) {
-                    return Ok(now.since(since));
+                if is_new && view.takes_writes(now) && !view.waits_for_standbys {
+                    return Ok::<_, String>(());
                 }
             }
             view.changed().await.map_err(|_| gone())?;
@@ -271,5 +329,9 @@ async fn upgrade_now(
     };
     tokio::time::timeout(START_TIMEOUT, runs)
         .await
-        .unwrap_or_else(|_| Err(late()))
+        .unwrap_or_else(|_| Err(late()))?;
+    if let Err(error) = commit(&settings).await {
+        tracing::warn!("the first commit after the upgrade has failed: {error}");
+    }
+    Ok(clock::now().since(since))
 }

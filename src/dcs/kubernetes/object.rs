@@ -217,7 +217,7 @@ fn names(document: Document) -> &'static [&'static str] {
     match document {
         Document::Initialize => &["initialize"],
         Document::Config => &["config"],
-        Document::Status => &["optime", "slots", "retain_slots", "waypoint"],
+        Document::Status => &["optime", "slots", "retain_slots", "waypoint", "unarchived"],
         Document::Sync => &["leader", "sync_standby", "quorum", "edition"],
         Document::Failover => &["leader", "member", "scheduled_at"],
         Document::History => &["history"],

@@ -22,6 +22,8 @@ pub enum Replacement {
     Restore,
     /// An upgrade to another major version.
     Upgrade,
+    /// A clone of a cluster that has gone back to its data from before an upgrade.
+    Undo,
 }
 
 impl Replacement {
@@ -30,7 +32,7 @@ impl Replacement {
     fn staging_suffix(self) -> &'static str {
         match self {
             Replacement::Restore => ".howdah-restoring",
-            Replacement::Upgrade => ".howdah-upgrading",
+            Replacement::Upgrade | Replacement::Undo => ".howdah-upgrading",
         }
     }
 
@@ -42,6 +44,8 @@ impl Replacement {
             // On the leader this shares its data files with the new directory, and is removed once the new server has started. On a replica it is
             // the whole old directory, and is removed right after the exchange.
             Replacement::Upgrade => ".before-upgrade",
+            // This has the only copy of the writes since the upgrade. Only an operator removes it (S4).
+            Replacement::Undo => ".undone-upgrade",
         }
     }
 
@@ -50,6 +54,7 @@ impl Replacement {
         match self {
             Replacement::Restore => "restore into a new cluster",
             Replacement::Upgrade => "import into a new cluster",
+            Replacement::Undo => "stop this member and move the data away",
         }
     }
 }
@@ -149,7 +154,7 @@ impl Replacement {
                 path: before,
                 word: match self {
                     Replacement::Restore => "restore",
-                    Replacement::Upgrade => "upgrade",
+                    Replacement::Upgrade | Replacement::Undo => "upgrade",
                 },
             });
         }

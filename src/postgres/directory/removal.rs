@@ -26,8 +26,7 @@ pub enum Removal {
     OlderSetAside,
     /// A restore or an upgrade prepared this directory to replace the data directory, and it is not going to.
     UnusedReplacement,
-    /// These are the files of the old major version, and the upgraded ones have taken their place. After an upgrade that was undone or never took
-    /// effect, these are the upgraded files instead, and a clone of the old version has taken their place.
+    /// These are the files of the old major version, and the upgraded ones have taken their place.
     ReplacedByUpgrade,
     /// This is the working directory of a restore, a trial restore or an upgrade.
     Scratch,

@@ -38,6 +38,14 @@ pub fn write(dir: &Path, before: &SystemId) -> Result<(), FileError> {
     sync_directory(dir).map_err(FileError::wrap("sync", dir))
 }
 
+/// Marks the directory of a standby that has been upgraded in place. There is no way back for it, because its leader has started.
+///
+/// # Errors
+/// A marker could not be written.
+pub fn write_for_standby(dir: &Path, before: &SystemId) -> Result<(), FileError> {
+    write(dir, before).and_then(|()| mark_started(dir))
+}
+
 /// The system identifier that these data had before their upgrade, if there was one.
 #[must_use]
 pub fn predecessor(data_dir: &Path) -> Option<SystemId> {

@@ -1,6 +1,9 @@
 //! Tests the schema against the new major version. `pg_upgrade` checks a lot before it begins, but not whether the new version accepts the schema. A
 //! view on a removed column, or a feature that only a later minor release has, would fail only once the server is stopped. So the schema is first
 //! restored into an empty cluster, and any errors are reported while clients are still served.
+//!
+//! The steps are those of `pg_upgrade` itself (`dump.c`, `create_new_objects`). An ordinary dump would install the new version of each extension, and
+//! fail where the upgrade does not.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -25,10 +28,17 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The port of the rehearsal server. It appears only in the name of its Unix socket.
 const PORT: u16 = 50432;
 
+const DATABASES_SQL: &str = "SELECT datname::text FROM pg_catalog.pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname <> 'template1', 1";
+
+const STUCK_EXTENSIONS_SQL: &str = "SELECT name::text FROM pg_catalog.pg_available_extensions WHERE installed_version <> default_version AND NOT EXISTS (
+    SELECT FROM pg_catalog.pg_extension_update_paths(name) WHERE source = installed_version AND target = default_version AND path IS NOT NULL) ORDER BY 1";
+
 /// The result of restoring the schema with the new binaries.
 pub(super) struct RehearsalResult {
     /// The errors, without duplicates.
     pub(super) refused: Vec<String>,
+    /// The extensions that have no update to their new version, each with its database.
+    pub(super) stuck_extensions: Vec<String>,
     /// The work needed for text that the new binaries sort differently, and the affected objects.
     pub(super) sorting: (Vec<CollationReindex>, Vec<StaleObjects>),
 }
@@ -43,27 +53,37 @@ pub(super) async fn rehearse(
     empty: &Settings,
     work: &Path,
     version: PgVersion,
+    founder: &str,
 ) -> Result<RehearsalResult, UpgradeError> {
     let rules = collations::rules(old).await?;
-    let schema = work.join("schema.sql");
+    let session = Target::local(old).named("Patroni").connect().await?;
+    let databases: Vec<String> = session
+        .query(DATABASES_SQL, &[])
+        .await?
+        .iter()
+        .map(|row| row.get(0))
+        .collect();
+    let slots = super::slots::read(&session).await?;
+    drop(session);
+    let mut superuser = old.superuser.clone();
+    superuser.username = Some(founder.to_owned());
     let programs = Settings {
         bin_dir: empty.bin_dir.clone(),
+        superuser: superuser.clone(),
         ..old.clone()
     };
-    let mut dump = programs.client("dbname", "pg_dumpall", "postgres", version);
-    dump.args(["--schema-only", "--no-tablespaces"])
-        .arg("--file")
-        .arg(&schema);
-    binaries::run_checked(dump).await?;
-
     let inside = Settings {
+        superuser,
         unix_socket_directories: Some(vec![work.display().to_string()]),
         use_unix_socket: true,
         port: PORT,
         ..empty.clone()
     };
     let mut command = inside.tool("postgres");
-    command.current_dir(work).arg("-D").arg(&inside.data_dir);
+    command
+        .current_dir(work)
+        .args(["-b", "-D"])
+        .arg(&inside.data_dir);
     for option in [
         &format!("config_file={CONFIG_FILE}"),
         "hba_file=access.conf",
@@ -78,9 +98,39 @@ pub(super) async fn rehearse(
     command.stdin(Stdio::null()).kill_on_drop(true);
     let mut server = std::pin::pin!(binaries::run(command));
     let rehearsing = async {
-        let printed = write(&inside, &schema, version).await?;
+        let mut refused = refusals(
+            &copy_schema(
+                &programs,
+                &inside,
+                &databases,
+                &work.join("schema"),
+                version,
+            )
+            .await?,
+        );
+        let (target, mut stuck_extensions) = (Target::local(&inside).named("Patroni"), Vec::new());
+        for database in databases
+            .iter()
+            .filter(|_| refused.is_empty())
+            .collect::<Vec<_>>()
+        {
+            let session = target.clone().database(database).connect().await?;
+            let stuck = session.query(STUCK_EXTENSIONS_SQL, &[]).await?;
+            stuck_extensions.extend(
+                stuck
+                    .iter()
+                    .map(|row| format!("{} in {database}", row.get::<_, &str>(0))),
+            );
+            for slot in slots.iter().filter(|slot| slot.database == *database) {
+                let failed = session.execute(&slot.creation(true)).await.err();
+                refused.extend(
+                    failed.map(|error| format!("the logical slot {}: {error}", slot.slot_name)),
+                );
+            }
+        }
         Ok::<_, UpgradeError>(RehearsalResult {
-            refused: refusals(&printed),
+            refused,
+            stuck_extensions,
             sorting: sorting::predict(&inside, &rules).await?,
         })
     };
@@ -95,14 +145,16 @@ pub(super) async fn rehearse(
         postmaster.signal(rustix::process::Signal::INT)?;
     }
     server.await?;
-    std::fs::remove_file(&schema).map_err(FileError::wrap("remove", &schema))?;
+
     Ok(rehearsed)
 }
 
-/// Waits for the server, restores the schema without stopping at errors, and returns psql's standard error.
-async fn write(
+/// Waits for the server, and copies the roles and the schema to it through `file` without stopping at errors. Returns the programs' standard error.
+async fn copy_schema(
+    old: &Settings,
     inside: &Settings,
-    schema: &Path,
+    databases: &[String],
+    file: &Path,
     version: PgVersion,
 ) -> Result<String, UpgradeError> {
     let until = clock::now() + START_TIMEOUT;
@@ -113,14 +165,47 @@ async fn write(
         }
         tokio::time::sleep(CONNECT_RETRY_DELAY).await;
     }
+    let dump = async |tool: &str, database: &str, options: &[&str]| {
+        let mut dump = old.client("dbname", tool, database, version);
+        dump.args([
+            "--binary-upgrade",
+            "--quote-all-identifiers",
+            "--no-tablespaces",
+        ])
+        .args(options)
+        .arg("--file")
+        .arg(file);
+        binaries::run_checked(dump).await
+    };
+    dump("pg_dumpall", "postgres", &["--globals-only"]).await?;
     let mut restore = inside.client("dbname", "psql", "postgres", version);
     restore
         .args(["--no-psqlrc", "--quiet", "--output=/dev/null", "--file"])
-        .arg(schema);
-    Ok(binaries::run(restore).await?.stderr)
+        .arg(file);
+    let mut printed = binaries::run(restore).await?.stderr;
+    for database in databases {
+        dump("pg_dump", database, &["--schema-only", "--format=custom"]).await?;
+        let other = if database == "template1" {
+            "postgres"
+        } else {
+            "template1"
+        };
+        let mut restore = inside.client("dbname", "pg_restore", other, version);
+        restore.args(["--create", "--no-tablespaces"]);
+        restore
+            .args(
+                ["template1", "postgres"]
+                    .contains(&database.as_str())
+                    .then_some("--clean"),
+            )
+            .arg(file);
+        printed.push_str(&binaries::run(restore).await?.stderr);
+    }
+    std::fs::remove_file(file).map_err(FileError::wrap("remove", file))?;
+    Ok(printed)
 }
 
-/// The errors in psql's output, except those about objects that already exist, as some do in every cluster.
+/// The errors in the programs' output, except those about objects that already exist, as some do in every cluster.
 fn refusals(printed: &str) -> Vec<String> {
     let mut refusals: Vec<String> = Vec::new();
     for line in printed.lines() {

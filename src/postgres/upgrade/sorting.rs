@@ -104,44 +104,45 @@ impl CollationReindex {
         let first: Vec<&String> = self.recall.iter().chain(&self.rebuild).collect();
         let refresh: Vec<&String> = self.refresh.iter().collect();
         for statements in [first, refresh] {
-            self.execute(new, work, archives, &statements).await?;
+            execute(new, work, archives, &self.database, &statements).await?;
         }
         Ok(())
     }
+}
 
-    /// Runs statements in single-user mode, where no client can connect and the settings that owners made for their databases do not apply.
-    async fn execute(
-        &self,
-        new: &Settings,
-        work: &Path,
-        archives: bool,
-        statements: &[&String],
-    ) -> Result<(), UpgradeError> {
-        let path = work.join(STATEMENTS_FILE);
-        // With `-j`, a semicolon followed by an empty line ends a statement.
-        let text: String = statements.iter().map(|it| format!("{it};\n\n")).collect();
-        fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
-        let statements = fs::File::open(&path).map_err(FileError::wrap("read", &path))?;
-        let mut command = new.tool("postgres");
-        command.args(["--single", "-j", "-D"]).arg(&new.data_dir);
-        let configuration = format!("config_file={}", work.join(CONFIG_FILE).display());
-        let archive_mode = if archives { "on" } else { "off" };
-        for option in [
-            configuration.as_str(),
-            "search_path=pg_catalog",
-            "lc_messages=C",
-            &format!("archive_mode={archive_mode}"),
-        ] {
-            command.arg("-c").arg(option);
-        }
-        command
-            .arg(&self.database)
-            .current_dir(work)
-            .stdin(statements);
-        let output = binaries::run(command).await?;
-        match output.status.success() && !output.stderr.contains("ERROR:") {
-            true => Ok(()),
-            false => Err(UpgradeError::Refused(report_of(&output.stderr))),
-        }
+/// Runs statements in single-user mode, where no client can connect and the settings that owners made for their databases do not apply.
+pub(super) async fn execute(
+    new: &Settings,
+    work: &Path,
+    archives: bool,
+    database: &str,
+    statements: &[&String],
+) -> Result<(), UpgradeError> {
+    let path = work.join(STATEMENTS_FILE);
+    // With `-j`, a semicolon followed by an empty line ends a statement.
+    let text: String = statements.iter().map(|it| format!("{it};\n\n")).collect();
+    fs::write(&path, text).map_err(FileError::wrap("write", &path))?;
+    let statements = fs::File::open(&path).map_err(FileError::wrap("read", &path))?;
+    let mut command = new.tool("postgres");
+    command.args(["--single", "-j", "-D"]).arg(&new.data_dir);
+    let configuration = format!("config_file={}", work.join(CONFIG_FILE).display());
+    let archive_mode = if archives { "on" } else { "off" };
+    for option in [
+        configuration.as_str(),
+        "search_path=pg_catalog",
+        "lc_messages=C",
+        &format!("archive_mode={archive_mode}"),
+    ] {
+        command.arg("-c").arg(option);
+    }
+    // Standbys that are upgraded in place need all WAL since `pg_upgrade`.
+    if crate::postgres::directory::major_version(&new.data_dir).is_some_and(|it| it.at_least(13)) {
+        command.args(["-c", "wal_keep_size=1TB"]);
+    }
+    command.arg(database).current_dir(work).stdin(statements);
+    let output = binaries::run(command).await?;
+    match output.status.success() && !output.stderr.contains("ERROR:") {
+        true => Ok(()),
+        false => Err(UpgradeError::Refused(report_of(&output.stderr))),
     }
 }

@@ -148,17 +148,33 @@ async fn archive_one(
     name: &str,
     cancelled: impl Future<Output = ()>,
 ) -> Result<bool, ArchiveError> {
-    let path = wal.join(name).display().to_string();
-    let line = substitute(archive_command, &path, name, "");
-    let mut command = shell(settings, &line);
-    // pgBackRest's asynchronous mode takes only files that PostgreSQL has marked as ready, which the last segment is not.
-    command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
-    let output = binaries::run_until(command, cancelled).await?;
+    let output = offer(settings, wal, archive_command, name, cancelled).await?;
     let taken = output.status.success();
     if !taken {
         tracing::error!(file = name, status = %output.status, stderr = in_message(output.complaint()), "WAL could not be archived");
     }
     Ok(taken)
+}
+
+/// Runs the archive command for the file `name` in the directory `wal`.
+///
+/// # Errors
+/// The command could not be run, or was cancelled.
+pub async fn offer(
+    settings: &Settings,
+    wal: &Path,
+    archive_command: &str,
+    name: &str,
+    cancelled: impl Future<Output = ()>,
+) -> Result<binaries::ToolOutput, ToolError> {
+    let path = wal.join(name);
+    // PostgreSQL gives a relative path, and a command may put a directory before it.
+    let path = path.strip_prefix(&settings.data_dir).unwrap_or(&path);
+    let line = substitute(archive_command, &path.display().to_string(), name, "");
+    let mut command = shell(settings, &line);
+    // pgBackRest's asynchronous mode takes only files that PostgreSQL has marked as ready.
+    command.env("PGBACKREST_ARCHIVE_ASYNC", "n");
+    binaries::run_until(command, cancelled).await
 }
 
 /// Settings that say where a server's WAL goes.

@@ -94,6 +94,37 @@ impl LocalWal {
         }
     }
 
+    /// The WAL of one history, whose files have been fetched into `directory`.
+    #[must_use]
+    pub fn fetched(directory: PathBuf, segment_bytes: u32, lineage: Lineage) -> LocalWal {
+        LocalWal {
+            directory,
+            segment_bytes: segment_bytes.max(1),
+            lineage,
+        }
+    }
+
+    #[must_use]
+    pub fn directory(&self) -> &std::path::Path {
+        &self.directory
+    }
+
+    /// The name of this history's segment that holds the position.
+    #[must_use]
+    pub fn name(&self, at: Lsn) -> String {
+        let end = Lsn((at.0 / self.segment_bytes() + 1) * self.segment_bytes());
+        wal_file(self.lineage.timeline_before(end), at, self.segment_bytes)
+    }
+
+    /// The timeline and the first position of the segment with this name, if it is part of this history.
+    #[must_use]
+    pub fn locate(&self, name: &str) -> Option<(Timeline, Lsn)> {
+        let start = Lsn(super::older_wal::segment_number(name, self.segment_bytes)?
+            .checked_mul(self.segment_bytes())?);
+        let timeline = Timeline(u32::from_str_radix(name.get(..8)?, 16).ok()?);
+        (self.name(start) == name).then_some((timeline, start))
+    }
+
     #[must_use]
     pub fn lineage(&self) -> &Lineage {
         &self.lineage

@@ -82,8 +82,47 @@ pub fn end_near(wal: &LocalWal, limit: Lsn) -> Option<End> {
     from(segment).or_else(|| from(wal.segment_before(segment)))
 }
 
+/// What a record says, as opposed to where it is.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Content {
+    pub(super) manager: u8,
+    /// The type of record within its resource manager.
+    pub(super) info: u8,
+    pub(super) xid: u32,
+    /// Everything after the header.
+    pub(super) data: Vec<u8>,
+}
+
+/// Calls `visit` for each record of these resource managers that begins in the segment at `segment`. Returns whether the segment could be read.
+pub(super) fn visit_segment(
+    wal: &LocalWal,
+    segment: Lsn,
+    managers: &'static [u8],
+    mut visit: impl FnMut(Record, &Content),
+) -> bool {
+    let Some(mut reader) = Reader::open(wal, segment) else {
+        return false;
+    };
+    reader.managers = managers;
+    let end = segment.0 + wal.segment_bytes();
+    let mut next = reader.first_record_from(segment.0);
+    let mut last = None;
+    while let Some(record) = next.filter(|at| *at < end).and_then(|at| reader.record(at))
+        && last.is_none_or(|last| last == record.previous)
+    {
+        if managers.contains(&reader.content.manager) {
+            visit(record, &reader.content);
+        }
+        (last, next) = (Some(record.start), Some(record.next.0));
+    }
+    true
+}
+
 struct Reader<'a> {
     wal: &'a LocalWal,
+    /// The resource managers whose records are kept in `content`.
+    managers: &'static [u8],
+    content: Content,
     page_bytes: u64,
     /// The open segment: its first position, its file and that file's timeline.
     segment: Option<(u64, File, Timeline)>,
@@ -110,6 +149,8 @@ impl<'a> Reader<'a> {
         let mut reader = Reader {
             wal,
             page_bytes: 0,
+            managers: &[],
+            content: Content::default(),
             segment: None,
             chunk: vec![0; CHUNK_BYTES as usize],
             chunk_at: None,
@@ -214,6 +255,7 @@ impl<'a> Reader<'a> {
             let file_timeline = self.segment.as_ref()?.2;
             let (mut header, mut filled, mut checksum) = ([0; RECORD_HEADER_BYTES], 0, 0);
             let (mut at, mut left) = (start, length);
+            let (managers, mut kept) = (self.managers, Vec::new());
             while left > 0 {
                 if at.is_multiple_of(self.page_bytes) {
                     self.reach = at;
@@ -233,6 +275,9 @@ impl<'a> Reader<'a> {
                 header[filled..filled + of_header.len()].copy_from_slice(of_header);
                 filled += of_header.len();
                 checksum = crc32c_append(checksum, data);
+                if managers.contains(&header[17]) {
+                    kept.extend_from_slice(data);
+                }
                 (at, left) = (at + taken, left - taken);
             }
             if crc32c_append(checksum, &header[..CHECKSUM_AT]).to_ne_bytes()
@@ -240,6 +285,12 @@ impl<'a> Reader<'a> {
             {
                 return None;
             }
+            self.content = Content {
+                manager: header[17],
+                info: header[16] & 0xF0,
+                xid: u32::from_ne_bytes(field(&header, 4)?),
+                data: kept,
+            };
             // The resource manager, and its type of record.
             let (kind, rounded_to) = match (header[17], header[16] & 0xF0) {
                 (0, 0x00) => (Kind::ShutdownCheckpoint, ALIGNMENT),

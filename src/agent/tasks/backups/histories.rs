@@ -1,5 +1,5 @@
 //! A cache of the timeline history files in a repository. Reading one costs a call of pgBackRest and a request to the bucket, and the files never
-//! change.
+//! change. The list of a large archive's segments is cached too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,22 @@ pub(in crate::agent) type File<'a> = (u32, &'a str, Timeline);
 
 /// The cached contents of history files.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct Histories(BTreeMap<(u32, String, Timeline), CacheEntry>);
+pub(in crate::agent) struct Histories {
+    files: BTreeMap<(u32, String, Timeline), CacheEntry>,
+    /// By repository and archive directory, each with the end of its validity.
+    listings: BTreeMap<(u32, String), (Listing, Moment)>,
+}
+
+/// The segments of an archive.
+#[derive(Debug, Clone)]
+pub(super) struct Listing {
+    pub(super) segments: std::sync::Arc<super::gaps::Segments>,
+    /// What the primary had published before they were listed.
+    pub(super) unarchived: Option<crate::cluster::Unarchived>,
+}
+
+/// A listing that is quicker than this is never cached.
+const QUICK_LISTING: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct CacheEntry {
@@ -34,9 +49,34 @@ impl Histories {
         now: Moment,
     ) -> Option<Vec<HistoryEntry>> {
         let file = (repository, archive.to_owned(), timeline);
-        let known = self.0.get(&file)?;
+        let known = self.files.get(&file)?;
         let is_valid = known.came == came && now.since(known.read) < CACHE_TTL;
         is_valid.then(|| known.ancestors.clone())
+    }
+
+    pub(super) fn listing(
+        &self,
+        (repository, archive): (u32, &str),
+        now: Moment,
+    ) -> Option<Listing> {
+        let (listing, until) = self.listings.get(&(repository, archive.to_owned()))?;
+        (now < *until).then(|| listing.clone())
+    }
+
+    /// Caches a slow listing, so that at most a tenth of the time goes into listing.
+    pub(super) fn put_listing(
+        &mut self,
+        (repository, archive): (u32, &str),
+        listing: &Listing,
+        made: std::ops::Range<Moment>,
+    ) {
+        let took = made.end.since(made.start);
+        if took > QUICK_LISTING {
+            self.listings.insert(
+                (repository, archive.to_owned()),
+                (listing.clone(), made.end + took * 9),
+            );
+        }
     }
 
     /// Caches the contents of a file that was just read.
@@ -52,7 +92,7 @@ impl Histories {
             read: now,
             ancestors: ancestors.to_vec(),
         };
-        self.0
+        self.files
             .insert((repository, archive.to_owned(), timeline), known);
     }
 }

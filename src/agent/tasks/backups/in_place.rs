@@ -5,83 +5,31 @@
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
-use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, bail};
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
 use crate::agent::tasks::update_report;
 use crate::backup::options::{Address, WorkDirectory};
 use crate::backup::report::{RequestOutcome, Restoration};
-use crate::backup::restoring::{self, RestoreSpec};
+use crate::backup::restoring::RestoreSpec;
 use crate::backup::timelines;
-use crate::config::{self, Backup};
+use crate::config::Backup;
 use crate::ha::decision::Data;
 use crate::node::{Command, RestartOutcome};
-use crate::postgres::bootstrap::{self, BootstrapError};
+use crate::postgres::bootstrap;
 use crate::postgres::directory::Removal;
-use crate::postgres::directory::exchange::{ExchangeError, Replacement};
-use crate::postgres::files::write::FileError;
-use crate::postgres::process::binaries::{self, ToolError};
-use crate::postgres::process::pidfile::{self, Found};
-use crate::postgres::sql::{SqlError, Target};
+use crate::postgres::directory::exchange::Replacement;
+use crate::postgres::sql::Target;
 use crate::postgres::wal::archive::{self, LastSegment};
 use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, control, directory, subscriptions};
 use crate::{causes, clock};
 
 use super::BackupWorker;
-use super::end_of_archive;
-use super::program::{self, ProgramError};
-use super::scratch::{self, ScratchServer};
-use super::source::{self, SourceError};
-
-/// How long the latest WAL may take to reach the archive before the archive counts as behind.
-const ARCHIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The interval between two checks of whether a file has been archived.
-const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Reads the settings that the scratch server copies from the running one. Recovery needs limits for connections and locks that are as high, and
-/// without the other settings the scratch server would not record everything that the running one does.
-const SHARED_SETTINGS_QUERY: &str = "SELECT name, setting FROM pg_catalog.pg_settings WHERE name IN (
-    'max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions', 'max_locks_per_transaction',
-    'track_commit_timestamp', 'wal_level', 'wal_log_hints', 'password_encryption')";
-
-/// Why a restore in place was refused or failed.
-#[derive(Debug, thiserror::Error)]
-enum RestoreError {
-    #[error("the cluster is paused, and its replicas would not follow: patronictl resume")]
-    Paused,
-    #[error(
-        "PostgreSQL {0} cannot be restored in place, 12 and later can: restore into a new cluster"
-    )]
-    Old(String),
-    #[error("the archive has not taken the last WAL within {} s: patronictl backup list", ARCHIVE_WAIT_TIMEOUT.as_secs())]
-    Behind,
-    #[error(
-        "there is no room for a second copy beside the data: {free} MB are free, and it takes {needed} MB"
-    )]
-    NoRoom { free: u64, needed: u64 },
-    #[error("{target} was not reached: {reason}")]
-    NotReached { target: String, reason: String },
-    #[error(transparent)]
-    Exchange(#[from] ExchangeError),
-    #[error(transparent)]
-    File(#[from] FileError),
-    #[error("{0}")]
-    Io(#[from] std::io::Error),
-    #[error(transparent)]
-    Source(#[from] SourceError),
-    #[error(transparent)]
-    Program(#[from] ProgramError),
-    #[error(transparent)]
-    Tool(#[from] ToolError),
-    #[error("cannot ask PostgreSQL: {0}")]
-    Sql(#[from] SqlError),
-    #[error(transparent)]
-    Roles(#[from] BootstrapError),
-}
+use super::recovery::{self, ARCHIVE_POLL_INTERVAL, ARCHIVE_WAIT_TIMEOUT, Recovery};
+use super::source;
 
 /// Proof that the restored files are beside the data directory and have been recovered to the target.
 #[derive(Debug)]
@@ -106,14 +54,16 @@ impl BackupWorker {
     ) -> Option<Restored> {
         let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
-            true => Err(RestoreError::Paused),
+            true => Err(anyhow!(
+                "the cluster is paused, and its replicas would not follow: patronictl resume"
+            )),
             false => examine(backup, settings, restore_spec).await,
         };
         let task = match examined {
             Ok(task) => task,
             Err(obstacle) => {
                 clear(settings).await;
-                let reason = causes::line(&obstacle.into());
+                let reason = causes::line(&obstacle);
                 tracing::error!("no restore to {}: {reason}", restore_spec.target);
                 let _gone = reply.send(RequestOutcome::Trouble(reason)).is_err();
                 return None;
@@ -138,6 +88,7 @@ impl BackupWorker {
                 target,
                 since: clock::wall(),
                 disabled: Vec::new(),
+                warnings: Vec::new(),
                 end: None,
             });
         });
@@ -146,17 +97,20 @@ impl BackupWorker {
             .run_while_answering(prepare(backup, settings, &task), &busy)
             .await
         {
-            Ok(disabled) => {
+            Ok((disabled, warnings)) => {
+                for warning in &warnings {
+                    tracing::warn!("{warning}");
+                }
                 update_report(&self.report, |report| {
                     if let Some(restore) = &mut report.restore {
-                        restore.disabled = disabled;
+                        (restore.disabled, restore.warnings) = (disabled, warnings);
                     }
                 });
                 Some(Restored(()))
             }
             Err(obstacle) => {
                 clear(settings).await;
-                self.no_restore(&causes::line(&obstacle.into()));
+                self.no_restore(&causes::line(&obstacle));
                 None
             }
         }
@@ -171,7 +125,7 @@ impl BackupWorker {
     ) {
         if let Err(error) = mark_last_commit(settings).await {
             tracing::warn!(
-                "the last moments before the restore may not be restorable by time: {error}"
+                "the last moments before the restore may not be restorable by time: {error:#}"
             );
         }
         let commands = self.context.commands.clone();
@@ -239,16 +193,14 @@ impl BackupWorker {
 }
 
 /// Commits once more on the timeline that is about to be left, and notes the time in the restored data ([`timelines::with_last_commit`]).
-async fn mark_last_commit(settings: &Settings) -> Result<(), RestoreError> {
+async fn mark_last_commit(settings: &Settings) -> anyhow::Result<()> {
     let at = clock::wall();
     let session = Target::local(settings).named("Patroni").connect().await?;
     archiver::mark_time(&session).await?;
     let wal =
         crate::postgres::wal::directory_of(&Replacement::Restore.staging_path(&settings.data_dir));
     let note = move || edit_history(&wal, |text| Some(timelines::with_last_commit(text, at)));
-    Ok(spawn_blocking(note)
-        .await
-        .map_err(std::io::Error::other)??)
+    Ok(spawn_blocking(note).await??)
 }
 
 /// Waits until the history file of the timeline that the restore began has been archived.
@@ -319,119 +271,56 @@ async fn examine(
     backup: &Backup,
     settings: &Settings,
     restore_spec: &RestoreSpec,
-) -> Result<Task, RestoreError> {
-    let session = Target::local(settings).named("Patroni").connect().await?;
+) -> anyhow::Result<Task> {
+    let session = Target::local(settings)
+        .named("Patroni")
+        .connect()
+        .await
+        .context("cannot ask PostgreSQL")?;
     let version = session.version().await?;
     if !version.at_least(12) {
-        return Err(RestoreError::Old(version.major().to_string()));
+        bail!(
+            "PostgreSQL {} cannot be restored in place, 12 and later can: restore into a new cluster",
+            version.major()
+        );
     }
     let data_dir = settings.data_dir.clone();
-    let beginning = spawn_blocking(move || Replacement::Restore.begin(&data_dir)).await;
-    beginning.map_err(std::io::Error::other)??;
-    let shared = session.query(SHARED_SETTINGS_QUERY, &[]).await?;
-    let shared = shared.iter().map(|row| {
-        let (name, value): (String, String) = (row.get(0), row.get(1));
-        format!("{name}={value}")
-    });
-    let shared = shared.collect();
-    archive_everything(&session).await?;
-
+    let staging = spawn_blocking(move || Replacement::Restore.begin(&data_dir)).await??;
+    let shared = recovery::shared_settings(&session).await?;
+    recovery::archive_everything(&session).await?;
     let address = Address::of(backup, &settings.data_dir);
     let found = source::find(&restore_spec.of(backup), &address).await?;
-    let staging = Replacement::Restore.staging_path(&settings.data_dir);
-    let free = spawn_blocking(move || directory::free_space(&staging)).await;
-    let free = free.map_err(std::io::Error::other)??;
-    let size = found.backup.size;
-    let needed = size + size / 10 + (64 << 20);
-    if free < needed {
-        let (free, needed) = (free >> 20, needed >> 20);
-        return Err(RestoreError::NoRoom { free, needed });
-    }
+    recovery::check_room(&staging, found.backup.size).await?;
     Ok(Task { found, shared })
 }
 
-/// Switches to a new WAL segment, and waits until everything written so far is archived.
-async fn archive_everything(session: &crate::postgres::sql::Session) -> Result<(), RestoreError> {
-    archiver::mark_time(session).await?;
-    let switch = "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())";
-    let last: String = session.query_one(switch, &[]).await?.get(0);
-    let until = clock::now() + ARCHIVE_WAIT_TIMEOUT;
-    loop {
-        let waiting = "SELECT (pg_catalog.pg_stat_file('pg_wal/archive_status/' || $1::text || '.ready', true)).size IS NOT NULL";
-        if !session
-            .query_one(waiting, &[&last])
-            .await?
-            .get::<_, bool>(0)
-        {
-            return Ok(());
-        }
-        if clock::now() > until {
-            return Err(RestoreError::Behind);
-        }
-        tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
-    }
-}
-
-/// Restores the backup, recovers it up to the target, and stops the scratch server. Returns the subscriptions that were disabled.
+/// Restores the backup, recovers it up to the target, and stops the scratch server. Returns the subscriptions that were disabled, and warnings.
 async fn prepare(
     backup: &Backup,
     settings: &Settings,
     task: &Task,
-) -> Result<Vec<String>, RestoreError> {
+) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let dir = Replacement::Restore.staging_path(&settings.data_dir);
     let work_dir = place(&settings.data_dir);
-    let address = Address::of(backup, &settings.data_dir);
-    let scratch = ScratchServer::prepare(&work_dir, &dir, settings)?;
-    let spaces = work_dir.join("tablespaces");
-    program::restore_beside(&address, &task.found.backup, &dir, &spaces).await?;
-    Replacement::Restore.check_inside(&dir)?;
-    crate::postgres::files::write::clean_auto_conf(&scratch.settings)
-        .map_err(std::io::Error::other)?;
-    tokio::fs::write(dir.join("recovery.signal"), "").await?;
-
-    let recovery = restoring::recovery(&task.found.restore, address.restore_command_at(&dir), None);
-    let recovery = recovery
-        .iter()
-        .map(|(name, value)| format!("{name}={value}"));
-    let mut options: Vec<String> = recovery.chain(task.shared.iter().cloned()).collect();
     // The scratch server keeps its WAL but does not archive it; the member's own server does that later. The archive must not contain the WAL of a
     // restore that never took effect.
-    options.extend(["archive_mode=on", "archive_command="].map(str::to_owned));
-    let mut server = std::pin::pin!(binaries::run(scratch.command(&options)));
-    let not_reached = |reason: String| RestoreError::NotReached {
-        target: task.found.restore.target.to_string(),
-        reason,
+    let keeps_wal = ["archive_mode=on", "archive_command="].map(str::to_owned);
+    let recovery = Recovery {
+        address: &Address::of(backup, &settings.data_dir),
+        settings,
+        found: &task.found,
+        data_dir: &dir,
+        work_dir: &work_dir,
+        options: [&task.shared[..], &keeps_wal].concat(),
     };
-    let disabled = tokio::select! {
-        ended = &mut server => return Err(not_reached(scratch::exit_reason(&ended?))),
-        done = finish(&scratch) => match done {
-            Ok(disabled) => disabled,
-            Err(RestoreError::NotReached { reason, .. }) => return Err(not_reached(reason)),
-            Err(error) => return Err(error),
-        },
-    };
-    let ended = server.await?;
-    if !ended.status.success() || directory::is_standby(&dir) {
-        return Err(not_reached(scratch::exit_reason(&ended)));
-    }
+    let done = recovery
+        .run(|| Ok(Replacement::Restore.check_inside(&dir)?), finish)
+        .await?;
     let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
-    spawn_blocking(move || edit_history(&wal, timelines::by_restore))
-        .await
-        .map_err(std::io::Error::other)??;
-    if let (config::restore::Target::End, Some(newest)) =
-        (&task.found.restore.target, &task.found.newest)
-    {
-        let restored = Settings {
-            data_dir: dir,
-            ..settings.clone()
-        };
-        let reached = end_of_archive::check(&restored, newest).await;
-        reached.map_err(|error| not_reached(causes::line(&error)))?;
-    }
-    let removing = spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch));
-    removing.await.map_err(std::io::Error::other)??;
-    Ok(disabled)
+    spawn_blocking(move || edit_history(&wal, timelines::by_restore)).await??;
+    spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch)).await??;
+    Ok(done)
 }
 
 /// Replaces the newest timeline history in one step, unless `edit` returns `None`.
@@ -454,19 +343,11 @@ fn edit_history(wal: &Path, edit: impl Fn(&str) -> Option<String>) -> std::io::R
     Ok(())
 }
 
-/// Waits for the end of recovery, gives the member's own roles their current passwords, and signals the scratch server to stop.
+/// Gives the member's own roles their current passwords on the scratch server.
 ///
 /// Also disables the subscriptions and returns their names. Publishers do not resend what the cluster had already received, and they must keep new
 /// changes in case the restore is undone.
-async fn finish(scratch: &ScratchServer) -> Result<Vec<String>, RestoreError> {
-    let settings = &scratch.settings;
-    scratch
-        .recovered()
-        .await
-        .map_err(|reason| RestoreError::NotReached {
-            target: String::new(),
-            reason,
-        })?;
+async fn finish(settings: &Settings) -> anyhow::Result<Vec<String>> {
     let session = Target::local(settings)
         .named("Patroni")
         .statement_limit(None)
@@ -476,8 +357,5 @@ async fn finish(scratch: &ScratchServer) -> Result<Vec<String>, RestoreError> {
     let disabled = subscriptions::disable(&session, version).await?;
     bootstrap::create_superuser(session.client(), settings).await?;
     bootstrap::create_replication_users(session.client(), settings, version).await?;
-    if let Found::Postmaster(server) = pidfile::find(settings) {
-        server.signal(rustix::process::Signal::INT)?;
-    }
     Ok(disabled)
 }

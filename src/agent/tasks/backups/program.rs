@@ -6,13 +6,16 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use tokio::process::Command;
 
-use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind};
+use super::gaps::{self, Segments};
+use crate::backup::inventory::{self, BackupInfo, InfoError, Inventory, Kind, Part};
 use crate::backup::options::{self, Address, Archive, PROGRAM, WorkDirectory};
 use crate::backup::replica::{self, Files, Server};
-use crate::backup::timelines::{Epoch, NewestSegment, Tree};
+use crate::backup::timelines::{self, Epoch, NewestSegment, Tree};
 use crate::clock;
+use crate::cluster::Unarchived;
 use crate::config::env::inherited;
 use crate::config::restore::Restore;
 use crate::config::{Backup, Secret};
@@ -21,7 +24,7 @@ use crate::postgres::comparison::parse_history;
 use crate::postgres::process::binaries::{self, ChildKind, ToolError};
 use crate::postgres::process::output::in_message;
 use crate::postgres::process::pidfile::PidFile;
-use crate::types::{Timeline, WallTime};
+use crate::types::{SystemId, Timeline, WallTime};
 
 use super::histories::{self, Histories};
 
@@ -132,27 +135,34 @@ pub(in crate::agent) async fn info(address: &Address) -> Result<Inventory, Progr
     )?)
 }
 
-/// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups.
+/// Like [`info`], but also reads the epochs of the cluster's history that lead to those backups, and their gaps. `primary` is the running
+/// cluster, with what it has published about its archiving.
 ///
 /// # Errors
 /// Fails if [`info`] does, or if a history cannot be read and no usable repository is left.
 pub(in crate::agent) async fn survey(
     address: &Address,
     known: &mut Histories,
+    primary: Option<(&SystemId, &Unarchived)>,
 ) -> Result<Inventory, ProgramError> {
     let mut inventory = info(address).await?;
     let mut failure = None;
     for repository in &mut inventory.repositories {
-        for part in &mut repository.parts {
-            let Some(archive) = &part.archive else {
-                continue;
-            };
-            match epochs(address, repository.number, archive, known).await {
-                Ok(epochs) => part.epochs = epochs,
-                Err(error) => {
-                    repository.trouble = Some(error.to_string());
-                    failure = Some(error);
-                }
+        let present = repository.parts.len().saturating_sub(1);
+        for (at, part) in repository.parts.iter_mut().enumerate() {
+            let unarchived =
+                primary.filter(|(owner, _)| at == present && part.owner.as_ref() == Some(owner));
+            if let Err(error) = read_archive(
+                address,
+                repository.number,
+                part,
+                known,
+                unarchived.map(|it| it.1),
+            )
+            .await
+            {
+                repository.trouble = Some(error.to_string());
+                failure = Some(error);
             }
         }
     }
@@ -164,19 +174,81 @@ pub(in crate::agent) async fn survey(
     }
 }
 
+/// Fills in the epochs and the segments of a part.
+async fn read_archive(
+    address: &Address,
+    repository: u32,
+    part: &mut Part,
+    known: &mut Histories,
+    unarchived: Option<&Unarchived>,
+) -> Result<(), ProgramError> {
+    let Some(archive) = part.archive.clone() else {
+        return Ok(());
+    };
+    let tree = tree(address, repository, &archive).await?;
+    let mut epochs = epochs(address, repository, &archive, &tree, known).await?;
+    let listing = match known.listing((repository, &archive), clock::now()) {
+        Some(listing) => listing,
+        None => {
+            let began = clock::now();
+            let segments = segments(address, repository, &archive, &tree).await?.into();
+            let listing = histories::Listing {
+                segments,
+                unarchived: unarchived.cloned(),
+            };
+            known.put_listing((repository, &archive), &listing, began..clock::now());
+            listing
+        }
+    };
+    let mut unarchived = listing.unarchived.as_ref();
+    for epoch in epochs.iter_mut().rev() {
+        epoch.gaps = gaps::find(part, epoch, &listing.segments, unarchived.take());
+    }
+    (part.epochs, part.segments) = (epochs, listing.segments);
+    Ok(())
+}
+
+/// Lists the folders one by one, because a whole archive can have more names than a program may print.
+async fn segments(
+    address: &Address,
+    repository: u32,
+    archive: &str,
+    tree: &Tree,
+) -> Result<Segments, ProgramError> {
+    const AT_ONCE: usize = 4;
+
+    let folders: Vec<String> = tree
+        .folders()
+        .map(|folder| format!("{archive}/{folder}"))
+        .collect();
+    let mut segments = Segments::new();
+    for folders in folders.chunks(AT_ONCE) {
+        for listed in try_join_all(
+            folders
+                .iter()
+                .map(|folder| list(address, repository, folder)),
+        )
+        .await?
+        {
+            segments.extend(timelines::whole_segments(&listed).map_err(unreadable)?);
+        }
+    }
+    Ok(segments)
+}
+
 async fn epochs(
     address: &Address,
     repository: u32,
     archive: &str,
+    tree: &Tree,
     known: &mut Histories,
 ) -> Result<Vec<Epoch>, ProgramError> {
-    let tree = tree(address, repository, archive).await?;
     let mut epochs = Vec::new();
     let mut next = tree.newest();
     let mut until = None;
     while let Some(timeline) = next {
         let file = (repository, archive, timeline);
-        let epoch = epoch(address, file, &tree, until, known).await?;
+        let epoch = epoch(address, file, tree, until, known).await?;
         until = epoch.end_of_previous();
         next = tree.previous(&epoch);
         epochs.push(epoch);
@@ -351,10 +423,47 @@ pub(in crate::agent) async fn annotate(
 ) -> Result<(), ProgramError> {
     let mut command = command(address);
     choose(&mut command, made);
-    command
-        .arg(format!("--annotation={name}={text}"))
-        .arg("annotate");
+    match name == inventory::CONFIGURATION_ANNOTATION {
+        // The configuration may have passwords, and anybody can read a command line.
+        true => command.env("PGBACKREST_ANNOTATION", format!("{name}={text}")),
+        false => command.arg(format!("--annotation={name}={text}")),
+    };
+    command.arg("annotate");
     run(command, Some(WRITE_COMMAND_TIMEOUT)).await.map(drop)
+}
+
+/// A number of full backups to keep with which pgBackRest expires nothing.
+pub(super) const KEEP_ALL: u32 = 9_999_999;
+
+/// Whether the user's own `PGBACKREST_*` variables decide which backups of this repository expire.
+pub(super) fn has_own_retention(repository: u32) -> bool {
+    let retention = format!("repo{repository}-retention-full");
+    is_given(&retention) || is_given(&format!("{retention}-type"))
+}
+
+/// Removes the backups `expired`. Then removes the WAL from before the last `kept` full backups, except for what older backups need themselves.
+///
+/// # Errors
+/// Fails if pgBackRest cannot be run or fails.
+pub(super) async fn expire(
+    address: &Address,
+    repository: u32,
+    expired: &[&BackupInfo],
+    kept: u32,
+) -> Result<(), ProgramError> {
+    for made in expired.iter().map(Some).chain([None]) {
+        let mut command = command(address);
+        command
+            .arg(format!("--repo={repository}"))
+            .arg(format!("--repo{repository}-retention-full={KEEP_ALL}"));
+        command.arg(match made {
+            Some(made) => format!("--set={}", made.label),
+            None => format!("--repo{repository}-retention-archive={kept}"),
+        });
+        command.arg("expire");
+        run(command, None).await?;
+    }
+    Ok(())
 }
 
 /// The leader's server, as a replica reaches it.
@@ -386,10 +495,8 @@ pub(super) async fn make(
     command
         .arg(format!("--repo={repository}"))
         .arg(format!("--type={}", kind.word()));
-    let retention = format!("repo{repository}-retention-full");
-    let is_ours = !is_given(&retention) && !is_given(&format!("{retention}-type"));
-    if is_ours {
-        command.arg(format!("--{retention}={kept}"));
+    if !has_own_retention(repository) {
+        command.arg(format!("--repo{repository}-retention-full={kept}"));
     }
     command.arg("backup");
     run(command, None).await.map(drop)

@@ -1,14 +1,11 @@
 //! Chooses the backup for a restore, from any repository that has one from which the target can be reached.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
-
 use crate::backup::inventory::{BackupInfo, Inventory, Part, Repository};
 use crate::backup::options::Address;
 use crate::backup::restoring::{self, Unreachable};
 use crate::backup::timelines::NewestSegment;
 use crate::config::restore::{CURRENT, Restore, Target};
-use crate::types::{PgVersion, Timeline};
+use crate::types::{PgVersion, SystemId, Timeline};
 
 use super::histories::Histories;
 use super::program::{self, ProgramError};
@@ -25,6 +22,10 @@ pub(in crate::agent) struct Found {
     pub(in crate::agent) newest: Option<NewestSegment>,
     /// The range that can be restored, as text for users.
     pub(in crate::agent) range: String,
+    /// The dynamic configuration that is recorded for the target.
+    pub(in crate::agent) configuration: Option<String>,
+    /// In what way the restored data may be less than was asked for.
+    pub(in crate::agent) warnings: Vec<String>,
 }
 
 /// Why no suitable backup was found.
@@ -44,9 +45,12 @@ pub(in crate::agent) async fn find(
     restore: &Restore,
     address: &Address,
 ) -> Result<Found, SourceError> {
-    let inventory = program::survey(address, &mut Histories::default()).await?;
-    let present = majors(&inventory).into_iter().next().flatten();
-    find_of(restore, address, &inventory, present).await
+    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let present = generations(&inventory)
+        .into_iter()
+        .next()
+        .unwrap_or_default();
+    find_of(restore, address, &inventory, &present).await
 }
 
 /// Like [`find`], but falls back to backups of earlier major versions.
@@ -57,36 +61,94 @@ pub(in crate::agent) async fn find_of_any_major(
     restore: &Restore,
     address: &Address,
 ) -> Result<Found, SourceError> {
-    let inventory = program::survey(address, &mut Histories::default()).await?;
-    let mut majors = majors(&inventory).into_iter();
-    let latest = majors.next().flatten();
-    let refused = match find_of(restore, address, &inventory, latest).await {
+    let inventory = program::survey(address, &mut Histories::default(), None).await?;
+    let mut generations = generations(&inventory).into_iter();
+    let latest = generations.next().unwrap_or_default();
+    let refused = match find_of(restore, address, &inventory, &latest).await {
         Err(SourceError::Unreachable(refused)) => refused,
         found => return found,
     };
-    for major in majors {
-        match find_of(restore, address, &inventory, major).await {
+    let major = latest.major.map(PgVersion::major).unwrap_or_default();
+    let is_to_end = restore.target == Target::End;
+    for generation in generations {
+        match find_of(restore, address, &inventory, &generation).await {
             Err(SourceError::Unreachable(_)) => {}
+            // The end of an earlier version is not the end of the archive.
+            Ok(found) if is_to_end && restore.backup.is_none() => {
+                return Err(match refused {
+                    Unreachable::Nothing { .. } => Unreachable::Upgraded {
+                        major,
+                        label: found.backup.label,
+                    },
+                    other => other,
+                }
+                .into());
+            }
+            Ok(mut found) if is_to_end => {
+                found.warnings.push(format!("the restore ends at the upgrade to PostgreSQL {major}, and lacks what was written since"));
+                return Ok(found);
+            }
             found => return found,
         }
     }
     Err(refused.into())
 }
 
-/// The major versions that the cluster has had, the latest one first.
-fn majors(inventory: &Inventory) -> Vec<Option<PgVersion>> {
-    let parts = inventory.repositories.iter().flat_map(|it| &it.parts);
-    let majors: BTreeSet<Reverse<Option<PgVersion>>> = parts.map(|it| Reverse(it.major)).collect();
-    majors.into_iter().map(|major| major.0).collect()
+/// The time between two upgrades, by which its parts are recognised in all repositories.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Generation {
+    owner: Option<SystemId>,
+    major: Option<PgVersion>,
+    /// How often the cluster has returned to this data later, by undoing an upgrade.
+    returns: usize,
+}
+
+/// The parts of a repository with their generations, the latest one first.
+fn parts(repository: &Repository) -> impl Iterator<Item = (Generation, &Part)> {
+    repository.parts.iter().enumerate().rev().map(|(at, part)| {
+        let returns = repository.parts[at + 1..]
+            .iter()
+            .filter(|it| it.owner == part.owner)
+            .count();
+        (
+            Generation {
+                owner: part.owner.clone(),
+                major: part.major,
+                returns,
+            },
+            part,
+        )
+    })
+}
+
+/// The generations that the cluster has had, the latest one first.
+fn generations(inventory: &Inventory) -> Vec<Generation> {
+    let mut all: Vec<Generation> = Vec::new();
+    for repository in &inventory.repositories {
+        // A repository may have been added late, or have missed an upgrade.
+        let mut place = 0;
+        for (generation, _) in parts(repository) {
+            match all.iter().position(|known| *known == generation) {
+                Some(at) => place = at,
+                None => all.insert(place, generation),
+            }
+            place += 1;
+        }
+    }
+    all
 }
 
 async fn find_of(
     restore: &Restore,
     address: &Address,
     inventory: &Inventory,
-    major: Option<PgVersion>,
+    generation: &Generation,
 ) -> Result<Found, SourceError> {
-    let of_major = |it: &Repository| it.parts.iter().rfind(|part| part.major == major).cloned();
+    let of_major = |it: &Repository| {
+        parts(it)
+            .find(|(its, _)| its == generation)
+            .map(|(_, part)| part.clone())
+    };
     let mut found: Option<Found> = None;
     let mut failure: Option<SourceError> = None;
     for repository in inventory
@@ -120,7 +182,9 @@ async fn find_of(
 fn is_nearer(restore: &Restore, one: &BackupInfo, other: &BackupInfo) -> bool {
     match restore.target {
         Target::Name(_) | Target::Transaction(_) => one.ended < other.ended,
-        Target::End | Target::Time(_) | Target::Position(_) => one.ended > other.ended,
+        Target::End | Target::Time(_) | Target::Position(_) | Target::Backup(_) => {
+            (one.flaw().is_none(), one.ended) > (other.flaw().is_none(), other.ended)
+        }
     }
 }
 
@@ -132,7 +196,10 @@ async fn find_in(
 ) -> Result<Found, SourceError> {
     let epoch = match (restore.timeline.parse(), &part.archive) {
         (Ok(number), Some(archive)) => {
-            Some(program::history(address, repository, archive, Timeline(number)).await?)
+            let mut epoch =
+                program::history(address, repository, archive, Timeline(number)).await?;
+            epoch.gaps = super::gaps::find(part, &epoch, &part.segments, None);
+            Some(epoch)
         }
         _ if restore.timeline == CURRENT => None,
         _ if restore.timeline == restoring::ABANDONED_TIMELINE => {
@@ -151,7 +218,22 @@ async fn find_in(
     let since = epoch.as_ref().and_then(|epoch| epoch.since);
     let latest = newest.as_ref().map(|newest| newest.at).or(since);
     let backup = restoring::choose(restore, part, epoch.as_ref(), latest)?;
+    let is_to_end = |_: &&BackupInfo| restore.target == Target::End;
+    let flaw = backup.flaw().map(|flaw| {
+        format!(
+            "the restore starts from the backup {}, which {flaw}",
+            backup.label
+        )
+    });
     Ok(Found {
+        configuration: part
+            .backups
+            .last()
+            .filter(is_to_end)
+            .unwrap_or(backup)
+            .configuration
+            .clone(),
+        warnings: flaw.into_iter().collect(),
         restore: restoring::with_pinned_timeline(restore, backup, epoch.as_ref()),
         backup: backup.clone(),
         major: part.major,

@@ -13,7 +13,7 @@ use crate::node::NodeView;
 use crate::peers::Members;
 use crate::postgres::collations::{self, StaleObjects};
 use crate::postgres::majors;
-use crate::postgres::sql::{Session, SqlError, Target};
+use crate::postgres::sql::Target;
 use crate::postgres::upgrade::Preparation;
 use crate::postgres::wal::archiver;
 use crate::postgres::{Settings, directory, subscriptions};
@@ -30,8 +30,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const EMPTY_CLUSTER_BYTES: u64 = 160 << 20;
 const BYTES_PER_DATABASE: u64 = 16 << 20;
 
-/// Lists the logical slots, which an upgrade keeps only if the old version is 17 or later.
-const LOGICAL_SLOTS_QUERY: &str = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical' ORDER BY 1";
 const DATABASE_COUNT_QUERY: &str = "SELECT count(*) FROM pg_catalog.pg_database";
 
 fn blocks(text: impl Into<String>) -> Finding {
@@ -50,7 +48,12 @@ fn note(text: impl Into<String>) -> Finding {
 
 impl UpgradeWorker {
     /// Runs all checks and returns their findings. If none blocks the upgrade, the new data directory is prepared.
-    pub(super) async fn examine(&self, settings: &Settings, to: PgVersion) -> Vec<Finding> {
+    pub(super) async fn examine(
+        &self,
+        settings: &Settings,
+        to: PgVersion,
+        backup: bool,
+    ) -> Vec<Finding> {
         let view = self.in_order().await;
         let mut findings = check_cluster(&view);
         if findings.iter().any(|finding| finding.blocks) {
@@ -70,8 +73,16 @@ impl UpgradeWorker {
                 });
             }
         }
-        findings.extend(check_backups(&view));
-        match check_server(settings, to, findings.iter().any(|it| it.blocks)).await {
+        findings.extend(check_backups(&view, backup));
+        let configured = self.configured.borrow().clone();
+        match check_server(
+            settings,
+            configured,
+            to,
+            findings.iter().any(|it| it.blocks),
+        )
+        .await
+        {
             Ok(more) => findings.extend(more),
             Err(error) => findings.push(blocks(causes::line(&error))),
         }
@@ -153,18 +164,23 @@ fn check_cluster(view: &NodeView) -> Vec<Finding> {
     vec![blocks(reason)]
 }
 
-/// Warns if there is no backup to fall back on.
-fn check_backups(view: &NodeView) -> Option<Finding> {
-    let backups = view.backups.as_ref()?.report.borrow().clone();
-    let has_one = (backups.inventory.as_ref()).is_some_and(|it| !it.backups().is_empty());
-    (!has_one).then(|| {
-        note("there is no backup: PATRONI_BACKUP_REPOSITORY and patronictl backup now make one")
-    })
+/// Checks that there will be a backup to fall back on. `wanted` is false if the user does without one.
+fn check_backups(view: &NodeView, wanted: bool) -> Option<Finding> {
+    let Some(backups) = super::backup::task(view) else {
+        return Some(note(
+            "there is no backup: with PATRONI_BACKUP_REPOSITORY, the upgrade makes one before and one after",
+        ));
+    };
+    let trouble = backups.report.borrow().trouble.clone().filter(|_| wanted)?;
+    Some(note(format!(
+        "the upgrade begins only after a backup, unless you pass --no-backup, and the last one has failed: {trouble}"
+    )))
 }
 
 /// Runs the checks on the local server, and those of `pg_upgrade`. With `only_ask`, nothing is prepared, because the upgrade is already blocked.
 async fn check_server(
     settings: &Settings,
+    configured: crate::postgres::files::params::Parameters,
     to: PgVersion,
     only_ask: bool,
 ) -> anyhow::Result<Vec<Finding>> {
@@ -200,14 +216,13 @@ async fn check_server(
             needed >> 20
         )));
     }
-    if !version.at_least(17) {
-        let slots = names(&session, LOGICAL_SLOTS_QUERY).await?;
-        if !slots.is_empty() {
-            findings.push(note(format!(
-                "these logical replication slots will be gone, and whoever reads from them has to begin anew: {}",
-                slots.join(", ")
-            )));
-        }
+    let slots = crate::postgres::upgrade::slots::abandoned(settings, &session).await?;
+    if !slots.is_empty() {
+        findings.push(blocks(format!(
+            "nobody reads these logical replication slots, and their consumers would miss changes: {}. Start the consumers, or drop the slots and \
+             remove them from the configuration",
+            slots.join(", ")
+        )));
     }
     // From PostgreSQL 17 on, an upgrade keeps subscriptions as they are.
     if !version.at_least(17) {
@@ -244,6 +259,7 @@ async fn check_server(
         old_programs: old_programs.clone(),
         new_programs: new_programs.clone(),
         to: to.first_of_major(),
+        configured,
     };
     let foreseen = beside(async move || preparation.prepare().await).await??;
     if !foreseen.gone.is_empty() {
@@ -261,18 +277,19 @@ async fn check_server(
             resorted.join("; ")
         )));
     }
-    if !foreseen.refused.is_empty() {
+    if !foreseen.stuck_extensions.is_empty() {
         findings.push(note(format!(
-            "PostgreSQL {} does not take all of the schema, so that the upgrade will most likely fail and leave everything as it is: {}. What is \
-             not known may need its latest release",
+            "these extensions have no update to their new version: {}. One that has no data and no dependants is installed anew, and any other \
+             stays as it is",
+            foreseen.stuck_extensions.join(", ")
+        )));
+    }
+    if !foreseen.refused.is_empty() {
+        findings.push(blocks(format!(
+            "PostgreSQL {} does not take all of the schema: {}. Change or drop those objects; what is not known may need its latest release",
             to.major(),
             foreseen.refused.join("; ")
         )));
     }
     Ok(findings)
-}
-
-async fn names(session: &Session, query: &str) -> Result<Vec<String>, SqlError> {
-    let rows = session.query(query, &[]).await?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
 }

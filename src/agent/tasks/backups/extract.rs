@@ -1,0 +1,387 @@
+//! Takes tables or one database from an earlier state of the cluster, while the cluster goes on. The leader recovers a scratch server to that
+//! moment, dumps what was asked for, and loads the dump under a new name or leaves it as a file.
+//!
+//! This runs beside the backup task, so nobody has to wait for a backup to end.
+
+mod reshape;
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow, bail};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::spawn_blocking;
+
+use super::recovery::{self, Recovery};
+use super::role::{is_responsible, responsibility_ended};
+use super::{removals, source};
+use crate::agent::tasks::{Context, update_report};
+use crate::backup::extraction::{Destination, Extraction, Progress, Request};
+use crate::backup::options::{Address, WorkDirectory};
+use crate::backup::report::Report;
+use crate::config::Backup;
+use crate::postgres::Settings;
+use crate::postgres::bootstrap::quote_identifier;
+use crate::postgres::directory::{self, Removal};
+use crate::postgres::process::binaries;
+use crate::postgres::sql::{Session, Target};
+use crate::types::PgVersion;
+use crate::{causes, clock};
+
+/// The name of a copied database until it is complete.
+const UNFINISHED_DATABASE: &str = "howdah_unfinished_extraction";
+
+/// Serves one request at a time, until the agent ends.
+pub(super) async fn serve(
+    mut requests: mpsc::Receiver<Request>,
+    backup_config: watch::Receiver<Option<Arc<Backup>>>,
+    context: Context,
+    report: watch::Sender<Arc<Report>>,
+) {
+    // Clean up after an agent that was killed during an extraction.
+    clear(&context.settings()).await;
+    while let Some(request) = requests.recv().await {
+        let settings = context.settings();
+        let backup = backup_config
+            .borrow()
+            .clone()
+            .filter(|_| is_responsible(&context.view.borrow(), clock::now()));
+        let Some(backup) = backup else {
+            refuse(
+                request,
+                "only the leader does this, and only while its PostgreSQL takes writes",
+            );
+            continue;
+        };
+        let working = async {
+            match request {
+                Request::Extract(extraction, reply) => {
+                    extract(&backup, &settings, &extraction, reply, &report).await;
+                }
+                Request::Removals(period, mut reply) => {
+                    let address = Address::of(&backup, &settings.data_dir);
+                    let found = tokio::select! {
+                        found = removals::search(&address, &settings, period) => found,
+                        () = reply.closed() => return,
+                    };
+                    let _gone = reply
+                        .send(found.map_err(|error| causes::line(&error)))
+                        .is_err();
+                }
+            }
+        };
+        let refusing = async {
+            while let Some(request) = requests.recv().await {
+                refuse(
+                    request,
+                    "the leader is reading its backups for another request: ask again when that is over",
+                );
+            }
+        };
+        tokio::select! {
+            biased;
+            () = working => {}
+            () = refusing => {}
+            () = responsibility_ended(context.view.clone()) => end(&report, Err("this member does not lead any more".to_owned())),
+        }
+        clear(&settings).await;
+    }
+}
+
+fn refuse(request: Request, reason: &str) {
+    let _gone = match request {
+        Request::Extract(_, reply) => reply.send(Err(reason.to_owned())).is_err(),
+        Request::Removals(_, reply) => reply.send(Err(reason.to_owned())).is_err(),
+    };
+}
+
+/// Records the end of the running extraction, if there is one.
+fn end(report: &watch::Sender<Arc<Report>>, end: Result<Vec<String>, String>) {
+    update_report(report, |report| {
+        if let Some(running) = report.extraction.as_mut().filter(|it| it.end.is_none()) {
+            match &end {
+                Ok(lines) => tracing::info!("extracted: {}", lines.join(". ")),
+                Err(reason) => tracing::error!("nothing is extracted: {reason}"),
+            }
+            running.end = Some(end);
+        }
+    });
+}
+
+fn place(settings: &Settings) -> PathBuf {
+    WorkDirectory::of(&settings.data_dir).dir().join("extract")
+}
+
+async fn clear(settings: &Settings) {
+    let place = place(settings);
+    if let Ok(Err(error)) =
+        spawn_blocking(move || directory::remove(&place, Removal::Scratch)).await
+    {
+        tracing::warn!("{error}");
+    }
+}
+
+async fn extract(
+    backup: &Backup,
+    settings: &Settings,
+    extraction: &Extraction,
+    reply: oneshot::Sender<Result<(), String>>,
+    report: &watch::Sender<Arc<Report>>,
+) {
+    let task = match Task::examine(backup, settings, extraction).await {
+        Ok(task) => task,
+        Err(error) => return drop(reply.send(Err(causes::line(&error)))),
+    };
+    update_report(report, |report| {
+        report.extraction = Some(Progress {
+            since: clock::wall(),
+            end: None,
+        })
+    });
+    let done = match reply.send(Ok(())) {
+        Ok(()) => task.run().await,
+        Err(_) => Err(anyhow!("the request ended before its check did")),
+    };
+    clear(settings).await;
+    end(report, done.map_err(|error| causes::line(&error)));
+}
+
+/// An extraction that has passed the checks.
+struct Task<'a> {
+    settings: &'a Settings,
+    extraction: &'a Extraction,
+    address: Address,
+    found: source::Found,
+    version: PgVersion,
+    /// Settings for the scratch server, as `name=value`.
+    options: Vec<String>,
+    /// The name of the new schema, database or file.
+    name: String,
+}
+
+async fn connect(settings: &Settings, database: &str) -> anyhow::Result<Session> {
+    let target = Target::local(settings)
+        .named("Patroni")
+        .database(database)
+        .statement_limit(None);
+    target
+        .connect()
+        .await
+        .with_context(|| format!("connect to the database {database}"))
+}
+
+impl<'a> Task<'a> {
+    /// Checks all that can be known before anything is copied.
+    async fn examine(
+        backup: &Backup,
+        settings: &'a Settings,
+        extraction: &'a Extraction,
+    ) -> anyhow::Result<Task<'a>> {
+        let session = connect(settings, &settings.database).await?;
+        let version = session.version().await?;
+        if !version.at_least(12) {
+            bail!(
+                "nothing can be extracted from PostgreSQL {}, only from 12 and later: restore into a new cluster",
+                version.major()
+            );
+        }
+        let name = match &extraction.destination {
+            Destination::Cluster(Some(name)) => name.clone(),
+            Destination::Cluster(None) | Destination::Dump => super::local(clock::wall())
+                .format("restored_%Y%m%d_%H%M%S")
+                .to_string(),
+        };
+        if extraction.destination != Destination::Dump {
+            let (database, what, query) = match extraction.tables.is_empty() {
+                true => (
+                    &settings.database,
+                    "database",
+                    "SELECT FROM pg_catalog.pg_database WHERE datname = $1::text",
+                ),
+                false => (
+                    &extraction.database,
+                    "schema",
+                    "SELECT FROM pg_catalog.pg_namespace WHERE nspname = $1::text",
+                ),
+            };
+            if !connect(settings, database)
+                .await?
+                .query(query, &[&name])
+                .await?
+                .is_empty()
+            {
+                bail!(
+                    "there is a {what} {name} already, and nothing is overwritten: choose another name with --as"
+                );
+            }
+        }
+        // An earlier moment can be reached even while the archive is behind.
+        if let Err(error) = recovery::archive_everything(&session).await {
+            tracing::warn!("{error:#}");
+        }
+        let address = Address::of(backup, &settings.data_dir);
+        let found = source::find(&extraction.moment.of(backup), &address).await?;
+        recovery::check_room(
+            WorkDirectory::of(&settings.data_dir).dir(),
+            found.backup.size,
+        )
+        .await?;
+        let mut options = recovery::shared_settings(&session).await?;
+        options.extend(["archive_mode=off", "fsync=off"].map(str::to_owned));
+        Ok(Task {
+            settings,
+            extraction,
+            address,
+            found,
+            version,
+            options,
+            name,
+        })
+    }
+
+    /// Returns the lines for the user.
+    async fn run(&self) -> anyhow::Result<Vec<String>> {
+        let work_dir = place(self.settings);
+        let (data_dir, dump) = (work_dir.join("data"), work_dir.join("dump"));
+        let recovery = Recovery {
+            address: &self.address,
+            settings: self.settings,
+            found: &self.found,
+            data_dir: &data_dir,
+            work_dir: &work_dir,
+            options: self.options.clone(),
+        };
+        let (notes, warnings) = recovery
+            .run(|| Ok(()), async |scratch| self.dump(scratch, &dump).await)
+            .await?;
+        // Loading takes space on the same volume.
+        spawn_blocking(move || directory::remove(&data_dir, Removal::Scratch)).await??;
+        let Extraction {
+            database,
+            tables,
+            destination,
+            moment,
+        } = self.extraction;
+        let (name, target) = (&self.name, &moment.target);
+        let done = match destination {
+            Destination::Dump => format!(
+                "The dump of {target} is in {} on the leader, until somebody removes it",
+                self.hand_out(&dump)?.display()
+            ),
+            Destination::Cluster(_) if tables.is_empty() => {
+                self.load_database(&dump).await?;
+                format!("The database {name} has {database} as it was at {target}")
+            }
+            Destination::Cluster(_) => {
+                self.load(database, "--single-transaction", &dump).await?;
+                format!("The schema {name} in {database} has the tables as they were at {target}")
+            }
+        };
+        let warnings = warnings
+            .into_iter()
+            .map(|warning| format!("Warning: {warning}"));
+        Ok(warnings.chain(notes).chain([done]).collect())
+    }
+
+    /// Dumps what was asked for from the scratch server. Returns notes on how the copy differs from its original.
+    async fn dump(&self, scratch: &Settings, dump: &Path) -> anyhow::Result<Vec<String>> {
+        let Extraction {
+            database,
+            tables,
+            destination,
+            ..
+        } = self.extraction;
+        let session = connect(scratch, database).await.context("at that moment")?;
+        // The owner's event triggers are meant for the original.
+        session
+            .execute("SET session_replication_role = replica")
+            .await?;
+        let chosen = reshape::find(&session, tables).await?;
+        let (mut source, mut options, mut notes) = (database.as_str(), Vec::new(), Vec::new());
+        if *destination == Destination::Dump {
+            options.extend(chosen.iter().map(|table| format!("--table={}", table.name)));
+        } else if tables.is_empty() {
+            notes = reshape::run_no_code(&session, None).await?;
+            drop(session);
+            let rename = format!(
+                "ALTER DATABASE {} RENAME TO {UNFINISHED_DATABASE}",
+                quote_identifier(database)
+            );
+            connect(
+                scratch,
+                if database == "template1" {
+                    "postgres"
+                } else {
+                    "template1"
+                },
+            )
+            .await?
+            .execute(&rename)
+            .await?;
+            source = UNFINISHED_DATABASE;
+            options.push("--no-subscriptions".to_owned());
+        } else {
+            reshape::check_types(&session, &connect(self.settings, database).await?, &chosen)
+                .await?;
+            notes = reshape::set_apart(&session, &chosen, &self.name).await?;
+            notes.extend(reshape::run_no_code(&session, Some(&chosen)).await?);
+            options.extend([
+                format!("--schema={}", quote_identifier(&self.name)),
+                "--no-publications".to_owned(),
+            ]);
+        }
+        let mut command = scratch.client("dbname", "pg_dump", source, self.version);
+        command
+            .args(["--format=custom", "--no-tablespaces"])
+            .args(options)
+            .arg("--file")
+            .arg(dump);
+        binaries::run_checked(command).await?;
+        Ok(notes)
+    }
+
+    /// Moves the dump to where it stays.
+    fn hand_out(&self, dump: &Path) -> anyhow::Result<PathBuf> {
+        let directory = WorkDirectory::of(&self.settings.data_dir)
+            .dir()
+            .join("dumps");
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)?;
+        let path = directory.join(format!("{}.dump", self.name));
+        fs::rename(dump, &path).with_context(|| format!("create {}", path.display()))?;
+        Ok(path)
+    }
+
+    async fn load(&self, database: &str, option: &str, dump: &Path) -> anyhow::Result<()> {
+        let mut command = self
+            .settings
+            .client("dbname", "pg_restore", database, self.version);
+        command
+            .args(["--exit-on-error", "--no-tablespaces", option])
+            .arg(dump);
+        binaries::run_checked(command)
+            .await
+            .context("the cluster does not take the copy; --dump makes a file of it")?;
+        Ok(())
+    }
+
+    async fn load_database(&self, dump: &Path) -> anyhow::Result<()> {
+        let own = &self.settings.database;
+        let remove = format!("DROP DATABASE IF EXISTS {UNFINISHED_DATABASE}");
+        connect(self.settings, own).await?.execute(&remove).await?;
+        let loaded = self.load(own, "--create", dump).await;
+        let rename = format!(
+            "ALTER DATABASE {UNFINISHED_DATABASE} RENAME TO {}",
+            quote_identifier(&self.name)
+        );
+        connect(self.settings, own)
+            .await?
+            .execute(if loaded.is_ok() { &rename } else { &remove })
+            .await?;
+        loaded
+    }
+}

@@ -1,0 +1,178 @@
+//! Finds the WAL that an archive lacks. No recovery gets past such a gap, whatever has made it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::cluster::Unarchived;
+use crate::postgres::wal::content::{Lineage, LocalWal};
+use crate::types::{Lsn, WallTime};
+
+use crate::backup::inventory::{BackupInfo, Part};
+use crate::backup::timelines::{Cause, Epoch, Gap};
+
+const DEFAULT_SEGMENT_BYTES: u32 = 16 << 20;
+
+/// The whole segments of an archive by name, each with the time of its arrival.
+pub(super) type Segments = BTreeMap<String, WallTime>;
+
+/// The WAL of an epoch, as it would be in `directory`.
+#[must_use]
+pub(super) fn wal_of(part: &Part, epoch: &Epoch, directory: PathBuf) -> LocalWal {
+    let lineage = Lineage::new(&epoch.ancestors, epoch.timeline);
+    LocalWal::fetched(
+        directory,
+        part.segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES),
+        lineage,
+    )
+}
+
+/// The gaps in an epoch after its first backup, oldest first. `unarchived` is what the primary had published before `segments` were listed, if it
+/// writes to this epoch. Without it, WAL that is missing at the very end cannot be noticed.
+#[must_use]
+pub(super) fn find(
+    part: &Part,
+    epoch: &Epoch,
+    segments: &Segments,
+    unarchived: Option<&Unarchived>,
+) -> Vec<Gap> {
+    let wal = wal_of(part, epoch, PathBuf::new());
+    let size = wal.segment_bytes();
+    let backups: Vec<&BackupInfo> = part
+        .backups
+        .iter()
+        .filter(|made| made.is_in(epoch))
+        .collect();
+    let segment_of = |lsn: Lsn| Lsn(lsn.0 - lsn.0 % size);
+    let Some(mut next) = backups.iter().map(|made| segment_of(made.start)).min() else {
+        return Vec::new();
+    };
+    let mut present: BTreeMap<Lsn, Option<WallTime>> = (segments.iter())
+        .filter_map(|(name, at)| Some((wal.locate(name)?.1, Some(*at))))
+        .collect();
+    if let Some(end) =
+        unarchived.filter(|it| it.timeline == epoch.timeline && part.segment_bytes.is_some())
+    {
+        present.entry(end.lsn).or_default();
+    }
+    let (mut gaps, mut last_arrival) = (Vec::new(), None);
+    for (start, arrival) in present.split_off(&next) {
+        // Only the WAL that it needs itself is kept with a backup that is exempt from expiry.
+        let has_expired = backups
+            .iter()
+            .any(|made| made.is_kept && wal.segment_before(made.end).0 + size == next.0)
+            && backups.iter().any(|made| segment_of(made.start) == start);
+        // With larger segments than assumed, the names jump at every 4 GB.
+        let may_be_whole = part.segment_bytes.is_none() && start.0.is_multiple_of(1 << 32);
+        if start > next && !may_be_whole {
+            gaps.push(Gap {
+                segment: wal.name(next),
+                start: next,
+                end: start,
+                last_arrival,
+                last_commit: None,
+                cause: match unarchived {
+                    _ if has_expired => Cause::Expired,
+                    Some(unarchived) if next >= unarchived.lsn => Cause::Pending,
+                    Some(_) | None => Cause::Lost,
+                },
+            });
+        }
+        // The primary's position stands for a segment that has not arrived.
+        next = Lsn(start.0 + arrival.map_or(0, |_| size));
+        last_arrival = last_arrival.max(arrival);
+    }
+    gaps
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::timelines::Tree;
+    use crate::types::history::parse_history;
+    use crate::types::{MemberName, Timeline};
+
+    const SEGMENT: u64 = 16 << 20;
+
+    fn made(segment: u64, ended: i64) -> BackupInfo {
+        BackupInfo {
+            start: Lsn(segment * SEGMENT + 40),
+            end: Lsn(segment * SEGMENT + 300),
+            ..BackupInfo::full(&segment.to_string(), WallTime(ended - 60_000))
+        }
+    }
+
+    /// A cluster that failed over in segment 6, and whose archive has these segments.
+    fn surveyed(backups: Vec<BackupInfo>, present: &[(u32, u32)], unarchived: Option<u64>) -> Part {
+        let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
+        let mut epoch = Tree::default().epoch(Timeline(2), history, None);
+        let mut part = Part {
+            backups,
+            segment_bytes: Some(16 << 20),
+            ..Part::default()
+        };
+        let segments = present
+            .iter()
+            .map(|(timeline, number)| (format!("{timeline:08X}00000000{number:08X}"), WallTime(0)));
+        let by = MemberName::new("a").unwrap();
+        let unarchived = unarchived.map(|number| Unarchived {
+            by,
+            timeline: Timeline(2),
+            lsn: Lsn(number * SEGMENT),
+        });
+        epoch.gaps = find(&part, &epoch, &segments.collect(), unarchived.as_ref());
+        part.epochs.push(epoch);
+        part
+    }
+
+    fn gaps(present: &[(u32, u32)], unarchived: Option<u64>) -> Vec<(u64, u64, Cause)> {
+        let part = surveyed(vec![made(3, 0)], present, unarchived);
+        let gaps = part.epochs[0].gaps.iter();
+        gaps.map(|it| (it.start.0 / SEGMENT, it.end.0 / SEGMENT, it.cause))
+            .collect()
+    }
+
+    #[test]
+    fn only_segments_of_the_history_close_a_gap() {
+        assert_eq!(gaps(&[(1, 1), (1, 3), (1, 4), (1, 5), (2, 6)], Some(7)), []);
+        assert_eq!(gaps(&[(1, 3), (2, 6)], None), [(4, 6, Cause::Lost)]);
+        assert_eq!(
+            gaps(&[(1, 3), (1, 4), (1, 5), (1, 6), (2, 7)], None),
+            [(6, 7, Cause::Lost)]
+        );
+    }
+
+    #[test]
+    fn the_primary_tells_what_is_still_to_come_and_what_is_lost_at_the_end() {
+        assert_eq!(gaps(&[(1, 3), (2, 6)], Some(4)), [(4, 6, Cause::Pending)]);
+        assert_eq!(
+            gaps(&[(1, 3), (1, 4), (1, 5), (2, 6)], Some(9)),
+            [(7, 9, Cause::Lost)]
+        );
+    }
+
+    #[test]
+    fn a_gap_splits_the_period_at_its_last_commit() {
+        let mut part = surveyed(
+            vec![made(2, 10_000), made(5, 50_000)],
+            &[(1, 2), (1, 3), (1, 5), (2, 6)],
+            None,
+        );
+        let after = (WallTime(51_000), WallTime(90_000));
+        assert_eq!(part.ranges(Some(after.1)), [after]);
+        part.epochs[0].gaps[0].last_commit = Some(WallTime(20_000));
+        assert_eq!(
+            part.ranges(Some(after.1)),
+            [(WallTime(11_000), WallTime(19_999)), after]
+        );
+    }
+
+    #[test]
+    fn the_wal_after_a_kept_backup_is_not_missed() {
+        let kept = BackupInfo {
+            is_kept: true,
+            ..made(2, 0)
+        };
+        let part = surveyed(vec![kept, made(5, 50_000)], &[(1, 2), (1, 5), (2, 6)], None);
+        assert_eq!(part.epochs[0].gaps[0].cause, Cause::Expired);
+    }
+}

@@ -1,0 +1,159 @@
+//! What the leader does to a repository besides making backups: recording the configuration, keeping and expiring backups, and dating gaps.
+
+use std::collections::BTreeMap;
+
+use anyhow::bail;
+
+use super::archived::ArchivedWal;
+use super::gaps;
+use super::program::{self, ProgramError};
+use crate::backup::inventory::{
+    CONFIGURATION_ANNOTATION, Inventory, KEPT_ANNOTATION, Kind, Repository,
+};
+use crate::backup::options::{Address, WorkDirectory};
+use crate::backup::{configuration, planning};
+use crate::clock;
+use crate::postgres::Settings;
+use crate::timestamps::iso_utc;
+use crate::types::{Lsn, WallTime};
+
+/// How many segments before a gap are searched for a commit.
+const SEARCHED_SEGMENTS: u64 = 8;
+
+/// Records the dynamic configuration with the newest backup of each repository, unless it is there already.
+pub(super) async fn save_configuration(
+    address: &Address,
+    inventory: &Inventory,
+    document: &serde_json::Map<String, serde_json::Value>,
+) -> Result<(), ProgramError> {
+    let text = configuration::encode(document);
+    let mut saved = Ok(());
+    for last in inventory
+        .repositories
+        .iter()
+        .filter(|it| it.trouble.is_none())
+        .filter_map(|it| it.backups().last())
+    {
+        if last.configuration.as_ref() != Some(&text) {
+            saved = program::annotate(address, last, CONFIGURATION_ANNOTATION, &text)
+                .await
+                .and(saved);
+        }
+    }
+    saved
+}
+
+/// Exempts a backup from expiry, or lets it expire again.
+pub(super) async fn keep(
+    address: &Address,
+    inventory: &Inventory,
+    label: &str,
+    is_kept: bool,
+) -> anyhow::Result<()> {
+    let parts = inventory.repositories.iter().flat_map(|it| &it.parts);
+    let Some(made) = parts
+        .flat_map(|part| &part.backups)
+        .find(|made| made.label == label)
+    else {
+        bail!("there is no backup {label:?}: patronictl backup list");
+    };
+    if made.kind != Kind::Full {
+        bail!(
+            "{label} depends on other backups, and only a full one can be kept: patronictl backup now --keep makes one"
+        );
+    }
+    if is_kept && program::has_own_retention(made.repository) {
+        bail!(
+            "PGBACKREST_REPO{}_RETENTION_FULL decides what expires, so nothing can be exempt: use PATRONI_BACKUP_KEEP instead",
+            made.repository
+        );
+    }
+    if made.is_kept != is_kept {
+        // An empty value removes the annotation.
+        let text = if is_kept {
+            iso_utc(clock::wall())
+        } else {
+            String::new()
+        };
+        program::annotate(address, made, KEPT_ANNOTATION, &text).await?;
+    }
+    Ok(())
+}
+
+/// Whether Howdah has to expire this repository's backups one by one, because pgBackRest cannot exempt any.
+pub(super) fn expires_singly(there: &Repository) -> bool {
+    planning::expired(there, 1).is_some() && !program::has_own_retention(there.number)
+}
+
+/// Expires all but the last `kept` full backups and those that are exempt.
+pub(super) async fn expire(
+    address: &Address,
+    repository: u32,
+    kept: u32,
+) -> Result<(), ProgramError> {
+    let inventory = program::info(address).await?;
+    let there = inventory
+        .repositories
+        .iter()
+        .find(|it| it.number == repository);
+    match there.and_then(|there| planning::expired(there, kept)) {
+        Some(expired) => program::expire(address, repository, &expired, kept).await,
+        None => Ok(()),
+    }
+}
+
+/// The time of the last commit before each gap that has been searched, by the name of its first segment.
+#[derive(Debug, Default)]
+pub(super) struct LastCommits(BTreeMap<String, Option<WallTime>>);
+
+impl LastCommits {
+    /// Fills in the last commit before each gap of the current major version. Where it cannot be read, less is offered for restore.
+    pub(super) async fn fill_in(
+        &mut self,
+        address: &Address,
+        settings: &Settings,
+        inventory: &mut Inventory,
+    ) {
+        let work = WorkDirectory::of(&settings.data_dir);
+        for part in inventory
+            .repositories
+            .iter_mut()
+            .filter_map(|it| it.parts.last_mut())
+        {
+            for epoch in &part.epochs {
+                let mut whole_from = part.backups.first().map_or(Lsn::ZERO, |first| first.start);
+                for gap in &epoch.gaps {
+                    let from = std::mem::replace(&mut whole_from, gap.end);
+                    if self.0.contains_key(&gap.segment) {
+                        continue;
+                    }
+                    let searching = async {
+                        let mut wal = ArchivedWal::open(address, settings, &work, |directory| {
+                            gaps::wal_of(part, epoch, directory)
+                        })?;
+                        let near = Lsn(gap
+                            .start
+                            .0
+                            .saturating_sub(SEARCHED_SEGMENTS * wal.wal().segment_bytes()));
+                        wal.last_commit(from.max(near)..gap.start).await
+                    };
+                    match searching.await {
+                        Ok(last) => {
+                            self.0.insert(
+                                gap.segment.clone(),
+                                last.map(|it| WallTime(it.at.0 / 1000)),
+                            );
+                        }
+                        Err(error) => tracing::debug!(
+                            "the last commit before {} is not known: {error:#}",
+                            gap.segment
+                        ),
+                    }
+                }
+            }
+            for gap in part.epochs.iter_mut().flat_map(|epoch| &mut epoch.gaps) {
+                gap.last_commit = self.0.get(&gap.segment).copied().flatten();
+            }
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The WAL that a promoted standby has received and its former primary may not have archived. PostgreSQL marks received WAL as archived, so without
+//! this module such a segment would never reach the archive.
+//!
+//! An inherited segment has a mark of its own in `archive_status` and none of PostgreSQL's. PostgreSQL keeps such a segment
+//! (`XLogArchiveCheckDone`), and its archiver leaves it alone until a checkpoint wants it gone. That matters because the archive may have the
+//! segment after all: many commands refuse a second copy, and one refusal holds up everything behind it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::content::LocalWal;
+use crate::postgres::files::atomic_write::sync_directory;
+use crate::types::{Lsn, Timeline};
+
+/// The suffixes of the files in `archive_status`.
+const INHERITED: &str = "inherited";
+const READY: &str = "ready";
+const DONE: &str = "done";
+
+fn statuses(wal: &Path) -> PathBuf {
+    wal.join("archive_status")
+}
+
+fn status(wal: &Path, name: &str, suffix: &str) -> PathBuf {
+    statuses(wal).join(format!("{name}.{suffix}"))
+}
+
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let entries =
+        fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    let mut names = entries.collect::<io::Result<Vec<_>>>()?;
+    names.sort();
+    Ok(names)
+}
+
+fn with_status(wal: &Path, suffix: &str) -> io::Result<Vec<String>> {
+    let all = names(&statuses(wal))?;
+    let stems = all
+        .iter()
+        .filter_map(|name| name.strip_suffix(suffix)?.strip_suffix('.'));
+    Ok(stems.map(str::to_owned).collect())
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that this server has never got rid of is
+/// marked too, because another leader may have archived it since. Returns how many were marked.
+///
+/// # Errors
+/// A directory cannot be read or changed. Another call completes the work.
+pub fn take_over(
+    wal: &LocalWal,
+    timelines: std::ops::Range<Timeline>,
+    from: Lsn,
+) -> io::Result<usize> {
+    let directory = wal.directory();
+    let mut count = 0;
+    for name in names(directory)? {
+        let Some((timeline, start)) = wal.locate(&name) else {
+            continue;
+        };
+        let ready = status(directory, &name, READY);
+        if timelines.contains(&timeline) && (start >= from || ready.exists()) {
+            File::create(status(directory, &name, INHERITED))?;
+            remove(&status(directory, &name, DONE))?;
+            remove(&ready)?;
+            count += 1;
+        }
+    }
+    if count > 0 {
+        sync_directory(&statuses(directory))?;
+    }
+    Ok(count)
+}
+
+/// What a primary has yet to archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backlog {
+    /// Where the first such segment begins.
+    pub first: Lsn,
+    pub has_inherited: bool,
+}
+
+/// The backlog of a primary that has flushed its WAL up to `flushed`.
+///
+/// # Errors
+/// The status directory cannot be read.
+pub fn backlog(wal: &LocalWal, flushed: Lsn) -> io::Result<Backlog> {
+    let mut backlog = Backlog {
+        first: Lsn(flushed.0 - flushed.0 % wal.segment_bytes()),
+        has_inherited: false,
+    };
+    for file in names(&statuses(wal.directory()))? {
+        if let Some((name, suffix @ (READY | INHERITED))) = file.split_once('.') {
+            backlog.has_inherited |= suffix == INHERITED;
+            backlog.first = wal
+                .locate(name)
+                .map_or(backlog.first, |(_, start)| start.min(backlog.first));
+        }
+    }
+    Ok(backlog)
+}
+
+/// The inherited segments that wait for the archive, oldest first. Marks that have become obsolete are removed.
+///
+/// # Errors
+/// The status directory cannot be read or changed.
+pub fn waiting(wal: &Path) -> io::Result<Vec<String>> {
+    let mut waiting = Vec::new();
+    for name in with_status(wal, INHERITED)? {
+        match wal.join(&name).exists() && !status(wal, &name, DONE).exists() {
+            true => waiting.push(name),
+            false => remove(&status(wal, &name, INHERITED))?,
+        }
+    }
+    Ok(waiting)
+}
+
+/// A file that waits for PostgreSQL's archiver behind the inherited segment `name`, if a checkpoint has passed that one to the archiver.
+///
+/// # Errors
+/// The status directory cannot be read.
+pub fn held_up_by(wal: &Path, name: &str) -> io::Result<Option<String>> {
+    let ready = with_status(wal, READY)?;
+    let is_with_archiver = ready.iter().any(|it| it == name);
+    let mut own = ready
+        .into_iter()
+        .filter(|it| !status(wal, it, INHERITED).exists());
+    Ok(own.next().filter(|_| is_with_archiver))
+}
+
+/// Records that the archive has this file.
+///
+/// # Errors
+/// The status directory cannot be changed.
+pub fn mark_archived(wal: &Path, name: &str) -> io::Result<()> {
+    File::create(status(wal, name, DONE))?;
+    remove(&status(wal, name, READY))?;
+    remove(&status(wal, name, INHERITED))
+}
+
+/// Passes an inherited segment to PostgreSQL's archiver, which alone can use an `archive_library`.
+///
+/// # Errors
+/// The status directory cannot be changed.
+pub fn pass_to_archiver(wal: &Path, name: &str) -> io::Result<()> {
+    fs::rename(status(wal, name, INHERITED), status(wal, name, READY))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::wal::content::Lineage;
+    use crate::types::history::parse_history;
+
+    const SEGMENT: u64 = 16 << 20;
+
+    fn name(timeline: u32, number: u32) -> String {
+        format!("{timeline:08X}00000000{number:08X}")
+    }
+
+    /// A standby that was promoted in segment 6. Segment 7 of the old timeline is a recycled file.
+    fn promoted(dir: &Path) -> LocalWal {
+        fs::create_dir(statuses(dir)).unwrap();
+        for name in (2..=7).map(|number| name(1, number)) {
+            File::create(dir.join(&name)).unwrap();
+            File::create(status(dir, &name, DONE)).unwrap();
+        }
+        File::create(dir.join(name(2, 6))).unwrap();
+        let history = parse_history("1\t0/6000100\tno recovery target specified\n").unwrap();
+        LocalWal::fetched(
+            dir.to_owned(),
+            16 << 20,
+            Lineage::new(&history, Timeline(2)),
+        )
+    }
+
+    #[test]
+    fn whole_segments_from_the_published_position_on_are_inherited() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, wal) = (dir.path(), promoted(dir.path()));
+        fs::rename(
+            status(dir, &name(1, 2), DONE),
+            status(dir, &name(1, 2), READY),
+        )
+        .unwrap();
+        take_over(&wal, Timeline(1)..Timeline(2), Lsn(4 * SEGMENT)).unwrap();
+        assert_eq!(waiting(dir).unwrap(), [name(1, 2), name(1, 4), name(1, 5)]);
+
+        let flushed = Lsn(6 * SEGMENT + 500);
+        for (archived, first) in [(2, 4), (4, 5), (5, 6)] {
+            mark_archived(dir, &name(1, archived)).unwrap();
+            let expected = Backlog {
+                first: Lsn(first * SEGMENT),
+                has_inherited: first < 6,
+            };
+            assert_eq!(backlog(&wal, flushed).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn a_restarted_primary_inherits_nothing_from_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = promoted(dir.path());
+        assert_eq!(
+            take_over(&wal, Timeline(2)..Timeline(2), Lsn(0)).unwrap(),
+            0
+        );
+    }
+}

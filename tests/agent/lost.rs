@@ -1,0 +1,124 @@
+//! A cluster that has lost everything but its backups.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::backups::{at, repository};
+use crate::bucket::Bucket;
+use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
+use crate::copies::{archive_everything, copy_of};
+
+/// Kills the members, and empties their volumes.
+fn lose(cluster: &mut Cluster) {
+    for node in &cluster.nodes {
+        node.signal_all(rustix::process::Signal::STOP);
+    }
+    for node in &mut cluster.nodes {
+        node.kill();
+        for path in fs::read_dir(&node.dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+        {
+            fs::remove_dir_all(&path)
+                .or_else(|_| fs::remove_file(&path))
+                .unwrap();
+        }
+    }
+}
+
+fn configuration(node: &Node) -> Value {
+    serde_json::from_str(&node.ask("GET", "/config", "").unwrap().1).unwrap()
+}
+
+/// The harness gives the timings as a variable, and no other setting.
+#[test]
+fn the_same_members_bring_rows_and_settings_back_twice() {
+    let bucket = Bucket::start(2100, true);
+    let mut cluster = bucket.members(
+        3,
+        &[
+            ("PATRONI_BACKUP_PASSPHRASE", "correct horse"),
+            ("PATRONI_BACKUP_RESTORE_IF_LOST", "on"),
+        ],
+    );
+    let leader = &cluster.nodes[cluster.await_primary()];
+    leader.await_backups(&["full"]);
+    leader.query("CREATE TABLE sales (v int)");
+    for (round, memory, connections) in [(1, "64MB", 150), (2, "96MB", 200)] {
+        let parameters = format!(
+            r#"{{"work_mem": "{memory}", "timezone": "Europe/Berlin", "max_connections": {connections}}}"#
+        );
+        cluster.configure(&format!(
+            r#"{{"synchronous_mode": true, "postgresql": {{"parameters": {parameters}}}}}"#
+        ));
+        let leader = &cluster.nodes[cluster.await_primary()];
+        wait_until("the setting applies", TIMEOUT, || {
+            leader.query("SHOW work_mem") == memory
+        });
+        // The backup task records a change before it answers a request for a backup that does not exist.
+        wait_until("the change is recorded", TIMEOUT * 2, || {
+            leader
+                .ask("POST", "/keep_backup", r#"{"backup": "none"}"#)
+                .is_some_and(|it| it.1.contains("no backup"))
+        });
+        leader.query(&format!("INSERT INTO sales VALUES ({round})"));
+        let before = configuration(leader);
+        archive_everything(leader);
+
+        lose(&mut cluster);
+        cluster.nodes.iter_mut().for_each(Node::start);
+        wait_until("the cluster is back", TIMEOUT * 4, || {
+            cluster.primary().is_some()
+        });
+        cluster.await_healthy();
+        let leader = &cluster.nodes[cluster.await_primary()];
+        assert_eq!(
+            leader.query("SELECT count(*) FROM sales"),
+            round.to_string()
+        );
+        assert_eq!(configuration(leader), before);
+        let settings = "SELECT current_setting('work_mem'), current_setting('timezone'), current_setting('max_connections')";
+        assert_eq!(
+            leader.query(settings),
+            format!("{memory}|Europe/Berlin|{connections}")
+        );
+        wait_until("a standby is synchronous", TIMEOUT, || {
+            leader.query("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'")
+                == "1"
+        });
+    }
+}
+
+#[test]
+fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups() {
+    let dir = repository();
+    let source = Cluster::start_with(1, &[at(dir.path())]);
+    source.nodes[0].await_backups(&["full"]);
+    let mut cluster = copy_of(dir.path(), "second", &[]);
+    wait_until("the copy leads", TIMEOUT * 4, || {
+        cluster.nodes[0].is_primary()
+    });
+    cluster.nodes[0].await_backups(&["full"]);
+    cluster.nodes[0].query("CREATE TABLE since AS SELECT 1 AS v");
+    archive_everything(&cluster.nodes[0]);
+    lose(&mut cluster);
+
+    let node = &mut cluster.nodes[0];
+    node.start();
+    assert!(!node.ended(TIMEOUT).success());
+    node.await_log("set PATRONI_BACKUP_RESTORE_IF_LOST=on");
+    node.environment
+        .insert("PATRONI_BACKUP_RESTORE_IF_LOST".to_owned(), "on".to_owned());
+    node.start();
+    wait_until("the cluster is back", TIMEOUT * 4, || node.is_primary());
+    assert_eq!(node.query("SELECT v FROM since"), "1");
+
+    let mut empty = Cluster::prepare(1);
+    let node = &mut empty.nodes[0];
+    let (name, place) = at(dir.path());
+    node.environment.insert(name.to_owned(), place.to_owned());
+    node.start();
+    assert!(!node.ended(TIMEOUT).success());
+    node.await_log("has backups of demo");
+}

@@ -585,7 +585,7 @@ impl Agent {
             self.note_opener(obs).await;
             self.watch_replayed_wal(obs).await;
             self.archive_placeholders(obs).await;
-            self.look_after_archive(obs).await;
+
             self.end_sparse_wal().await;
             let limit = self.budget(UPKEEP_TIMEOUT);
             let was_closed = self.instance.is_closed;
@@ -603,6 +603,10 @@ impl Agent {
             }
             let limit = self.budget(UPKEEP_TIMEOUT);
             self.keep_following(limit).await;
+        }
+        // This comes before the checkpoint after a promotion, which would remove WAL that has not been taken over.
+        if matches!(self.job.running(), None | Some(Job::Promote)) {
+            self.look_after_archive(obs).await;
         }
         if self.leader_stops(clock::now()) {
             // The leader picks a successor that it sees has all WAL. No event signals the arrival of the last WAL, so poll for it.

@@ -571,6 +571,19 @@ fn nothing_downstream_loses_rows_or_stops_in_silence() {
     let count = "select count(*) from sales";
     wait_until("rows arrive", TIMEOUT, || sql(&subscriber, count) == "1");
 
+    let failing = format!(
+        r#"printf '#!/bin/sh\ncase "$*" in *" backup") grep -q 15 {VOLUME}/data/PG_VERSION || exit 1 ;; esac\nexec /usr/bin/pgbackrest "$@"\n' >/usr/local/bin/pgbackrest
+        chmod 755 /usr/local/bin/pgbackrest"#
+    );
+    docker(&[
+        "exec",
+        "-u",
+        "0",
+        &node.container.full,
+        "sh",
+        "-c",
+        &failing,
+    ]);
     let writing = "touch /tmp/on; while [ -e /tmp/on ]; do psql -qU postgres -c 'insert into sales default values'; sleep 0.05; done; touch /tmp/off";
     docker(&["exec", "-d", &node.container.full, "sh", "-c", writing]);
     let said = upgrade(&node, &["17"]).unwrap();
@@ -589,6 +602,68 @@ fn nothing_downstream_loses_rows_or_stops_in_silence() {
     });
     let explained = site.container.exec(&["patronictl", "explain"]).unwrap();
     assert!(explained.contains("gets no more changes"), "{explained}");
+
+    // The backups of the new version have failed, so the end of the archive cannot be restored.
+    node.container.kill();
+    let copy = run("copy", &both, &lab.volume("copy"), &follows[..3]);
+    wait_until("the restore is refused", TIMEOUT, || {
+        copy.container.logs().contains("went on with PostgreSQL 17")
+    });
+}
+
+/// `pg_upgrade` compares the slots and the subscriptions with the new server's settings.
+#[test]
+fn slots_and_many_subscriptions_go_from_17_to_18() {
+    let lab = Lab::new("upgrade-settings");
+    let mount = format!("{}:{VOLUME}", lab.volume("data"));
+    let parameters = "PATRONI_POSTGRESQL_PARAMETERS={wal_level: logical, max_replication_slots: 20, output_plugin_libraries: wal2json}";
+    let slots = "PATRONI_SLOTS={feed: {type: logical, database: postgres, plugin: wal2json}}";
+    let run = |image: &str| {
+        let options = [
+            "-v",
+            &mount,
+            "-e",
+            "PATRONI_SCOPE=shop",
+            "-e",
+            parameters,
+            "-e",
+            slots,
+        ];
+        let node = Node {
+            container: lab.run("shop", image, &options, &[]),
+            password: String::new(),
+        };
+        node.await_primary();
+        node
+    };
+    let old = run(&image_of_major(17));
+    for number in 0..12 {
+        sql(
+            &old,
+            &format!(
+                "create subscription s{number} connection 'host=/nowhere' publication sold with (connect = false)"
+            ),
+        );
+        sql(
+            &old,
+            &format!(
+                "select pg_replication_origin_advance('pg_' || oid, '0/1') from pg_subscription where subname = 's{number}'"
+            ),
+        );
+    }
+    let advance = "select count(pg_replication_slot_advance(slot_name, pg_current_wal_lsn())) from pg_replication_slots";
+    wait_until("the slot has no changes left", TIMEOUT, || {
+        sql(&old, advance) == "1"
+    });
+    old.container.stop();
+    docker(&["rm", &old.container.full]);
+    let node = run(&image_with_older(18));
+    upgrade(&node, &["18"]).unwrap();
+    let kept = "select (select string_agg(plugin, ',') from pg_replication_slots), count(*) from pg_replication_origin_status";
+    assert_eq!(
+        (major(&node), sql(&node, kept)),
+        (18, "wal2json|12".to_owned())
+    );
 }
 
 #[test]

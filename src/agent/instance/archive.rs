@@ -17,7 +17,7 @@ const ALWAYS_KEPT_BYTES: u64 = 64 << 20;
 pub(in crate::agent) struct ArchiveState {
     /// What this primary has found last.
     unarchived: Option<Unarchived>,
-    /// The position beyond which this standby does not advance its slots.
+    /// The position beyond which this standby does not advance its slots. It lasts through a promotion, until the WAL has been taken over.
     keeps_from: Option<Lsn>,
     /// This standby has too little space for all WAL that the archive lacks.
     is_short: bool,
@@ -49,7 +49,7 @@ impl Agent {
             Some(Position::Standby {
                 timeline: Some(timeline),
                 ..
-            }) => {
+            }) if !self.lead.is_held() => {
                 self.instance.wal.archive.unarchived = None;
                 self.decide_what_to_keep(cluster, timeline).await;
             }
@@ -59,6 +59,7 @@ impl Agent {
 
     async fn find_backlog(&mut self, cluster: &Cluster, timeline: Timeline, flushed: Lsn) {
         if !self.instance.sample.as_ref().is_some_and(|it| it.archives) {
+            self.instance.wal.archive.keeps_from = None;
             return;
         }
         let known = self.instance.wal.archive.unarchived.as_ref();
@@ -86,6 +87,7 @@ impl Agent {
             }
             None => return,
         };
+        self.instance.wal.archive.keeps_from = None;
         self.instance.wal.archive.unarchived = Some(Unarchived {
             by: self.me.clone(),
             timeline,
@@ -143,7 +145,8 @@ impl Agent {
         desired: &mut DesiredSlots,
         leaders: Option<(String, Option<Lsn>)>,
     ) {
-        let Some(from) = self.instance.wal.archive.keeps_from else {
+        let keeps_from = self.instance.wal.archive.keeps_from;
+        let Some(from) = keeps_from.filter(|_| self.settings.standby_cluster.is_none()) else {
             return;
         };
         if let Some((slot, position)) = leaders {

@@ -287,7 +287,7 @@ impl Agent {
         };
         let mut desired = slots::desired(&inputs);
         slots::add_permanent_physical(&mut desired, &inputs, &self.physical_slots());
-        if !is_leader && inputs.use_slots && !inputs.nofailover && version.at_least(11) {
+        if inputs.use_slots && !inputs.nofailover && version.at_least(11) {
             let position =
                 Some(cluster.status.optime).filter(|_| slots::is_comparable(mine, leaders));
             let slot = leader_member

@@ -49,8 +49,8 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that this server has never got rid of is
-/// marked too, because another leader may have archived it since. Returns how many were marked.
+/// Marks the segments of the `timelines` as inherited, from the position `from` on. An earlier one that PostgreSQL does not count as archived is
+/// marked too, because another leader has probably archived it. Returns how many were marked.
 ///
 /// # Errors
 /// A directory cannot be read or changed. Another call completes the work.
@@ -65,11 +65,11 @@ pub fn take_over(
         let Some((timeline, start)) = wal.locate(&name) else {
             continue;
         };
-        let ready = status(directory, &name, READY);
-        if timelines.contains(&timeline) && (start >= from || ready.exists()) {
+        let done = status(directory, &name, DONE);
+        if timelines.contains(&timeline) && (start >= from || !done.exists()) {
             File::create(status(directory, &name, INHERITED))?;
-            remove(&status(directory, &name, DONE))?;
-            remove(&ready)?;
+            remove(&done)?;
+            remove(&status(directory, &name, READY))?;
             count += 1;
         }
     }

@@ -26,6 +26,30 @@ pub fn by_restore(history: &str) -> Option<String> {
     Some(format!("{history}{RESTORE_REASON}\n"))
 }
 
+/// Removes the timelines that a recovery has not reached from a history file ([`left_in_order`]). pg_rewind would look for WAL on them. Returns
+/// `None` if there is none.
+#[must_use]
+pub fn without_unreached(history: &str) -> Option<String> {
+    let entry = |line: &str| crate::types::history::parse_history(line).ok()?.pop();
+    let mut lines: Vec<&str> = history
+        .lines()
+        .filter(|line| entry(line).is_some())
+        .collect();
+    let last = entry(lines.pop()?)?;
+    let mut left = None;
+    while let Some(earlier) = lines
+        .last()
+        .and_then(|line| entry(line))
+        .filter(|it| it.switch_point > last.switch_point)
+    {
+        left = Some(earlier.timeline);
+        lines.pop();
+    }
+    let last = format!("{}\t{}\t{}\n", left?.0, last.switch_point, last.reason);
+    lines.push(&last);
+    Some(lines.join("\n"))
+}
+
 /// In a history file, separates the reason of a restore in place from the time that follows it.
 const ABANDONED_AT_SEPARATOR: &str = "; the previous data were current at ";
 
@@ -182,16 +206,17 @@ impl NewestSegment {
     }
 }
 
-/// The whole segments in the output of `repo-ls --output=json` for a WAL folder, each with the time of its arrival.
+/// The whole segments in the output of `repo-ls --output=json` for one or all WAL folders, each with the time of its arrival.
 ///
 /// # Errors
 /// Fails if the text is not such a listing.
 pub fn whole_segments(text: &str) -> Result<Vec<(String, WallTime)>, serde_json::Error> {
     let files: Folder = serde_json::from_str(text)?;
     // A segment's name is followed by its checksum. A file that is still being written ends with `.tmp`.
-    let whole = files
+    let files = files
         .iter()
-        .filter(|(name, _)| name.get(24..25) == Some("-") && !name.ends_with(".tmp"));
+        .filter_map(|(path, file)| Some((path.rsplit('/').next()?, file)));
+    let whole = files.filter(|(name, _)| name.get(24..25) == Some("-") && !name.ends_with(".tmp"));
     Ok(whole
         .filter_map(|(name, file)| Some((name.get(..24)?.to_owned(), WallTime(file.time? * 1000))))
         .collect())
@@ -418,5 +443,16 @@ mod tests {
         };
         assert_eq!(NewestSegment::read(listed).unwrap(), Some(newest));
         assert_eq!(NewestSegment::read("{}").unwrap(), None);
+    }
+
+    #[test]
+    fn a_restore_leaves_the_timeline_on_which_it_has_stopped() {
+        let history = "1\t0/1000000\tno recovery target specified\n\n2\t0/5000000\tno recovery target specified\n\n3\t0/3000000\tafter LSN 0/2FFFFF0\n\n";
+        let repaired = without_unreached(history).unwrap();
+        assert_eq!(
+            repaired,
+            "1\t0/1000000\tno recovery target specified\n2\t0/3000000\tafter LSN 0/2FFFFF0\n"
+        );
+        assert_eq!(without_unreached(&repaired), None);
     }
 }

@@ -79,7 +79,7 @@ pub enum RewindError {
         data_dir: PathBuf,
         /// The last lines of pg_rewind's output.
         output: String,
-        /// WAL that pg_rewind needs is missing from this directory and there is no archive, so no later attempt can succeed.
+        /// pg_rewind cannot find WAL that it needs, here or in an archive, so no later attempt can succeed.
         is_permanent: bool,
         /// pg_rewind may have changed files, so no server may start there ([`unusable`]).
         may_have_changed_files: bool,
@@ -188,7 +188,10 @@ async fn rewind(
         let restore = request
             .restore_command
             .filter(|command| !command.is_empty());
-        let is_permanent = missing.is_some() && restore.is_none();
+        // pg_rewind strays onto another timeline's WAL if the history file lists timelines that a restore has not reached.
+        let has_strayed = output.stderr.contains("could not read WAL record")
+            && output.stderr.contains("incorrect prev-link");
+        let is_permanent = has_strayed || missing.is_some() && restore.is_none();
         let restore = restore.filter(|_| !restores_itself);
         // If one segment is missing twice, fetching it did not help.
         if let (Some(segment), Some(restore)) = (missing, restore)

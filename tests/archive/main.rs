@@ -121,7 +121,7 @@ fn whatever_is_offered_can_be_restored() {
             let needs_whole = history.has_upgrades() || history.has_standby;
             let done = run(if needs_whole { &whole } else { &template }, &history, seed);
             let count = ended.fetch_add(1, Ordering::Relaxed) + 1;
-            if count.is_multiple_of(50) {
+            if count.is_multiple_of(10) {
                 println!("{count} histories");
             }
             if let Err(text) = done {

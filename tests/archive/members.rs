@@ -68,6 +68,7 @@ impl Site {
         let lags = lags && self.is_healthy();
         if lags {
             self.await_no_backup()?;
+            self.archive_all()?;
             self.repositories[0].harm(RepositoryFault::ReadOnly);
         }
         for step in [
@@ -81,11 +82,18 @@ impl Site {
         }
         self.await_standby()?;
         let waiting = "SELECT string_agg(left(name, 24), ' ') FROM pg_ls_dir('pg_wal/archive_status') AS name WHERE name ~ '^[0-9A-F]{24}[.]ready$'";
-        self.owed.extend(
-            run(self.node(), &[waiting])?
+        let waiting = run(self.node(), &[waiting])?;
+        // A standby that was cloned while the archive was behind has never had the WAL from before.
+        if !lags
+            && waiting
                 .split_whitespace()
-                .map(str::to_owned),
-        );
+                .any(|name| !self.members()[1].data().join("pg_wal").join(name).exists())
+        {
+            self.say("keeps its leader, which alone has WAL that the archive lacks");
+            return Ok(());
+        }
+        self.owed
+            .extend(waiting.split_whitespace().map(str::to_owned));
         let before = self.model.last().seen.rows.clone();
         if is_lost {
             let old = &mut self.cluster.nodes[0];

@@ -133,6 +133,21 @@ fn the_archive_stays_whole_when_leaders_and_volumes_are_lost() {
     .unwrap();
 }
 
+/// The first restore ends on the timeline before the one that it aims for, and the second returns to that one.
+#[test]
+fn a_standby_follows_restores_back_and_forth_across_a_switchover() {
+    let handed_over = Step::NewLeader {
+        is_lost: false,
+        lags: false,
+    };
+    with_standby(
+        None,
+        &[WRITE, handed_over, WRITE, BACK, WRITE, Step::Undo, WRITE],
+        TIMEOUT,
+    )
+    .unwrap();
+}
+
 /// With this fault, only the server that has written a segment archives it.
 #[test]
 fn a_new_leader_that_does_not_archive_for_the_last_one_is_found() {

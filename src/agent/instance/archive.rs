@@ -45,6 +45,19 @@ impl Agent {
         match obs.postgres.position {
             Some(Position::Primary { timeline, lsn }) if self.lead.is_held() => {
                 self.find_backlog(cluster, timeline, lsn).await;
+                // A leader that is lost before its next renewal must have said where its own WAL begins.
+                let own = self
+                    .instance
+                    .wal
+                    .archive
+                    .unarchived
+                    .as_ref()
+                    .map(|it| it.timeline);
+                if own == Some(timeline)
+                    && cluster.status.unarchived.as_ref().map(|it| it.timeline) != own
+                {
+                    self.publish_status(obs, None).await;
+                }
             }
             Some(Position::Standby {
                 timeline: Some(timeline),

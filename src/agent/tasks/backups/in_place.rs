@@ -318,7 +318,11 @@ async fn prepare(
         .await?;
     let wal = crate::postgres::wal::directory_of(&dir);
     // Mark the history, so that a timeline begun by this restore can be distinguished in the archive from one begun by a failover.
-    spawn_blocking(move || edit_history(&wal, timelines::by_restore)).await??;
+    spawn_blocking(move || {
+        edit_history(&wal, timelines::without_unreached)?;
+        edit_history(&wal, timelines::by_restore)
+    })
+    .await??;
     spawn_blocking(move || directory::remove(&work_dir, Removal::Scratch)).await??;
     Ok(done)
 }

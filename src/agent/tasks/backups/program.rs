@@ -208,7 +208,7 @@ async fn read_archive(
     Ok(())
 }
 
-/// Lists the folders one by one, because a whole archive can have more names than a program may print.
+/// Lists the segments of an archive. A large one is listed folder by folder, because it can have more names than a program may print.
 async fn segments(
     address: &Address,
     repository: u32,
@@ -216,6 +216,21 @@ async fn segments(
     tree: &Tree,
 ) -> Result<Segments, ProgramError> {
     const AT_ONCE: usize = 4;
+    /// A folder has at most 4096 segments.
+    const SMALL_ARCHIVE_FOLDERS: usize = 24;
+
+    if tree.folders().count() <= SMALL_ARCHIVE_FOLDERS {
+        let mut command = info_command(address);
+        command
+            .arg(format!("--repo={repository}"))
+            .args(["--recurse", "repo-ls"]);
+        command.arg(format!("archive/{}/{archive}", address.stanza()));
+        let listed = run(command, Some(READ_COMMAND_TIMEOUT)).await?;
+        return Ok(timelines::whole_segments(&listed)
+            .map_err(unreadable)?
+            .into_iter()
+            .collect());
+    }
 
     let folders: Vec<String> = tree
         .folders()

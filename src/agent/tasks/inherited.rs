@@ -17,7 +17,7 @@ use crate::node::NodeView;
 use crate::postgres::Settings;
 use crate::postgres::process::output::in_message;
 use crate::postgres::sql::Target;
-use crate::postgres::wal::{self, archive, inherited};
+use crate::postgres::wal::{self, archive, archiver, inherited};
 use crate::types::PgState;
 use crate::{causes, clock};
 
@@ -56,7 +56,13 @@ pub(in crate::agent) async fn archive(
             _ = view.wait_for(|view| !view.takes_writes(clock::now())) => continue,
         };
         match done {
-            Ok(()) => heir = Heir::default(),
+            Ok(()) => {
+                heir = Heir::default();
+                // The archiver may have given up on a segment that is out of its way since.
+                let _woken = spawn_blocking(move || archiver::wake(&settings))
+                    .await
+                    .is_ok();
+            }
             Err(error) => {
                 let line = causes::line(&error);
                 if heir.logged.is_new_line(&line) {

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use crate::clock;
+use crate::postgres::Settings;
+use crate::postgres::process::pidfile::{self, Found};
 use crate::postgres::sql::{Session, SqlError};
 
 /// The interval between checks of the archiver.
@@ -76,5 +78,18 @@ pub async fn catch_up(session: &Session, limit: Duration) -> Result<(), CatchUpE
             return Err(CatchUpError::Stalled { waiting, limit });
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Makes the archiver look for work. After a few failures it waits for a minute, unless a new file wakes it.
+pub fn wake(settings: &Settings) {
+    let Found::Postmaster(postmaster) = pidfile::find(settings) else {
+        return;
+    };
+    // The signal does no harm to another process of the server whose title has this word.
+    for archiver in postmaster.children_that(|title| title.contains(" archiver")) {
+        if let Err(error) = archiver.signal(rustix::process::Signal::USR1) {
+            tracing::debug!("cannot wake the archiver: {error}");
+        }
     }
 }

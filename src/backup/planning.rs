@@ -113,9 +113,17 @@ pub fn kept(backup: &Backup, there: &Repository, kind: Kind, now: WallTime) -> u
     let since = now.0 - Duration::days(i64::from(backup.keep_days)).num_milliseconds();
     // pgBackRest counts the backups of all major versions.
     let all = there.parts.iter().flat_map(|part| &part.backups);
+    let fulls: Vec<&BackupInfo> = all.clone().filter(|made| made.kind == Kind::Full).collect();
+    // Damaged backups must not push out the last sound one, from which the pages can still be had.
+    let damaged = fulls
+        .iter()
+        .rev()
+        .position(|made| !made.damaged)
+        .filter(|damaged| *damaged > 0);
+    let back_to_sound = damaged.map_or(0, |damaged| damaged + 1 + usize::from(kind == Kind::Full));
     let recent = all.filter(|made| made.kind == Kind::Full && made.ended.0 > since);
     let recent = recent.count() + usize::from(kind == Kind::Full && backup.keep_days > 0);
-    u32::try_from(recent + 1)
+    u32::try_from(back_to_sound.max(recent + 1))
         .unwrap_or(u32::MAX)
         .max(backup.keep)
 }
@@ -305,5 +313,44 @@ mod tests {
             .map(|it| it.label.as_str())
             .collect();
         assert_eq!(labels, ["1F", "2J", "2I", "3F"]);
+    }
+
+    #[test]
+    fn damaged_backups_do_not_expire_the_last_sound_one() {
+        let variables = [
+            ("PATRONI_SCOPE", "shop"),
+            ("PATRONI_BACKUP_REPOSITORY", "/b"),
+        ];
+        let loaded =
+            crate::config::Config::load(None, &crate::config::FakeEnvironment::new(&variables));
+        let backup = Backup {
+            keep: 2,
+            keep_days: 0,
+            ..loaded.unwrap().config.backup.unwrap()
+        };
+        let kept_with = |damaged: [bool; 3]| {
+            let backups = damaged
+                .map(|damaged| BackupInfo {
+                    damaged,
+                    ..BackupInfo::full("F", WallTime(0))
+                })
+                .to_vec();
+            let parts = vec![crate::backup::inventory::Part {
+                backups,
+                ..Default::default()
+            }];
+            kept(
+                &backup,
+                &Repository {
+                    parts,
+                    ..Repository::default()
+                },
+                Kind::Full,
+                WallTime(1 << 40),
+            )
+        };
+        assert_eq!(kept_with([false, true, true]), 4);
+        assert_eq!(kept_with([false, true, false]), 2);
+        assert_eq!(kept_with([true, true, true]), 2);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The leader's upgraded data records the identifier of its predecessor. The leader writes that into the history document, and only then writes the
 //! new identifier into `initialize`. From that write on the cluster is upgraded, and no member can lead with the old data. No server starts on the
-//! new data before then. The other members see in the history that the cluster's data succeeds theirs, and clone it.
+//! new data before then. The other members see in the history that the cluster's data succeeds theirs, and replace their own.
 
 use crate::cluster::{Cluster, HistoryEntry};
 use crate::types::SystemId;

@@ -33,7 +33,7 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
     }
 }
 
-/// Like `without_writes`, for a cluster with two standbys. The time ends when they have followed.
+/// Like `without_writes`, for a cluster with two standbys. The client writes until they have followed.
 fn of_three_members(scale: u32, strict: &str) -> f64 {
     let strict = format!("PATRONI_SYNCHRONOUS_MODE_STRICT={strict}");
     // The load takes all the machine has, and must not cost the leader its lease.

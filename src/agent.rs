@@ -13,6 +13,7 @@
 mod act;
 mod blocking_worker;
 mod commands;
+mod health;
 pub(crate) mod instance;
 mod job;
 mod jobs;
@@ -88,6 +89,7 @@ pub struct Agent {
     replication: ReplicationTimes,
     started: Moment,
     serving: instance::serving::HealthChecker,
+    health: health::Health,
     disk: instance::disk::Disk,
 
     lead: leadership::lead::Leadership,

@@ -83,15 +83,42 @@ impl Cluster {
             .and_then(|leader| self.members.get(&leader.name))
     }
 
-    /// Returns the member named by the tag `replicatefrom`, unless that member reports that it cannot serve. Such a member may have diverged
-    /// from the cluster's history, and its standbys would fall behind with it.
+    /// Returns the member that the tag `replicatefrom` of the member `of` names, unless no WAL of the leader would arrive that way. That is so if the
+    /// tags lead back to `of`, and may be so if the named member reports that it cannot serve.
     #[must_use]
-    pub fn named_upstream<'a>(&self, tags: &'a Tags) -> Option<&'a MemberName> {
-        let is_able = |name: &&MemberName| {
-            let member = self.members.get(*name);
-            member.is_none_or(|member| member.cannot_serve.is_none())
-        };
-        tags.replicatefrom.as_ref().filter(is_able)
+    pub fn named_upstream<'a>(&self, of: &MemberName, tags: &'a Tags) -> Option<&'a MemberName> {
+        let named = tags.replicatefrom.as_ref()?;
+        let is_able = self
+            .members
+            .get(named)
+            .is_none_or(|it| it.cannot_serve.is_none());
+        let next = |name: &&MemberName| self.members.get(*name)?.tags.replicatefrom.as_ref();
+        let is_circle = std::iter::successors(Some(named), next)
+            .take(self.members.len() + 1)
+            .take_while(|name| !self.is_led_by(name))
+            .any(|name| name == of);
+        (is_able && !is_circle).then_some(named)
+    }
+
+    /// The member from which `member` is meant to stream.
+    #[must_use]
+    pub fn upstream_of(&self, member: &Member) -> Option<&Member> {
+        let leader = self.leader_member().filter(|it| it.name != member.name)?;
+        let named = self.named_upstream(&member.name, &member.tags);
+        Some(
+            named
+                .and_then(|name| self.members.get(name))
+                .unwrap_or(leader),
+        )
+    }
+
+    /// The upstream that has no connection from `member`, although the document of `member` says that it streams. A document outlives its member
+    /// by up to one `ttl`.
+    #[must_use]
+    pub fn missed_by(&self, member: &Member) -> Option<&MemberName> {
+        let upstream = self.upstream_of(member)?;
+        let streams = member.replication_state == Some(ReplicationState::Streaming);
+        (streams && upstream.disconnected.contains(&member.name)).then_some(&upstream.name)
     }
 
     /// Derives the cluster's timeline from the history (spec/dcs.md §2.8): the last entry + 1, or 1 if it is empty. Returns `None` without a history.
@@ -218,6 +245,12 @@ pub struct Member {
     pub pause: bool,
     /// Why the member could not serve as leader. Patroni does not have this field and ignores it.
     pub cannot_serve: Option<String>,
+    /// The step that keeps failing on this member (not in Patroni).
+    pub last_failure: Option<Failure>,
+    /// Why this leader gives up its place (not in Patroni).
+    pub resignation: Option<String>,
+    /// The members that say that they stream from this one, and have no connection to it (not in Patroni).
+    pub disconnected: BTreeSet<MemberName>,
     /// Identifies the process that wrote this document (not in Patroni). Two processes with one name would take the leader key from each other.
     pub instance: Option<String>,
     /// Whether the member has cut itself off from the leader's WAL. With [`WalLink::Cut`] it asks the leader to readmit it.
@@ -233,6 +266,33 @@ impl Member {
     #[must_use]
     pub fn slot_name(&self) -> String {
         self.slot.clone().unwrap_or_else(|| self.name.slot_name())
+    }
+}
+
+/// The last failure of a step that is being retried, such as a start, a clone or a rewind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The step, as the log names it.
+    pub step: String,
+    pub message: String,
+    /// How often in a row the step has failed.
+    pub count: u64,
+    /// ISO-8601 time of the last failure.
+    pub at: String,
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Failure {
+            step,
+            message,
+            count,
+            at,
+        } = self;
+        match count {
+            1 => write!(f, "{step} failed at {at}: {message}"),
+            _ => write!(f, "{step} failed {count} times, last at {at}: {message}"),
+        }
     }
 }
 
@@ -359,6 +419,33 @@ pub struct Primaries {
     /// The longest time for which a leader in failsafe mode counts on a promise. A member that has forgotten its promise waits this long, whatever
     /// `ttl` is by then.
     pub failsafe_ttl: Option<Duration>,
+    /// The data and the first timeline with which the cluster was restored from its own backups.
+    pub restored: Option<(SystemId, Timeline)>,
+    /// For the latest timelines: the member that was promoted, and why.
+    pub causes: BTreeMap<Timeline, (MemberName, String)>,
+}
+
+impl Primaries {
+    /// How many causes are kept. Every member reads the whole document.
+    const MAX_CAUSES: usize = 20;
+
+    /// Records why `leader` opens `timeline`. The causes of this and later numbers are from failed promotions, or from before an upgrade.
+    pub fn record_cause(&mut self, timeline: Timeline, leader: MemberName, cause: String) {
+        self.causes.retain(|other, _| *other < timeline);
+        self.causes.insert(timeline, (leader, cause));
+        while self.causes.len() > Self::MAX_CAUSES {
+            self.causes.pop_first();
+        }
+    }
+
+    /// Why the leader changed at the end of this entry's timeline, if that was recorded.
+    #[must_use]
+    pub fn cause_of(&self, entry: &HistoryEntry) -> Option<&str> {
+        let (leader, cause) = self
+            .causes
+            .get(&Timeline(entry.timeline.0.checked_add(1)?))?;
+        (entry.new_leader.as_ref() == Some(leader)).then_some(cause)
+    }
 }
 
 /// Where a member was reached. This outlives its member document.

@@ -8,7 +8,10 @@
 //! returns the step or passes.
 
 mod admission;
+mod availability;
 mod bootstrap;
+mod catch_up;
+mod causes;
 mod consent;
 mod deadline;
 mod death;
@@ -21,6 +24,7 @@ mod isolation;
 mod jobs;
 mod leader;
 pub mod ledger;
+mod limits;
 mod lost_key;
 mod members_lease;
 mod memory;
@@ -70,6 +74,7 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     let mut turn = Turn::new(observation, memory);
     serving::note(&mut turn);
     disk::note(&mut turn);
+    availability::note(&mut turn);
     failsafe::note(&mut turn);
     jobs::note(&mut turn);
     sync::note(&mut turn);
@@ -82,6 +87,8 @@ pub fn decide(observation: &Observation, memory: &Memory) -> Decision {
     let choice = choose(&mut turn);
     let (step, why) = takeover::keep_key(&mut turn, choice);
     admission::close_for(&mut turn, &step);
+    let why = availability::qualify(&turn, why);
+    causes::note(&mut turn, &step, &why);
     turn.decide(step, why)
 }
 
@@ -119,6 +126,7 @@ fn choose(turn: &mut Turn<'_>) -> (Step, Why) {
 
 fn with_store(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
     takeover::remember(turn, cluster);
+    causes::remember(turn, cluster);
     turn.remember(cluster);
     None.or_else(|| leader::hold(turn, cluster))
         .or_else(|| members_lease::kill_if_frozen(turn, cluster))
@@ -189,8 +197,9 @@ fn running_primary(
 }
 
 fn running_standby(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster) -> (Step, Why) {
-    if let Some(choice) =
-        lost_key::stop_if_promoted(turn).or_else(|| rejoin::stop_if_unusable(turn))
+    if let Some(choice) = lost_key::stop_if_promoted(turn)
+        .or_else(|| rejoin::stop_if_unusable(turn))
+        .or_else(|| availability::restart_standby(turn, cluster))
     {
         return choice;
     }

@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::backup::report::Backups;
-use crate::cluster::{Cluster, PendingChange, Tags, WalLink};
+use crate::cluster::{Cluster, Failure, PendingChange, Tags, WalLink};
 use crate::ha::decision::Data;
 use crate::ha::explain::Explanation;
 use crate::ha::ledger::{Grantor, Holder};
@@ -95,6 +95,30 @@ impl PartialEq for MembersLedger {
     }
 }
 
+/// When the API last served a router that follows this member.
+#[derive(Debug, Clone, Default)]
+pub struct RouterPresence(Arc<Mutex<Option<Moment>>>);
+
+impl RouterPresence {
+    /// A router that is connected is served more often than this.
+    const TIMEOUT: Duration = Duration::from_secs(12);
+
+    pub(crate) fn note(&self, now: Moment) {
+        *lock(&self.0) = Some(now);
+    }
+
+    pub(crate) fn is_any_connected(&self, now: Moment) -> bool {
+        lock(&self.0).is_some_and(|at| now.since(at) < Self::TIMEOUT)
+    }
+}
+
+impl PartialEq for RouterPresence {
+    /// Two handles are equal if they lead to the same record.
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 /// Everything that the API reports about this node, as of one moment. Its deadlines are compared with the clock when a request is answered, so
 /// health checks start to fail in time even if the loop hangs.
 #[derive(Debug, Clone, PartialEq)]
@@ -156,6 +180,12 @@ pub struct NodeView {
     pub watchdog_failed: bool,
     /// Why this node could not serve as leader.
     pub cannot_serve: Option<String>,
+    /// PostgreSQL has crashed and not recovered yet, or runs and does not serve its clients.
+    pub fails_clients: bool,
+    /// Commits on this primary wait for a standby that does not confirm them.
+    pub commits_wait: bool,
+    /// The step that keeps failing.
+    pub last_failure: Option<Failure>,
     /// Why this standby cluster will never get newer data.
     pub outdated: Option<String>,
     /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
@@ -184,6 +214,9 @@ pub struct NodeView {
     pub job: Option<RunningJob>,
     /// PostgreSQL is about to stop as planned, and its sessions are being ended between transactions.
     pub draining: bool,
+    /// Set once routers are to end their sessions to this draining server. It has the client ports of the sessions that must stay until the end.
+    pub spared_ports: Option<Vec<u16>>,
+    pub routers: RouterPresence,
     /// The primary admits no writes until its synchronous standbys have the end of its WAL.
     pub waits_for_standbys: bool,
     /// This leader hears nobody and may have been replaced, so a cancelled commit must not report success.
@@ -386,6 +419,9 @@ impl NodeView {
             scheduled_restart: None,
             watchdog_failed: false,
             cannot_serve: None,
+            fails_clients: false,
+            commits_wait: false,
+            last_failure: None,
             outdated: None,
             wal_link: WalLink::Unknown,
             suspects: None,
@@ -400,6 +436,8 @@ impl NodeView {
             counters: Counters::default(),
             job: None,
             draining: false,
+            spared_ports: None,
+            routers: RouterPresence::default(),
             waits_for_standbys: false,
             is_isolated: false,
             log: Backlog::default(),

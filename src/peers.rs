@@ -455,14 +455,18 @@ impl Client {
                         None => Ok(answer.body),
                         Some(stranger) => Err(format!("{api_url}: {stranger}")),
                     });
-                let body = said.unwrap_or_else(|error| {
-                    tracing::warn!("member {name} does not answer: {error}");
-                    String::new()
-                });
+                let (body, error) = match said {
+                    Ok(body) => (body, None),
+                    Err(error) => {
+                        tracing::warn!("member {name} does not answer: {error}");
+                        (String::new(), Some(error))
+                    }
+                };
                 let peer = Peer {
                     name,
                     answer: parse_status(&body),
                     state: parse_state(&body),
+                    error,
                 };
                 let _ = sender.send(peer).await;
             });

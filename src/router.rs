@@ -196,6 +196,7 @@ fn run(
         wait: settings.wait,
         connections: connections(settings.max_connections),
         silence: forward::DEAD_HOST_TIMEOUT,
+        pooler: server,
     };
     let (sender, requests) = mpsc::unbounded_channel();
     let figures = Arc::new(LiveCounters::default());

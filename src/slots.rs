@@ -274,6 +274,8 @@ pub struct PresentSlot {
     pub xmin: bool,
     /// `wal_status` is `lost` (13+).
     pub lost: bool,
+    /// PostgreSQL will soon invalidate the slot for being unused (18+). Advancing it counts as a use, even to where it is.
+    pub expires_soon: bool,
     /// A logical failover slot (17+).
     pub failover: bool,
 }
@@ -476,7 +478,7 @@ fn is_same_slot(slot: &PresentSlot, logical: &LogicalSlot) -> bool {
 /// What a standby has to do for its copies of the leader's logical slots (§11.6).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Copies {
-    /// The existing copies that are behind, as (name, database, target position).
+    /// The existing copies that are behind or about to expire, as (name, database, target position).
     pub behind: Vec<(String, String, Lsn)>,
     /// The slots that are to be copied from the leader.
     pub missing: Vec<String>,
@@ -527,10 +529,11 @@ pub fn copies(
             Some(present) if present.lost || !is_same_slot(present, slot) => {}
             Some(present) => {
                 let to = (*leader_is_at).min(replayed);
-                if !present.active && present.confirmed_flush.is_some_and(|at| at < to) {
+                let is_due = |at: &Lsn| !present.active && (*at < to || present.expires_soon);
+                if let Some(at) = present.confirmed_flush.filter(is_due) {
                     copies
                         .behind
-                        .push((name.clone(), slot.database.clone(), to));
+                        .push((name.clone(), slot.database.clone(), to.max(at)));
                 }
             }
         }
@@ -542,9 +545,11 @@ fn advance(slot: &PresentSlot, wanted: &DesiredSlot, version: PgVersion) -> Opti
     if !version.at_least(11) || wanted.expected_active || slot.active || slot.xmin {
         return None;
     }
+    let at = slot.restart_lsn?;
     let to = wanted
         .advance_to
-        .filter(|to| slot.restart_lsn.is_some_and(|at| *to > at))?;
+        .filter(|to| *to > at)
+        .or(slot.expires_soon.then_some(at))?;
     Some(SlotAction::Advance {
         name: slot.name.clone(),
         to,

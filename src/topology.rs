@@ -88,6 +88,8 @@ pub struct Row {
     pub replicatefrom: Option<MemberName>,
     /// The member's lag, or `None` for the leader.
     pub lag: Option<Lag>,
+    /// Why the member does not serve or could not lead, if that is known.
+    pub problem: Option<String>,
 }
 
 /// One explanation as `GET /explain` and `patronictl explain` show it.
@@ -110,7 +112,10 @@ pub fn explanations(cluster: &Cluster, me: &MemberName, answers: &[Peer]) -> Vec
     others
         .map(|member| {
             let asked = answers.iter().find(|peer| peer.name == member.name);
-            let seen = of_other(cluster, member, asked.map(|peer| peer.answer.as_ref()));
+            let mut seen = of_other(cluster, member, asked.map(|peer| peer.answer.as_ref()));
+            if let Some(error) = asked.and_then(|peer| peer.error.as_ref()) {
+                seen.add(error);
+            }
             explanation(&seen, member.role, me)
         })
         .collect()
@@ -194,6 +199,16 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
         .map(wire::replication_state_text)
         .or_else(|| member.state.map(wire::state_text))
         .unwrap_or_default();
+    let missed_by = cluster.missed_by(member);
+    let state = if missed_by.is_some() {
+        "unknown"
+    } else {
+        state
+    };
+    let problem = (missed_by
+        .map(|upstream| format!("{upstream} has no replication connection from it")))
+    .or_else(|| member.last_failure.as_ref().map(ToString::to_string))
+    .or_else(|| member.cannot_serve.clone());
     let distance = |position: Option<Lsn>| {
         let position = position?.known()?;
         Some((position, lag::behind_optime(cluster, position)))
@@ -208,7 +223,8 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
         pending_restart: member.pending_restart.clone(),
         scheduled_restart: member.scheduled_restart.clone(),
         tags: wire::tags_object(&member.tags),
-        replicatefrom: member.tags.replicatefrom.clone(),
+        replicatefrom: cluster.named_upstream(&member.name, &member.tags).cloned(),
+        problem,
         lag: (!leads).then(|| Lag {
             receive: distance(member.receive_lsn),
             replay: distance(member.replay_lsn),
@@ -293,6 +309,9 @@ fn member_document(row: &Row) -> Value {
     if !row.tags.is_empty() {
         put("tags", row.tags.clone().into());
     }
+    if let Some(problem) = &row.problem {
+        put("problem", problem.as_str().into());
+    }
     if let Some(lag) = &row.lag {
         for (prefix, distance) in [
             ("receive_", lag.receive),
@@ -340,5 +359,14 @@ pub fn history_rows(cluster: &Cluster) -> Vec<Vec<Value>> {
             }
             row
         })
+        .collect()
+}
+
+/// Why the leader changed, for each of [`history_rows`]. The rows themselves keep the form that Patroni's tools read.
+#[must_use]
+pub fn history_causes(cluster: &Cluster) -> Vec<Option<&str>> {
+    let entries = cluster.history.iter().flat_map(|history| &history.entries);
+    entries
+        .map(|entry| cluster.primaries.cause_of(entry))
         .collect()
 }

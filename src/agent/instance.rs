@@ -11,9 +11,11 @@ pub(crate) mod effective;
 pub(super) mod files;
 mod following;
 pub(super) mod lineage;
+pub(super) mod logins;
 mod own_slot;
 pub(super) mod plan;
 pub(super) mod programs;
+pub(super) mod progress;
 pub(super) mod reconnect;
 mod refusals;
 pub(super) mod server;
@@ -103,6 +105,12 @@ pub(super) struct Instance {
     pub(super) bootstrapping: bool,
     /// The last postmaster ended without having been asked to.
     pub(super) crashed: bool,
+    /// See [`crate::ha::observation::Local::crashed_at`].
+    pub(super) crashed_at: Option<Moment>,
+    /// The server has not answered since its last crash.
+    pub(super) is_crash_pending: bool,
+    /// See [`Sample::checkpointer`]. It is the last one seen under the present postmaster.
+    checkpointer: Option<i32>,
     /// The agent has determined at least once whether a postmaster runs here.
     looked: bool,
     /// Processes of a dead postmaster may still be running.
@@ -167,6 +175,9 @@ impl Instance {
             asked_to_stop: true,
             bootstrapping: false,
             crashed: false,
+            crashed_at: None,
+            is_crash_pending: false,
+            checkpointer: None,
             looked: false,
             has_leftovers: true,
             start_failed: false,
@@ -214,12 +225,15 @@ impl Instance {
         if self.postmaster.take().is_some() {
             if !self.asked_to_stop && !self.bootstrapping {
                 self.crashed = true;
+                self.crashed_at = Some(crate::clock::now());
+                self.is_crash_pending = true;
                 tracing::warn!(
                     "Postgresql is not running. It has ended without having been asked to."
                 );
             }
             self.starting_since = None;
             self.has_leftovers = true;
+            self.checkpointer = None;
         }
         self.sample = None;
         self.refusal = None;
@@ -315,13 +329,24 @@ impl Instance {
         self.refusal = None;
         match result {
             Ok(Ok(sample)) => {
+                let before = std::mem::replace(&mut self.checkpointer, sample.checkpointer);
+                if before
+                    .zip(sample.checkpointer)
+                    .is_some_and(|(before, now)| before != now)
+                {
+                    self.note_crash_of_a_process();
+                }
+                self.is_crash_pending = false;
                 self.adopt_standby_names(&sample);
                 self.sample = Some(sample);
                 Ok(())
             }
             Ok(Err(error)) => {
                 self.sample = None;
-                if !error.is_unresponsive() {
+                if error.is_not_accepting_connections() && self.checkpointer.take().is_some() {
+                    self.note_crash_of_a_process();
+                }
+                if !error.is_server_failure() {
                     let remedy = error.remedy().map(|remedy| format!("; {remedy}"));
                     self.refusal = Some(format!("{error}{}", remedy.unwrap_or_default()));
                 }
@@ -333,6 +358,13 @@ impl Instance {
                 Err(SqlError::Timeout("query"))
             }
         }
+    }
+
+    /// Records a crash that the postmaster has survived. It ends every session and recovers, and its files go on saying that it is ready.
+    fn note_crash_of_a_process(&mut self) {
+        tracing::warn!("a process of PostgreSQL has crashed, which has ended all sessions");
+        self.crashed_at = Some(crate::clock::now());
+        self.is_crash_pending = true;
     }
 
     /// Adopts a running server's `synchronous_standby_names` after a restart of the agent. It stays until the core decides otherwise.

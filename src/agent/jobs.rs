@@ -88,6 +88,8 @@ pub(super) struct JobContext {
     pub(super) guard: Guard,
     /// The standby has replayed all that it received, and runs with the settings of `plan`.
     pub(super) is_caught_up: bool,
+    /// The last start has failed, so the next one listens to the log for the reason.
+    pub(super) has_failed_to_start: bool,
     /// The upstream in the configuration on disk, which a restart keeps.
     pub(super) restart_upstream: Option<Upstream>,
     /// The newest timeline that a standby started here may follow on its own, or `None` for any.

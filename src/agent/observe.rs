@@ -44,6 +44,7 @@ impl Agent {
         self.select_binaries().await;
         let directory = self.instance.files.directory.clone();
         let process = self.observe_process().await;
+        let malfunction = self.observe_malfunction(process);
         let position = self.instance.sample.as_ref().map(position_of);
         if matches!(position, Some(Position::Standby { .. })) {
             let cluster = self.last_cluster.clone();
@@ -80,6 +81,8 @@ impl Agent {
             unusable: self.instance.files.unusable.clone(),
             position,
             refusal: self.instance.refusal.clone(),
+            malfunction,
+            crashed_at: self.instance.crashed_at,
             follows: self.instance.follows.clone(),
             divergence: self.instance.divergence.clone(),
             replay_paused,
@@ -138,13 +141,17 @@ impl Agent {
                 Process::Up
             }
             Some(Readiness::Accepting) => {
-                self.instance.starting_since = None;
                 // The start job may have given up on this server before it became ready.
                 self.instance.start_failed = false;
                 let limit = self.budget(SAMPLE_TIMEOUT.min(self.settings.ttl / 4));
                 let before = self.instance.sample.clone();
                 let checkpointer = self.memory.waits_for_checkpointer();
-                match self.instance.take_sample(limit, checkpointer).await {
+                let sampled = self.instance.take_sample(limit, checkpointer).await;
+                // The lock file says "ready" throughout a crash recovery, so only an answer ends the start.
+                if sampled.is_ok() || self.instance.refusal.is_some() {
+                    self.instance.starting_since = None;
+                }
+                match sampled {
                     Ok(()) => {
                         self.note_standby_replies(before.as_ref());
                         self.note_wal_received(before.as_ref());
@@ -381,6 +388,7 @@ impl Agent {
             guard: self.lead.guard().clone(),
             logical_slots: self.logical_slots(),
             is_caught_up,
+            has_failed_to_start: self.instance.start_failed,
             restart_upstream: self.instance.follows.clone(),
             newest_history: self.newest_history(),
             was_primary_on: self.memory.was_primary_on(),
@@ -453,6 +461,8 @@ impl Agent {
         let done = matches!(ended.end, JobEnd::Done | JobEnd::StoppedAt(_));
         let failed = matches!(ended.end, JobEnd::Failed(_));
         self.backoff.note(job, failed, clock::now());
+        self.health
+            .note_job(job, &ended.end, self.instance.server.runs());
         match job {
             Job::StartPrimary { .. }
             | Job::StartStandby { .. }

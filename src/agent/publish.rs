@@ -12,13 +12,16 @@ use crate::ha::observation::{Observation, Outcome, Position, Process, StoreView,
 use crate::node::{Snapshot, ViewSettings};
 use crate::restart::ScheduledRestart;
 use crate::slots;
-use crate::types::{Lsn, Moment, PgState, Role};
+use crate::types::{Lsn, MemberName, Moment, PgState, ReplicationState, Role};
 
 use super::Agent;
 use super::log_dedup::without_times;
 
 /// How soon a failed write of the member key is retried. The next regular turn may be too late if the last renewal was two turns ago.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// How often the loop looks for a standby that has lost its connection.
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Publishes the member document (unless the store is silent) and the view, schedules the next turn, logs what changed.
@@ -43,6 +46,10 @@ impl Agent {
             }
         } else {
             self.logged.problems.turn.forget();
+        }
+        // A member that reconnects before it has noticed the loss changes nothing in the store, so nothing else would wake the loop.
+        if !self.disconnected(obs).is_empty() {
+            self.wake_by(now + RECONNECT_POLL_INTERVAL);
         }
         // A moment that has passed already must not make the loop spin.
         let soonest = now + Duration::from_millis(20);
@@ -145,12 +152,45 @@ impl Agent {
                 .map(ScheduledRestart::published),
             pause: obs.settings.pause,
             cannot_serve: self.memory.cannot_serve(),
+            last_failure: self.health.last_failure.clone(),
+            resignation: self.memory.resignation().map(str::to_owned),
+            disconnected: self.disconnected(obs),
             instance: Some(self.duplicates.me().to_owned()),
             wal_link: self.memory.published_wal_link(),
             slot: Some(self.instance.plan().slot.clone())
                 .filter(|slot| *slot != self.me.slot_name()),
             certificate: self.certificate(),
         }
+    }
+
+    /// The members that say that they stream from this server, and have no connection to it.
+    fn disconnected(&self, obs: &Observation) -> BTreeSet<MemberName> {
+        let (Some(cluster), Some(sample), false) =
+            (obs.cluster(), &self.instance.sample, obs.settings.pause)
+        else {
+            return BTreeSet::new();
+        };
+        // A user may have given the connection another name.
+        let is_connected = |member: &Member| {
+            let mut names = sample
+                .walsenders
+                .iter()
+                .filter_map(|it| it.shown.application_name.as_ref());
+            names.any(|name| name.to_lowercase() == member.name.folded())
+                || (sample.slots.iter().flatten())
+                    .any(|slot| slot.active && slot.name == member.slot_name())
+        };
+        (cluster.members.values())
+            .filter(|it| {
+                it.replication_state == Some(ReplicationState::Streaming) && !is_connected(it)
+            })
+            .filter(|it| {
+                cluster
+                    .upstream_of(it)
+                    .is_some_and(|upstream| upstream.name == self.me)
+            })
+            .map(|it| it.name.clone())
+            .collect()
     }
 
     /// The certificate that this member presents to the member with which it makes a backup.
@@ -373,6 +413,20 @@ impl Agent {
         next.watchdog_failed = !obs.watchdog.usable;
         next.cannot_serve = self.memory.cannot_serve();
         next.explanation = crate::ha::explain::own(obs, why);
+        next.last_failure.clone_from(&self.health.last_failure);
+        if let Some(failure) = &next.last_failure {
+            next.explanation.add(failure);
+        }
+        let is_recovering = self.instance.is_crash_pending
+            && matches!(
+                local.process,
+                Process::Starting { .. } | Process::Down { crashed: true }
+            );
+        next.fails_clients = is_recovering || self.memory.fails_clients().is_some();
+        next.commits_wait = matches!(
+            why,
+            Why::CommitsWait | Why::CommitsHeld | Why::StandbyStalls { .. }
+        );
         next.last_turn = clock::now();
         next.next_turn = self.timer.next_turn;
         next.reason = self
@@ -382,6 +436,7 @@ impl Agent {
         next.counters = self.counters;
         next.job = self.job.running_metrics();
         next.draining &= self.job.running().is_some();
+        next.spared_ports.take_if(|_| !next.draining);
         next.log = crate::telemetry::backlog();
         self.view.send_replace(Arc::new(next));
     }

@@ -42,7 +42,7 @@ enum Wake {
     Stop,
     /// None of the other members answers any more.
     Silence,
-    /// The leader has fallen silent or answers again, or the state of its container or of the members' lease has changed.
+    /// The leader has fallen silent or answers again, or the state of its container, of the members' lease or of logins has changed.
     Monitor,
 }
 
@@ -104,6 +104,7 @@ impl Agent {
             () = self.job.changed() => Wake::Job,
             () = self.monitors.peers.fell_silent() => Wake::Silence,
             () = self.monitors.leader.changed() => Wake::Monitor,
+            () = self.health.logins.changed() => Wake::Monitor,
             () = self.monitors.lifeline.changed() => Wake::Monitor,
             () = self.monitors.members_lease.changed() => Wake::Monitor,
             Some(command) = self.inbox.commands.recv() => Wake::Command(command),
@@ -416,6 +417,7 @@ impl Agent {
             tried: Tried::default(),
             postgres,
             job: self.job.view(),
+            job_stalled_since: self.job_stalled_since(),
             peers: None,
             watchdog: self.lead.watchdog_view(),
             requests: self

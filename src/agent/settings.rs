@@ -63,6 +63,7 @@ pub(super) fn core_settings(
                 restore_command: standby.restore_command.clone(),
             }),
         may_bootstrap: config.bootstrap.allowed,
+        restores_if_lost: config.backup.as_ref().is_some_and(|it| it.restore_if_lost),
         may_rewind: effective.use_pg_rewind && may_rewind,
         may_remove_diverged: effective.remove_data_directory_on_diverged_timelines,
         may_remove_after_failed_rewind: effective.remove_data_directory_on_rewind_failure,

@@ -326,6 +326,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         replication: super::ReplicationTimes::default(),
         started: now,
         serving: HealthChecker::start(own_api, checks),
+        health: super::health::Health::start(),
         disk: instance::disk::Disk::default(),
         lead: Leadership::new(guard, watchdog),
         task_settings: super::TaskSettings {

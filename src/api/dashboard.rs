@@ -58,6 +58,9 @@ fn contents(api: &Api, view: &NodeView, now: Moment) -> String {
     if let Some(cluster) = cluster {
         explanations.extend(topology::explanations(cluster, &view.name, &[]));
         history = topology::history_rows(cluster);
+        for (row, cause) in history.iter_mut().zip(topology::history_causes(cluster)) {
+            row.extend(cause.map(Into::into));
+        }
         history.drain(..history.len().saturating_sub(MAX_HISTORY_ENTRIES));
     }
     let rules = &api.live().rules;

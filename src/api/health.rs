@@ -148,6 +148,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
         (leads, leads, false)
     };
     let primary = primary
+        && !view.fails_clients
         && !view.waits_for_standbys
         && (!view.settings.primary_when_writable || is_writable(view));
     // A member that holds the lease of a standby cluster never counts as a replica, whatever its current role.
@@ -155,6 +156,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
         leads && view.settings.standby_cluster && !(cluster.is_none() && view.settings.pause);
     let replica = || {
         !never_replica
+            && !view.fails_clients
             && !view.tags.noloadbalance
             && role == Role::Replica
             && state == Some(PgState::Running)
@@ -179,7 +181,7 @@ pub fn is_healthy(view: &NodeView, now: Moment, path: &str, query: &Query) -> bo
     } else if has("read-only") && !has("sync") && !has("quorum") {
         primary || standby_leader || replica()
     } else if has("health") {
-        state == Some(PgState::Running) && view.outdated.is_none()
+        state == Some(PgState::Running) && view.outdated.is_none() && !view.fails_clients
     } else if cluster.is_some() {
         let duty = || sync_role(view, cluster);
         match path {
@@ -263,6 +265,9 @@ pub fn readiness(view: &NodeView, now: Moment, query: &Query) -> Result<(), Stri
     }
     if view.state != PgState::Running {
         return Err("PostgreSQL is not running".to_owned());
+    }
+    if view.fails_clients {
+        return Err("PostgreSQL does not serve its clients".to_owned());
     }
     // As for `/replica`: this server has no upstream to catch up with until the store answers.
     if cluster.is_none() && view.follows_nobody && json_role(view) == Role::Replica {

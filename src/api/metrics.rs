@@ -387,6 +387,22 @@ fn howdah_metrics(page: &mut Page, view: &NodeView, now: Moment) {
         "Status queries that failed.",
         counters.postgres_failures,
     );
+    let serves = health::json_state(view) == Some(PgState::Running)
+        && !view.fails_clients
+        && !view.commits_wait
+        && !view.waits_for_standbys;
+    page.metric(
+        "howdah_serving",
+        "gauge",
+        "1 if new clients can log in, commits are acknowledged and a standby's replay advances.",
+        u8::from(serves),
+    );
+    page.metric(
+        "howdah_step_failures",
+        "gauge",
+        "How often in a row a start, clone or rewind has failed.",
+        view.last_failure.as_ref().map_or(0, |it| it.count),
+    );
     let left = view
         .leader_until
         .map_or(0.0, |until| now.until(until).as_secs_f64());

@@ -75,6 +75,7 @@ pub(super) async fn get(State(api): State<Arc<Api>>, request: Request) -> Respon
         &api.routers,
         Duration::ZERO,
         |_, view, now| {
+            view.routers.note(now);
             // Send nothing before the first turn, because a restarted agent knows less than it reported before.
             (view.counters.turns > 0).then(|| report(view, now).text())
         },
@@ -89,6 +90,7 @@ fn report(view: &NodeView, now: Moment) -> Report {
         scope: view.scope.clone(),
         member: view.name.clone(),
         system_id: view.system_id.clone(),
+        spared_ports: view.spared_ports.clone(),
         itself: Availability {
             primary: writable && !view.draining && is_healthy("/primary"),
             replica: !view.draining && is_healthy("/replica"),

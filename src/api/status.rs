@@ -89,6 +89,9 @@ pub fn document(view: &NodeView, now: Moment) -> Map<String, Value> {
     if let Some(because) = &view.cannot_serve {
         put("cannot_serve", because.as_str().into());
     }
+    if let Some(failure) = &view.last_failure {
+        put("last_failure", wire::failure_value(failure));
+    }
     if let Some(wal_link) = wire::wal_link_value(view.wal_link) {
         put("cut", wal_link);
     }

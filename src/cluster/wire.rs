@@ -3,6 +3,7 @@
 //! This module only converts between text and the model, without I/O, clock or decisions. Reading never fails: a document that cannot be parsed
 //! has its empty value, and [`assemble`] lists it. Documents are written as compact JSON in Patroni's key order.
 
+mod failure;
 mod primaries;
 mod schedule;
 mod tenure;
@@ -12,6 +13,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value, json};
 
+pub use self::failure::failure_value;
 pub use self::primaries::{parse_primaries, primaries_text};
 pub use self::schedule::{ScheduleError, parse_schedule, schedule_text};
 pub use self::tenure::{grant_value, parse_grant, parse_tenure, tenure_text};
@@ -303,6 +305,9 @@ impl Member {
             scheduled_restart: None,
             pause: false,
             cannot_serve: None,
+            last_failure: None,
+            resignation: None,
+            disconnected: Default::default(),
             instance: None,
             wal_link: WalLink::Unknown,
             slot: None,
@@ -379,6 +384,12 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
         .cloned();
     member.pause = data.get("pause").is_some_and(truthy);
     member.cannot_serve = owned("cannot_serve");
+    member.last_failure = data.get("last_failure").and_then(failure::parse_failure);
+    member.resignation = owned("resignation");
+    let disconnected = data.get("disconnected").and_then(Value::as_array);
+    member.disconnected = (disconnected.into_iter().flatten())
+        .filter_map(|name| MemberName::new(name.as_str()?).ok())
+        .collect();
     member.instance = owned("instance");
     member.wal_link = parse_wal_link(data.get("cut"));
     member.slot = owned("slot");
@@ -441,6 +452,19 @@ pub fn member_text(member: &Member) -> String {
     put(
         "cannot_serve",
         member.cannot_serve.as_deref().map(Value::from),
+    );
+    put(
+        "last_failure",
+        member.last_failure.as_ref().map(failure_value),
+    );
+    put(
+        "resignation",
+        member.resignation.as_deref().map(Value::from),
+    );
+    let disconnected = member.disconnected.iter().map(MemberName::as_str);
+    put(
+        "disconnected",
+        (disconnected.len() > 0).then(|| disconnected.collect()),
     );
     put("instance", member.instance.as_deref().map(Value::from));
     put("cut", wal_link_value(member.wal_link));

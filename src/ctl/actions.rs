@@ -163,6 +163,16 @@ async fn request(
     }
 }
 
+/// Whether this answer to a restart leaves open that the server was stopped and has not come back.
+fn may_be_down(answer: &Result<Answer, CallError>) -> bool {
+    match answer {
+        Ok(answer) => ["restart failed", "postgres is still starting"]
+            .iter()
+            .any(|it| answer.body.starts_with(it)),
+        Err(error) => matches!(error, CallError::Unanswered(_)),
+    }
+}
+
 impl Session<'_> {
     /// Selects the members for a command (steps 1–5 of spec §3). An empty result means that there is nothing to do.
     fn select(
@@ -279,6 +289,7 @@ impl Session<'_> {
             "reload",
         )?;
         self.confirm_members(&members, "reload", arguments.selection.force)?;
+        let mut unreached = Vec::new();
         let mut refused = false;
         for member in &members {
             let answer = request(
@@ -301,8 +312,17 @@ impl Session<'_> {
                 _ => {
                     refused = true;
                     self.print_failure("reload", member, &answer)?;
+                    if answer.is_err() {
+                        unreached.push(member.name.as_str());
+                    }
                 }
             }
+        }
+        if !unreached.is_empty() {
+            return error(format!(
+                "the reload did not reach {}; run it again once they answer",
+                unreached.join(", ")
+            ));
         }
         if refused {
             Err(Failure::Refused)
@@ -394,7 +414,7 @@ impl Session<'_> {
         }
         let body = Value::Object(body);
         let mut refused = false;
-        for member in &members {
+        for (at, member) in members.iter().enumerate() {
             if force && schedule.is_some() && member.scheduled_restart.is_some() {
                 let _ = request(
                     &peers,
@@ -437,6 +457,16 @@ impl Session<'_> {
                 _ => {
                     refused = true;
                     self.print_failure("restart", member, &answer)?;
+                    let rest: Vec<&str> = members[at + 1..]
+                        .iter()
+                        .map(|it| it.name.as_str())
+                        .collect();
+                    if schedule.is_none() && may_be_down(&answer) && !rest.is_empty() {
+                        return error(format!(
+                            "{} not restarted, because {name} may be down and the cause could affect every member; `patronictl explain` shows it",
+                            rest.join(", ")
+                        ));
+                    }
                 }
             }
         }

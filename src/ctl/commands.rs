@@ -51,16 +51,25 @@ pub(super) struct Remove {
 impl Session<'_> {
     pub(super) async fn history(&mut self, arguments: History) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let columns = [
+        let mut columns = vec![
             numbers("TL"),
             numbers("LSN"),
             column("Reason"),
             column("Timestamp"),
             column("New Leader"),
         ];
-        let mut rows = topology::history_rows(&target.load().await?.cluster);
+        let cluster = target.load().await?.cluster;
+        let mut rows = topology::history_rows(&cluster);
         for row in &mut rows {
             row.resize(columns.len(), Value::from(""));
+        }
+        let causes = topology::history_causes(&cluster);
+        // Scripts split a TSV line into Patroni's five fields.
+        if arguments.format != Format::Tsv && causes.iter().any(Option::is_some) {
+            columns.push(column("Cause"));
+            for (row, cause) in rows.iter_mut().zip(causes) {
+                row.push(cause.unwrap_or_default().into());
+            }
         }
         let text = table::render(&columns, &rows, arguments.format, "\t");
         self.screen.text(&text)

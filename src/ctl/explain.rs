@@ -1,7 +1,9 @@
 //! `explain` (not in Patroni): asks every member why it is or is not the leader. For an unreachable member, the explanation comes from the
 //! leader, from another member, or from the store, in that order.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,7 +14,9 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, Member, wire};
 use crate::ha::explain::of_other;
+use crate::mutex::lock;
 use crate::peers::Members;
+use crate::types::MemberName;
 
 use super::table::{self, Format, column};
 use super::{ClusterArgument, Done, Session};
@@ -39,11 +43,20 @@ impl Session<'_> {
         let view = target.load().await?;
         let peers = target.peers(view.system_ids())?;
         let cluster = view.cluster;
-        let reports = reports(&peers, &cluster).await;
+        let errors = Errors::default();
+        let reports = reports(&peers, &cluster, &errors).await;
         let rows: Vec<Vec<Value>> = cluster
             .members
             .values()
-            .map(|member| row(&cluster, member, &reports))
+            .map(|member| {
+                let mut row = row(&cluster, member, &reports);
+                if let (Some(error), Value::String(sentence)) =
+                    (lock(&errors).get(&member.name), &mut row[2])
+                {
+                    sentence.push_str(&format!("; patronictl cannot ask it: {error}"));
+                }
+                row
+            })
             .collect();
         let columns = [
             column("Member"),
@@ -74,6 +87,9 @@ impl Session<'_> {
     }
 }
 
+/// Why members could not be asked.
+type Errors = Mutex<BTreeMap<MemberName, String>>;
+
 /// One member's answer. Its own explanation comes first.
 struct Report {
     by: String,
@@ -87,13 +103,15 @@ struct Report {
 }
 
 /// Collects each member's report on itself. If a member does not answer, a few others are also asked to report on all members.
-async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
+async fn reports(peers: &Members, cluster: &Cluster, errors: &Errors) -> Vec<Report> {
     let members = || cluster.members.values();
-    let mut asking = pin!(join_all(members().map(|member| ask(
-        peers,
-        member,
-        "explain?only=self"
-    ))));
+    let mut asking = pin!(join_all(members().map(async |member| {
+        let report = ask(peers, member, "explain?only=self").await;
+        report
+            .map_err(|error| lock(errors).insert(member.name.clone(), error))
+            .ok()
+            .flatten()
+    })));
     let early = timeout(ASK_OTHERS_DELAY, &mut asking).await.ok();
     let mut witnesses: Vec<&Member> = members().collect();
     if let Some(reports) = &early {
@@ -112,7 +130,8 @@ async fn reports(peers: &Members, cluster: &Cluster) -> Vec<Report> {
     }
     witnesses.sort_by_key(|member| !cluster.is_led_by(&member.name));
     let witnesses = witnesses.into_iter().take(MAX_MEMBERS_ASKED);
-    let requests = join_all(witnesses.map(|member| ask(peers, member, "explain")));
+    let requests =
+        join_all(witnesses.map(async |member| ask(peers, member, "explain").await.ok().flatten()));
     let (own, reported) = match early {
         Some(own) => (own, requests.await),
         None => tokio::join!(asking, requests),
@@ -125,12 +144,23 @@ fn is_among<'a>(rows: impl IntoIterator<Item = &'a Map<String, Value>>, name: &s
     rows.any(|row| row.get("member").and_then(Value::as_str) == Some(name))
 }
 
-async fn ask(peers: &Members, member: &Member, what: &str) -> Option<Report> {
-    let api_url = member.api_url.as_deref()?;
+/// Returns `None` if the member answers with something else, as Patroni does.
+async fn ask(peers: &Members, member: &Member, what: &str) -> Result<Option<Report>, String> {
+    let api_url = member
+        .api_url
+        .as_deref()
+        .ok_or("its member document has no REST address")?;
     let client = peers.member(&member.name);
     let call = client.call(Method::GET, api_url, what, None, REQUEST_TIMEOUT);
-    let answer = call.await.ok()?;
-    let document: Value = serde_json::from_str(&answer.body).ok()?;
+    let answer = call.await.map_err(|error| error.to_string())?;
+    match answer.status {
+        401 | 403 => Err(format!("status {}: {}", answer.status, answer.body)),
+        _ => Ok(parse(member, &answer.body)),
+    }
+}
+
+fn parse(member: &Member, body: &str) -> Option<Report> {
+    let document: Value = serde_json::from_str(body).ok()?;
     let members = document.get("members")?.as_array()?;
     Some(Report {
         by: member.name.to_string(),

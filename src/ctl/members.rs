@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::clock;
 use crate::cluster::{Cluster, Initialize, PendingChange};
-use crate::printable::on_terminal;
+use crate::printable::{in_log, on_terminal};
 use crate::topology::{self, PositionAndLag, Row};
 use crate::types::MemberName;
 
@@ -199,12 +199,15 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
                 .is_some_and(|reasons| !reasons.is_empty())
         });
     let scheduled = options.extended || with_host().any(|row| row.scheduled_restart.is_some());
+    // The boxed table has the problems below it, because they are long. Scripts split a TSV line into Patroni's fields.
+    let problems = matches!(options.format, Format::Json | Format::Yaml);
     let tags = options.extended || with_host().any(|row| !row.tags.is_empty());
     for (shown, heading) in [
         (pending, "Pending restart"),
         (reasons, "Pending restart reason"),
         (scheduled, "Scheduled restart"),
         (tags, "Tags"),
+        (problems, "Problem"),
     ] {
         if shown {
             columns.push(column(heading));
@@ -254,6 +257,9 @@ pub(super) fn render(target: &Target, view: &View, options: Options) -> String {
             }
             if tags {
                 cells.push(tags_cell(&row.tags, options.format));
+            }
+            if problems {
+                cells.push(row.problem.as_deref().unwrap_or_default().into());
             }
             cells
         })
@@ -395,6 +401,11 @@ fn footers(part: Part, view: &View) -> String {
 
 fn footer(cluster: &Cluster) -> String {
     let mut out = String::new();
+    for row in topology::rows(cluster) {
+        if let Some(problem) = row.problem {
+            out.push_str(&format!(" {}: {}\n", row.name, in_log(&problem)));
+        }
+    }
     if topology::is_paused(cluster) {
         out.push_str(" Maintenance mode: on\n");
     }

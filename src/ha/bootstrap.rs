@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Initialize, Member};
-use crate::types::PgState;
+use crate::cluster::{Cluster, Initialize, Member, Primaries};
+use crate::types::{PgState, Timeline};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
 use super::facts::upstream::{as_upstream, named};
@@ -353,6 +353,9 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if turn.writes_fail() {
         return (Step::Rest, Why::CannotTakeKey);
     }
+    if let Some(choice) = record_restore(turn, cluster) {
+        return choice;
+    }
     if let Some(mine) = mine
         && !written
     {
@@ -366,6 +369,28 @@ fn publish(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     }
     turn.wake_in(500);
     (Step::Rest, Why::CannotTakeKey)
+}
+
+/// Records the first timeline of a cluster that was restored from its own backups, so that data which has survived is not rewound.
+fn record_restore(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
+    let first = match turn.obs.postgres.position.as_ref()? {
+        Position::Primary { timeline, .. } => *timeline,
+        Position::Standby { timeline, .. } => Timeline(timeline.as_ref()?.0 + 1),
+    };
+    let settings = &turn.obs.settings;
+    let is_restored =
+        settings.restores_if_lost && settings.standby_cluster.is_none() && first > Timeline(1);
+    let restored = Some((turn.system_id()?.clone(), first));
+    (is_restored && cluster.primaries.restored != restored).then(|| {
+        let primaries = Primaries {
+            restored,
+            ..cluster.primaries.clone()
+        };
+        (
+            Step::Write(Write::Primaries(primaries)),
+            Why::RecordingRestore,
+        )
+    })
 }
 
 /// Whether the claim in the store is the one under which this member creates the cluster.

@@ -21,6 +21,13 @@ pub struct Explanation {
     pub waits_for: Option<String>,
 }
 
+impl Explanation {
+    /// Adds a remark to the sentence.
+    pub fn add(&mut self, remark: impl std::fmt::Display) {
+        self.sentence = format!("{}; {remark}", self.sentence);
+    }
+}
+
 /// Explains this member by the reason of its last decision.
 #[must_use]
 pub fn own(obs: &Observation, why: &Why) -> Explanation {
@@ -74,16 +81,27 @@ pub fn of_other(
         Some(None) => "; it does not answer here",
         Some(Some(_)) | None => "",
     };
-    Explanation {
+    let mut explanation = Explanation {
         member: name.clone(),
         leads,
         sentence: format!("{head}: {because}{silent}"),
         waits_for,
+    };
+    if let Some(failure) = &member.last_failure {
+        explanation.add(failure);
     }
+    explanation
 }
 
 fn leader_seen(member: &Member) -> (String, Option<String>) {
     match (member.role, member.state) {
+        (Some(Role::Primary), Some(PgState::Running)) if member.cannot_serve.is_some() => (
+            format!(
+                "it holds the leader key, but {}",
+                member.cannot_serve.as_deref().unwrap_or_default()
+            ),
+            None,
+        ),
         (Some(Role::Primary), Some(PgState::Running)) => (
             "it holds the leader key and its PostgreSQL runs as primary".to_owned(),
             None,
@@ -137,6 +155,12 @@ fn other_seen(
     let Some(leader) = &cluster.leader else {
         return without_leader(cluster, member, answer, limited);
     };
+    if let Some(upstream) = cluster.missed_by(member) {
+        return (
+            format!("{upstream} has no replication connection from it"),
+            Some(format!("a connection to {upstream}")),
+        );
+    }
     let follows = match (
         member.replication_state,
         lag::behind_leader_document(cluster, member),

@@ -299,6 +299,9 @@ pub(super) fn as_member(promise: &Promise) -> Member {
     Member {
         name: promise.leader.clone(),
         session: None,
+        last_failure: None,
+        resignation: None,
+        disconnected: Default::default(),
         conn_url: Some(promise.conn_url.clone()),
         api_url: Some(promise.api_url.clone()),
         state: Some(PgState::Running),

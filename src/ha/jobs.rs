@@ -6,7 +6,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::memory::Bootstrap;
 use super::observation::{JobEnd, JobView, Process, Request, Upstream};
 use super::turn::{Choice, PASS, Turn};
-use super::{bootstrap, leader, lost_key, recovery, shutdown, switchover};
+use super::{bootstrap, leader, limits, lost_key, recovery, shutdown, switchover};
 
 /// Decides while a job is running. Usually that ends the turn.
 pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
@@ -42,6 +42,9 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
             Step::CancelJob,
             Why::CancelledForReinitialize { job: job.name() },
         ));
+    }
+    if let Some(choice) = limits::enforce(turn, cluster, job, *since, *cancelled) {
+        return Some(choice);
     }
     let busy = if turn.leads {
         Why::BusyLeading { job: job.name() }
@@ -85,9 +88,7 @@ pub(super) fn while_job_runs(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         {
             Some((Step::CancelJob, Why::LeaderGoneDuring { job: job.name() }))
         }
-        Job::CrashRecovery if turn.leads && !cancelled && !turn.paused() => {
-            recovery::recovering(turn, cluster, *since).or(rest)
-        }
+
         Job::Stop { .. }
         | Job::CheckDivergence { .. }
         | Job::CopySlots { .. }

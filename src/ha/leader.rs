@@ -9,7 +9,8 @@ use super::facts::{histories, lease};
 use super::observation::{Directory, JobView, Outcome, Position, Process};
 use super::turn::{Choice, PASS, Turn, stop};
 use super::{
-    failsafe, isolation, read_only, serving, switchover, sync, takeover, timelines, upgrade,
+    availability, failsafe, isolation, read_only, serving, switchover, sync, takeover, timelines,
+    upgrade,
 };
 
 /// How soon to retry after the job that waits for a promotion has failed.
@@ -187,7 +188,8 @@ pub(super) fn primary(turn: &mut Turn<'_>, cluster: &Cluster, timeline: Timeline
     if let Some(choice) = watchdog(turn) {
         return choice;
     }
-    let choice = routine_duties(turn, cluster, timeline)
+    let choice = availability::replace_primary(turn, cluster)
+        .or_else(|| routine_duties(turn, cluster, timeline))
         .or_else(|| serving::switch_over_if_impaired(turn, cluster));
     choice.unwrap_or_else(|| {
         let me = turn.obs.me.clone();

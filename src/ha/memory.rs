@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::cluster::WalLink;
 use crate::types::{Lsn, MemberName, Moment, Revision, Timeline};
 
-use super::observation::{Received, Request, Source, StandbyNames, Upstream};
+use super::observation::{Malfunction, Received, Request, Source, StandbyNames, Upstream};
 
 /// What the core remembers between decisions. The agent stores it and passes it back, and reads it only through its methods.
 ///
@@ -41,6 +41,7 @@ pub struct Memory {
     pub(super) failsafe: FailsafeMemory,
     pub(super) current_lease: CurrentLeaseMemory,
     pub(super) health: HealthMemory,
+    pub(super) causes: CauseMemory,
     pub(super) takeover: TakeoverMemory,
     pub(super) members_lease: MembersLeaseMemory,
     pub(super) unleased: UnleasedMemory,
@@ -193,6 +194,10 @@ pub(super) struct SyncMemory {
     pub(super) doubt: Option<(Option<Revision>, Moment)>,
     /// When this standby began to ask for removal from the synchronous standbys, before it stops.
     pub(super) leaving: Option<Moment>,
+    /// The standbys that are behind, each with its position and since when it has been there.
+    pub(super) unmoved: BTreeMap<MemberName, (Lsn, Moment)>,
+    /// A stalled standby that commits wait for, because no other can replace it.
+    pub(super) holds_up_commits: Option<MemberName>,
 }
 
 /// What failsafe mode keeps across leases. The rest is in [`CurrentLeaseMemory`].
@@ -213,8 +218,55 @@ pub(super) struct HealthMemory {
     pub(super) disk_hangs: Option<Duration>,
     /// This leader does not look for a healthier successor before then.
     pub(super) step_down_cooldown_until: Option<Moment>,
-    /// Since when the local primary has been running without answering queries.
-    pub(super) silent_since: Option<Moment>,
+    /// What keeps the running server from serving its clients.
+    pub(super) malfunction: Option<Malfunction>,
+    /// The time that clients have lost to crashes of this primary.
+    pub(super) lost_to_crashes: Option<LostTime>,
+    /// The time that clients have lost to a server that is up and does not serve.
+    pub(super) lost_to_silence: Option<LostTime>,
+    /// The last crash that has been counted.
+    pub(super) last_crash: Option<Moment>,
+    /// The primary has crashed once more after `lost_to_crashes` had reached its limit.
+    pub(super) has_relapsed: bool,
+}
+
+/// The time that clients have lost, less the time in which they were served since (`availability`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LostTime {
+    pub(super) total: Duration,
+    /// How the time from `at` on counts.
+    pub(super) trend: Trend,
+    pub(super) at: Moment,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trend {
+    Failing,
+    Serving,
+    /// The server is down or busy for another reason, such as a planned restart.
+    Neither,
+}
+
+/// What is known about the present change of leader (`causes`). It is reset as a whole once this member leads or follows.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(super) struct CauseMemory {
+    /// Why this leader gives up its place.
+    pub(super) resignation: Option<String>,
+    /// Why this member takes the key before its lease has ended.
+    pub(super) takeover: Option<String>,
+    /// The leader before the present one, and why it gave up its place, if it said so.
+    pub(super) predecessor: Option<(MemberName, Option<String>)>,
+}
+
+/// An election in which this standby lacks WAL (`catch_up`).
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct CatchUp {
+    pub(super) since: Moment,
+    /// This standby's position, which it reached at `moved`.
+    pub(super) position: Lsn,
+    pub(super) moved: Moment,
+    /// The standby from which it receives.
+    pub(super) source: Option<Upstream>,
 }
 
 /// The replacement of a leader before its lease ends, from the first suspicion until that lease is over.
@@ -345,11 +397,27 @@ impl Memory {
         !self.sync.commits_wait && self.sync.in_force.as_ref().is_some_and(is_new)
     }
 
+    /// Why this leader gives up its place. The text appears in its member document.
+    #[must_use]
+    pub fn resignation(&self) -> Option<&str> {
+        self.causes.resignation.as_deref()
+    }
+
+    /// Describes why the clients of this member's running server are not served. Its health checks fail meanwhile.
+    #[must_use]
+    pub fn fails_clients(&self) -> Option<String> {
+        let disk = self
+            .health
+            .disk_hangs
+            .map(|_| "the disk of its data or WAL accepts no writes".to_owned());
+        disk.or_else(|| self.health.malfunction.as_ref().map(ToString::to_string))
+    }
+
     /// Describes what keeps this member from serving properly. The text appears in its member document and its status.
     #[must_use]
     pub fn cannot_serve(&self) -> Option<String> {
-        if self.health.disk_hangs.is_some() {
-            return Some("nothing can be written where its data or its WAL lies".to_owned());
+        if let Some(failure) = self.fails_clients() {
+            return Some(failure);
         }
         let impairment = self
             .health
@@ -397,6 +465,7 @@ pub(super) struct ElectionMemory {
     pub(super) unleased_awaited: Option<Moment>,
     /// The member that an operator's failover replaces although it could not be stopped.
     pub(super) overrules: Option<MemberName>,
+    pub(super) catch_up: Option<CatchUp>,
 }
 
 /// What this member has done under its present lease. It is reset as a whole while there is no lease.

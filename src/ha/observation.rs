@@ -34,6 +34,8 @@ pub struct Observation {
     pub postgres: Local,
     /// The state of the job. Only one job runs at a time.
     pub job: JobView,
+    /// Since when the running job has shown no progress. It is measured for a promotion that has begun, and for an upgrade.
+    pub job_stalled_since: Option<Moment>,
     /// The answers of peers, or `None` if they have not been asked in this turn.
     pub peers: Option<Vec<Peer>>,
     pub watchdog: WatchdogView,
@@ -164,11 +166,11 @@ pub struct Settings {
     pub maximum_lag_on_failover: u64,
     /// Bytes a synchronous standby may lag, or `None` for no limit.
     pub maximum_lag_on_syncnode: Option<u64>,
-    /// How long a crashed primary may take to start before it gives up the leader key. With zero it gives the key up at once.
+    /// How much time clients may lose to crashes of the primary before it gives up the leader key. With zero it gives the key up at once.
     pub primary_start_timeout: Duration,
     /// The timeout of a primary's stop in the synchronous modes. Zero means no limit.
     pub primary_stop_timeout: Duration,
-    /// How long a running primary may leave queries unanswered before it counts as failed. Zero means no limit.
+    /// How long a running server may fail its clients before it is stopped. Zero means no limit.
     pub primary_answer_timeout: Duration,
     /// How long the disk may hang before it counts as failed, or `None` for no limit.
     pub disk_timeout: Option<Duration>,
@@ -188,6 +190,8 @@ pub struct Settings {
     pub standby_cluster: Option<Upstream>,
     /// A `bootstrap` section (or its default) allows this node to create the cluster.
     pub may_bootstrap: bool,
+    /// A cluster that this node creates is restored from its own backups, if it has any.
+    pub restores_if_lost: bool,
     /// pg_rewind is enabled and usable (configured, checksums or wal_log_hints).
     pub may_rewind: bool,
     /// A diverged directory may be replaced by a clone (`remove_data_directory_on_diverged_timelines`).
@@ -369,6 +373,10 @@ pub struct Local {
     pub position: Option<Position>,
     /// Set if the server is running but refuses to report its position. The text gives the cause and the remedy.
     pub refusal: Option<String>,
+    /// What keeps the running server from serving its clients, even if it answers the agent.
+    pub malfunction: Option<Malfunction>,
+    /// When the server was last found to have crashed, as a whole or in one of its processes.
+    pub crashed_at: Option<Moment>,
     /// The upstream in the replication settings on disk, or `None` if none is configured.
     pub follows: Option<Upstream>,
     /// Whether this history is a prefix of the leader's, as last checked.
@@ -391,6 +399,29 @@ pub struct Local {
     pub cut: Option<Cut>,
     /// When this standby last received WAL. This is the time of the last sample before its position advanced.
     pub received_at: Option<Moment>,
+}
+
+/// A way in which a running server fails its clients. The agent reports one only once it has lasted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Malfunction {
+    /// New connections fail with this error.
+    NoLogins(String),
+    /// Sessions wait for the WAL, which does not advance although no process waits for the disk.
+    CommitsHang,
+    /// The standby has received more WAL, and its replay does no work.
+    ReplayStuck { at: Lsn },
+}
+
+impl std::fmt::Display for Malfunction {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Malfunction::NoLogins(error) => write!(f, "new connections fail ({error})"),
+            Malfunction::CommitsHang => {
+                f.write_str("commits hang, because no process writes the WAL")
+            }
+            Malfunction::ReplayStuck { at } => write!(f, "WAL replay is stuck at {at}"),
+        }
+    }
 }
 
 /// The mark of a data directory that can only be replaced.
@@ -619,6 +650,8 @@ pub struct Peer {
     pub answer: Option<PeerAnswer>,
     /// The state of its PostgreSQL as the member reported it, or `None` if it reported none.
     pub state: Option<PgState>,
+    /// Why the member could not be asked. It is only shown to users.
+    pub error: Option<String>,
 }
 
 impl Peer {
@@ -629,6 +662,7 @@ impl Peer {
             name,
             answer: None,
             state: None,
+            error: None,
         }
     }
 

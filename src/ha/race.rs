@@ -13,7 +13,7 @@ use super::facts::peers::{Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
-use super::{death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
+use super::{catch_up, death, disk, failsafe, serving, standby, timelines, unleased, waypoint};
 
 /// How long the election waits for the last leader's answer.
 const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -40,12 +40,13 @@ pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) 
     let previous = turn.my_lsn();
     let verdict = outcome.unwrap_or_else(|| elect(turn, cluster));
     turn.memory.previous_lsn = Some((turn.obs.now, previous));
-    if verdict.0 == Step::Rest
-        && let Some(choice) = standby::without_leader(turn, cluster)
-    {
-        return choice;
+    if verdict.0 != Step::Rest {
+        return verdict;
     }
-    verdict
+    let targets = members_to_ask(turn, cluster, election::request_in_force(turn, cluster));
+    standby::without_leader(turn, cluster)
+        .or_else(|| catch_up::fetch(turn, cluster, &verdict.1, targets))
+        .unwrap_or(verdict)
 }
 
 fn lost(turn: &mut Turn<'_>, outcome: Outcome) -> (Step, Why) {
@@ -96,7 +97,8 @@ fn cut_off_last_leader(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     let (leader, revision) = (cluster.sync.leader.clone()?, cluster.sync.revision?);
     let confirms = electorate.votes(&turn.obs.me)
         && turn.memory.takeover.wal_link == WalLink::Kept
-        && upstream::is_streaming(turn);
+        && upstream::is_streaming(turn)
+        && !catch_up::is_fetching(turn);
     if !confirms || turn.obs.tried.cut_off.is_some() {
         return PASS;
     }
@@ -314,7 +316,7 @@ fn behind_timeline(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     let request = election::request_in_force(turn, cluster);
     let targets = members_to_ask(turn, cluster, request);
-    let Some(answers) = turn.answers(&targets) else {
+    let Some(mut answers) = turn.answers(&targets) else {
         return (Step::AskPeers { targets }, Why::AskingPeers);
     };
     if let Some(request) = request
@@ -325,6 +327,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) = serving::defer_if_impaired(turn, cluster) {
         return choice;
     }
+    catch_up::pass_over_absentees(turn, &mut answers);
     let sync = election::electorate(turn, cluster).is_some();
     if sync
         && answers
@@ -356,7 +359,7 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
 /// A reason for this member not to take the key.
 struct Objection {
     why: Why,
-    /// The objection stands for as long as the answers stay the same. Otherwise the election waits at most one `ttl` for the other member, which
+    /// The objection stands until `catch_up` has dealt with it. Otherwise the election waits at most one `ttl` for the other member, which
     /// may never take the key: it may not reach the store, be outside the failsafe topology, or be unable to serve.
     lasts: bool,
 }

@@ -9,7 +9,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{lost_key, rejoin, serving, switchover, sync, upgrade, waypoint};
+use super::{availability, lost_key, rejoin, serving, switchover, sync, upgrade, waypoint};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
 pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -82,9 +82,13 @@ pub(super) fn inaccessible(turn: &mut Turn<'_>, cluster: &Cluster, detail: &str)
 
 /// The reason to report when the postmaster runs but has not given its position, or refuses to. It may still be serving other clients.
 pub(super) fn unanswered(turn: &Turn<'_>) -> Why {
-    match turn.obs.postgres.refusal.clone() {
-        Some(detail) => Why::LockedOut { detail },
-        None => Why::NoAnswer,
+    match (
+        turn.obs.postgres.refusal.clone(),
+        turn.obs.postgres.malfunction.clone(),
+    ) {
+        (Some(detail), _) => Why::LockedOut { detail },
+        (None, Some(malfunction)) => Why::NotServing { malfunction },
+        (None, None) => Why::NoAnswer,
     }
 }
 
@@ -94,24 +98,16 @@ pub(super) fn silent(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     if let Some(choice) = lost_key::stop_if_unfit(turn, cluster) {
         return choice;
     }
-    if turn.obs.postgres.refusal.is_some() {
-        turn.memory.health.silent_since = None;
+    if let Some(choice) = availability::restart_standby(turn, cluster) {
+        return choice;
+    }
+    let is_primary = turn.leads && lease::may_write(turn) && turn.obs.postgres.refusal.is_none();
+    let Some(after) = availability::fails_too_long(turn).filter(|_| is_primary) else {
         return (Step::Rest, unanswered(turn));
-    }
-    let time_limit = turn.obs.settings.primary_answer_timeout;
-    if !turn.leads || time_limit.is_zero() || !lease::may_write(turn) {
-        return (Step::Rest, Why::NoAnswer);
-    }
-    let since = *turn.memory.health.silent_since.get_or_insert(turn.obs.now);
-    let after = turn.obs.now.since(since);
-    if after < time_limit {
-        turn.wake_by(since + time_limit);
-        return (Step::Rest, Why::NoAnswer);
-    }
+    };
     match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
         Err(targets) => (Step::AskPeers { targets }, Why::AskingCandidates),
         Ok(able) => {
-            turn.memory.health.silent_since = None;
             turn.memory.stepping_down = !able.is_empty();
             (
                 stop(StopMode::Immediate, StopPurpose::CannotLead),
@@ -133,7 +129,8 @@ pub(super) fn starting(turn: &mut Turn<'_>, cluster: &Cluster, since: Moment) ->
     }
     let timeout = turn.start_limit();
     let took = obs.now.since(since);
-    if took >= timeout {
+    let late = (took >= timeout).then_some(took);
+    if let Some(took) = late.or_else(|| availability::crashes_too_long(turn)) {
         return too_slow(turn, cluster, took);
     }
     turn.wake_by(since + timeout);
@@ -212,7 +209,9 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
         return choice;
     }
     if turn.is_primary_in_place() {
-        if turn.obs.settings.primary_start_timeout.is_zero() && crashed {
+        let is_out_of_time = turn.obs.settings.primary_start_timeout.is_zero()
+            || availability::crashes_too_long(turn).is_some();
+        if is_out_of_time && crashed {
             match turn.able_to_lead(cluster, turn.candidates(cluster, None), None) {
                 Err(targets) => return (Step::AskPeers { targets }, Why::AskingCandidates),
                 Ok(able) if !able.is_empty() => {

@@ -94,7 +94,7 @@ fn awaits_connection(
     // A member that receives from another standby never connects to this server.
     let cascades = |name: &MemberName| {
         let member = cluster.members.get(name);
-        let upstream = member.and_then(|member| cluster.named_upstream(&member.tags));
+        let upstream = member.and_then(|member| cluster.named_upstream(name, &member.tags));
         upstream.is_some_and(|upstream| *upstream != obs.me)
     };
     let is_there = |name: &MemberName| running.is_streamed_by(name) || cascades(name);

@@ -66,8 +66,9 @@ fn version(turn: &Turn<'_>) -> PgVersion {
     turn.obs.postgres.version.unwrap_or(PgVersion(100_000))
 }
 
-/// Forgets a value whose write failed, because it will not take effect.
+/// Forgets a value whose write failed, because it will not take effect, and what each decision finds out anew.
 pub(super) fn note(turn: &mut Turn<'_>) {
+    turn.memory.sync.holds_up_commits = None;
     if turn.obs.tried.names == Some(Outcome::Refused) {
         turn.memory.sync.names_written = None;
     }
@@ -123,18 +124,27 @@ pub(super) fn keep(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return Some(publish(turn, cluster, 0, &Nodes::new()));
     };
     let names = names::parse(&replication.names);
-    let found = candidates::candidates(
+    let mut found = candidates::candidates(
         &obs.me,
         cluster,
         replication,
         *lsn,
         obs.settings.maximum_lag_on_syncnode,
     );
+    let stalled = candidates::put_stalled_last(
+        &mut found,
+        &mut turn.memory.sync.unmoved,
+        *lsn,
+        replication.at,
+    );
     let active = match mode.style {
         Style::Priority => candidates::picked(&found, mode.wanted),
         Style::Quorum => candidates::all(&found, mode.wanted),
     };
     let (needed, listed) = required(names.as_ref());
+    let is_held_up = active.difference(&stalled).count() < needed;
+    let culprit = active.intersection(&stalled).next().filter(|_| is_held_up);
+    turn.memory.sync.holds_up_commits = culprit.map(|node| node.name.clone());
     let situation = PlanInput {
         reconnecting: is_reconnecting(turn, cluster, &in_force, &listed, &found),
         ready: ready(&found, &in_force, &listed),

@@ -6,6 +6,7 @@
 use crate::cluster::{Cluster, Primaries};
 use crate::types::Timeline;
 
+use super::causes;
 use super::decision::{Step, Why, Write};
 use super::observation::Outcome;
 use super::turn::{Choice, PASS, Turn};
@@ -58,6 +59,11 @@ pub(super) fn reserve(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         ..cluster.primaries.clone()
     };
     primaries.timelines.insert(system_id.clone(), timeline);
+    primaries.record_cause(
+        timeline,
+        turn.obs.me.clone(),
+        causes::of_promotion(turn, cluster),
+    );
     Some((Step::Write(Write::Primaries(primaries)), why))
 }
 

@@ -104,9 +104,7 @@ impl<'a> Turn<'a> {
         if self.paused() || !self.is_restarting() {
             self.memory.request.start_limit = None;
         }
-        if self.obs.postgres.position.is_some() || self.obs.postgres.process != Process::Up {
-            self.memory.health.silent_since = None;
-        }
+
         match self.obs.postgres.process {
             Process::Up => self.remember_running(),
             Process::Starting { .. } => {}

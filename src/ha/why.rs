@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::types::{Lsn, MemberName, Moment, SystemId, Timeline};
 
-use super::observation::Source;
+use super::observation::{Malfunction, Source};
 use super::work::ReplaceReason;
 
 /// The reason for a decision. There is one variant per branch of the core, and only `words` turns it into text.
@@ -142,6 +142,17 @@ pub enum Why {
         detail: String,
     },
 
+    /// A job that keeps the leader from taking writes makes no progress, and is ended.
+    JobStalled {
+        job: &'static str,
+        after: Duration,
+    },
+    /// A job keeps the leader busy for too long, and another member can lead.
+    JobTooSlow {
+        job: &'static str,
+        after: Duration,
+    },
+
     // Bootstrap and clone.
     /// The cluster does not exist yet, so this member claims its creation.
     ClaimingBootstrap,
@@ -159,6 +170,8 @@ pub enum Why {
     BootstrappingStandbyCluster,
     /// The system identifier is being written to `initialize`.
     WritingInitialize,
+    /// The cluster has been restored from its own backups, which is recorded for data that has survived.
+    RecordingRestore,
     /// The dynamic configuration is missing in the store.
     WritingConfig,
     /// Take the key of the new cluster.
@@ -351,6 +364,18 @@ pub enum Why {
     SilentPrimary {
         after: Duration,
     },
+    /// The server runs, but does not serve its clients.
+    NotServing {
+        malfunction: Malfunction,
+    },
+    /// The primary has failed its clients for too long, and another member can lead.
+    CannotKeepLeading {
+        because: String,
+    },
+    /// The server is restarted because it has failed its clients for too long.
+    RestartingToRecover {
+        malfunction: Malfunction,
+    },
     /// PostgreSQL is killed because the disk hangs and another member can lead.
     KilledForDisk {
         after: Duration,
@@ -414,6 +439,10 @@ pub enum Why {
     PeerAhead {
         peer: MemberName,
         lsn: Lsn,
+    },
+    /// A peer has more WAL and does not take the key, so this member fetches that WAL.
+    FetchingWal {
+        peer: MemberName,
     },
     /// A peer with the same position has a higher priority.
     PeerPreferred {
@@ -564,6 +593,10 @@ pub enum Why {
     ConfirmingLease,
     /// Commits wait, because the mode is strict and no standby is available.
     CommitsWait,
+    /// Commits wait for a standby that confirms nothing, and no other can replace it.
+    StandbyStalls {
+        standby: MemberName,
+    },
     /// The synchronous state has changed since the election, or could not be written before the promotion.
     PromotionPostponed,
     /// The promotion waits until the server has loaded the new `synchronous_standby_names`.
@@ -882,6 +915,12 @@ impl Why {
                 says(format!("{job} failed: {detail}; trying again")).waits_for("the next attempt")
             }
 
+            Why::JobStalled { job, after } => says(format!("giving up {job}: it has made no progress for {} s", after.as_secs()))
+                .waits_for(POSTGRES_STOP),
+            Why::JobTooSlow { job, after } => says(format!("releasing the leader key: {job} has taken {} s, and another member can lead", after.as_secs()))
+                .waits_for(ANOTHER_LEADER),
+            Why::RecordingRestore => says("recording that the cluster was restored from its backups")
+                .waits_for(STORE_RESPONSE),
             Why::ClaimingBootstrap => says("trying to acquire the initialize lock")
                 .that_is("nobody has created the cluster, and it tries to"),
             Why::MayNotBootstrap => says(
@@ -1076,13 +1115,27 @@ impl Why {
                 "PostgreSQL runs and has not answered for {} s: treating it as failed (primary_answer_timeout)",
                 after.as_secs()
             )),
+            Why::NotServing { malfunction } => says(format!("PostgreSQL is running, but {malfunction}"))
+                .waits_for("PostgreSQL to recover, or primary_answer_timeout to pass"),
+            Why::CannotKeepLeading { because } => {
+                says(format!("handing over to another member: {because}")).waits_for(POSTGRES_STOP)
+            }
+            Why::RestartingToRecover { malfunction } => {
+                says(format!("restarting PostgreSQL: {malfunction}")).waits_for(POSTGRES_STOP)
+            }
+            Why::FetchingWal { peer } => says(format!("fetching WAL from {peer}, which has more and does not take the leader key"))
+                .waits_for(format!("the WAL of {peer}")),
+            Why::StandbyStalls { standby } => says(format!(
+                "commits wait for the synchronous standby {standby}, which confirms no WAL; check its disk and its network"
+            ))
+            .waits_for(format!("{standby} to confirm, or another standby")),
             Why::KilledForDisk { after } => says(format!(
-                "killing PostgreSQL to give the leader key away: nothing could be written where its data or its WAL lies for {} s (disk_timeout), and another member can lead",
+                "killing PostgreSQL to give the leader key away: the disk of its data or WAL has accepted no writes for {} s (disk_timeout), and another member can lead",
                 after.as_secs()
             ))
             .waits_for("its disk to answer"),
             Why::DiskHangs { after } => says(format!(
-                "waiting for the disk: nothing could be written where the data or the WAL lies for {} s",
+                "waiting for the disk: the disk of the data or WAL has accepted no writes for {} s",
                 after.as_secs()
             ))
             .waits_for("its disk to answer"),

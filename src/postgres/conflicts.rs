@@ -52,7 +52,9 @@ pub async fn end_blockers(
     }
 }
 
-fn is_titled_waiting(postmaster: &Postmaster) -> bool {
+/// Whether the title of the startup process says that it waits for a session.
+#[must_use]
+pub fn is_titled_waiting(postmaster: &Postmaster) -> bool {
     let startup = titled(postmaster, "startup");
     let title = startup.first().and_then(Process::command_line);
     title.is_some_and(|title| title.trim_end_matches(['\0', ' ']).ends_with(" waiting"))

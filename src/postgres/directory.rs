@@ -9,6 +9,7 @@ mod filling;
 pub mod former_primary;
 pub mod lock;
 pub mod outside;
+pub mod own_files;
 pub mod promotion;
 mod removal;
 pub mod roles;
@@ -17,7 +18,7 @@ pub mod unusable;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::ha::observation::Unusable;
@@ -463,6 +464,26 @@ pub fn size(path: &Path) -> u64 {
         return 0;
     };
     entries.flatten().map(|entry| size(&entry.path())).sum()
+}
+
+/// Creates an empty directory with the permissions of a data directory.
+fn create_private(path: &Path) -> Result<(), FileError> {
+    fs::DirBuilder::new()
+        .mode(0o700)
+        .create(path)
+        .map_err(FileError::wrap("create", path))
+}
+
+/// The place where the data is: the target of `data_dir` if that is a link, and otherwise `data_dir` itself. The link says on which volume the data
+/// belongs, so whatever replaces the data leaves the link alone.
+fn behind_link(data_dir: &Path) -> PathBuf {
+    let link = data_dir.components().as_path();
+    match fs::read_link(link) {
+        Ok(target) => {
+            fs::canonicalize(link).unwrap_or_else(|_| link.parent().unwrap_or(link).join(target))
+        }
+        Err(_) => data_dir.to_owned(),
+    }
 }
 
 pub(in crate::postgres) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

@@ -1,11 +1,15 @@
 //! Ends client sessions between their transactions, before a planned stop. A pool that checks a connection before using it then sees no error, and no
 //! transaction is lost half-way.
+//!
+//! Those who know more go first. A pooler closes its own connections. A router sees every message of an unencrypted session, and ends it exactly
+//! between two. The rest is ended here, by what the server reports a moment earlier.
 
 use std::time::Duration;
 
 use crate::clock;
+use crate::types::PgVersion;
 
-use super::sql::{Session, SqlError, Target};
+use super::sql::{Session, SqlError, Target, other_clients};
 use super::{Settings, pooler};
 
 /// The interval between checks of the remaining sessions.
@@ -24,24 +28,45 @@ const HEALTH_CHECK: &str = "^ *(select 1|-- ping|/[*] *ping *[*]/.*)? *;? *$";
 /// client whose transaction is about to arrive, although the server shows it as idle.
 const POOLER_GRACE: Duration = Duration::from_millis(500);
 
+/// Replaces [`GRACE_PERIOD`] and [`MIN_IDLE_TIME`] while routers end their own sessions.
+const ROUTER_GRACE: Duration = Duration::from_millis(300);
+
+/// A session's last statement, in ASCII. Its text is in the encoding of its own database, in which this session's functions may fail.
+const QUERY: &str = "pg_catalog.encode(pg_catalog.textsend(query), 'escape')";
+
 /// Ends every session as soon as it has no transaction, for at most `limit`. Returns how many sessions still had one at the end. Those end when the
 /// server stops.
 ///
 /// It first waits for poolers to pause, also for at most `limit`. Until then they could give a client a connection that has just been ended.
 ///
-/// Sessions with state that outlives a transaction (an advisory lock, a `LISTEN`) are ended only after all others.
+/// Sessions with state that outlives a transaction (an advisory lock, a `LISTEN`) are ended only after all others. `tell_routers` gets their client
+/// ports, and returns whether there is a router to end the other sessions.
 ///
 /// # Errors
 /// The server does not answer.
-pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlError> {
+pub async fn drain(
+    settings: &Settings,
+    limit: Duration,
+    tell_routers: impl FnOnce(Vec<u16>) -> bool,
+) -> Result<usize, SqlError> {
     let draining = async {
         let session = Target::local(settings).named("Patroni").connect().await?;
+        // With any other encoding, the server would convert or verify the text of queries.
+        session.execute("SET client_encoding = 'SQL_ASCII'").await?;
+        let version = session.version().await?;
+        let ports = format!(
+            "SELECT client_port FROM pg_catalog.pg_stat_activity a WHERE {}",
+            is_bound()
+        );
+        let ports = session.simple(&ports).await?.into_iter().flatten();
+        let has_routers = tell_routers(ports.filter_map(|port| port?.parse().ok()).collect());
         let announced_at = clock::now();
         while pooler::is_connected(&session).await? && clock::now().since(announced_at) < limit {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let (rest, considerate) = match pooler::has_role(&session).await? {
             true => (POOLER_GRACE, POOLER_GRACE.min(limit / 2)),
+            false if has_routers => (ROUTER_GRACE, ROUTER_GRACE.min(limit / 2)),
             false => (MIN_IDLE_TIME, GRACE_PERIOD),
         };
         let began = clock::now();
@@ -54,9 +79,10 @@ pub async fn drain(settings: &Settings, limit: Duration) -> Result<usize, SqlErr
             // A client that does nothing but check its connection must not hold the stop up.
             let spares_checked =
                 clock::now().since(began) < (HEALTH_CHECK_GRACE * 2).min(limit / 2);
-            if is_over || look(&session, filter, spares_checked).await? == 0 {
+            if is_over || look(&session, version, filter, spares_checked).await? == 0 {
                 // A client may have begun a transaction since the last check.
-                let left = look(&session, SessionFilter::Everybody, spares_checked).await?;
+                let left =
+                    look(&session, version, SessionFilter::Everybody, spares_checked).await?;
                 if is_over || left == 0 {
                     return Ok(left);
                 }
@@ -83,50 +109,71 @@ enum SessionFilter {
 /// Ends idle sessions. Returns how many sessions are in a transaction, run a statement, or have not been idle for long enough.
 async fn look(
     session: &Session,
+    version: PgVersion,
     filter: SessionFilter,
     spares_checked: bool,
 ) -> Result<usize, SqlError> {
-    let rows = session.simple(&statement(filter, spares_checked)).await?;
+    let rows = session
+        .simple(&statement(version, filter, spares_checked))
+        .await?;
     let is_busy = |row: &&Vec<Option<String>>| row.first() == Some(&Some("busy".to_owned()));
     Ok(rows.iter().filter(is_busy).count())
 }
 
+/// The condition for a session `a` whose state outlives a transaction.
+fn is_bound() -> String {
+    format!(
+        "({QUERY} ILIKE 'listen %' OR a.pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'advisory' AND pid IS NOT NULL))"
+    )
+}
+
+/// The condition for a session `a` whose client is not done: it has a transaction, is still being sent a result, or has yet to commit what its last
+/// statement has prepared. With `track_activities` off the state is `disabled`, but a transaction still locks its own virtual ID.
+fn is_working(version: PgVersion) -> String {
+    let is_sending = if version.at_least(10) {
+        "wait_event = 'ClientWrite'"
+    } else {
+        "false"
+    };
+    format!(
+        "(state NOT IN ('idle', 'disabled') OR {is_sending} \
+         OR state = 'disabled' AND a.pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'virtualxid' AND pid IS NOT NULL) \
+         OR EXISTS (SELECT FROM pg_catalog.pg_prepared_xacts x WHERE x.database = a.datname AND CASE WHEN state = 'disabled' \
+         THEN x.prepared > pg_catalog.now() - interval '1 min' ELSE x.prepared BETWEEN a.query_start AND a.state_change END))"
+    )
+}
+
 /// The statement that ends idle sessions. `pg_terminate_backend` is in the select list, because in the WHERE clause the server could evaluate it for
-/// any row. The agent's own connections are spared. If `track_activities` is off, a session's state is unknown, so it is neither ended nor waited
-/// for.
+/// any row. The agent's own connections are spared.
 ///
 /// Each session's state is read again right before it is ended. The view is a snapshot, and on a busy machine a client can begin a transaction
-/// while the sessions before it are being ended. Before PostgreSQL 10 the view has no `backend_type`, and shows workers and WAL senders as
-/// sessions.
-fn statement(filter: SessionFilter, spares_checked: bool) -> String {
-    let bound = "(query ILIKE 'listen %' OR EXISTS (SELECT FROM pg_catalog.pg_locks l WHERE l.pid = a.pid AND l.locktype = 'advisory'))";
+/// while the sessions before it are being ended.
+fn statement(version: PgVersion, filter: SessionFilter, spares_checked: bool) -> String {
     let recent = |rest: Duration| {
         format!(
             "state_change > pg_catalog.clock_timestamp() - interval '{} ms'",
             rest.as_millis()
         )
     };
-    let (is_busy, is_bound) = match filter {
-        SessionFilter::Resting(rest) => (recent(rest), bound),
-        SessionFilter::Unbound => ("false".to_owned(), bound),
-        SessionFilter::Everybody => ("false".to_owned(), "false"),
+    let (is_recent, is_bound) = match filter {
+        SessionFilter::Resting(rest) => (recent(rest), is_bound()),
+        SessionFilter::Unbound => ("false".to_owned(), is_bound()),
+        SessionFilter::Everybody => ("false".to_owned(), "false".to_owned()),
     };
     let is_checked = match spares_checked {
         true => format!(
-            "(query ~* '{HEALTH_CHECK}' AND {})",
+            "({QUERY} ~* '{HEALTH_CHECK}' AND {})",
             recent(HEALTH_CHECK_GRACE)
         ),
         false => "false".to_owned(),
     };
+    let (is_working, is_client) = (is_working(version), other_clients(version));
     format!(
-        "SELECT CASE WHEN state <> 'idle' THEN 'busy' WHEN {is_bound} THEN 'bound' \
+        "SELECT CASE WHEN {is_working} THEN 'busy' WHEN {is_bound} THEN 'bound' \
          WHEN pg_catalog.pg_stat_clear_snapshot() IS NULL THEN 'busy' \
-         WHEN (SELECT state <> 'idle' OR {is_busy} OR {is_checked} FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
+         WHEN (SELECT state <> a.state OR {is_recent} OR {is_checked} OR state_change <> a.state_change AND {QUERY} ~* 'prepare +transaction' \
+         FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
          ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END \
-         FROM pg_catalog.pg_stat_activity a \
-         WHERE COALESCE(pg_catalog.row_to_json(a)->>'backend_type', 'client backend') = 'client backend' AND datid <> 0 \
-         AND query NOT LIKE 'autovacuum: %' AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication) AND pid <> pg_catalog.pg_backend_pid() \
-         AND state IN ('idle', 'active', 'idle in transaction', 'idle in transaction (aborted)', 'fastpath function call') \
-         AND application_name NOT LIKE 'Patroni%'"
+         FROM pg_catalog.pg_stat_activity a WHERE {is_client} AND datid <> 0 AND state <> 'starting' AND application_name NOT LIKE 'Patroni%'"
     )
 }

@@ -72,6 +72,10 @@ pub struct Sample {
     pub checkpointing: bool,
     /// The WAL receiver streams according to its process title. Before PostgreSQL 9.6, no view says so.
     pub streams_by_title: bool,
+    /// Replay has WAL left, and waits neither on purpose nor for a session; from 10 on.
+    pub is_replay_due: bool,
+    /// The checkpointer's process ID; from 10 on. Under the same postmaster it changes only in a crash.
+    pub checkpointer: Option<i32>,
 }
 
 /// The WAL receiver of a standby.
@@ -137,6 +141,8 @@ pub struct Slot {
     pub wal_status: Option<String>,
     pub failover: bool,
     pub synced: bool,
+    /// The slot has been unused for a third of `idle_replication_slot_timeout`; from 18 on.
+    pub expires_soon: bool,
 }
 
 impl Sample {
@@ -221,6 +227,8 @@ struct Connection {
     session: Session,
     version: PgVersion,
     prepared: BTreeSet<SampleOptions>,
+    /// See [`Sample::checkpointer`]. A crash ends this connection too, so it is asked for once.
+    checkpointer: Option<i32>,
 }
 
 /// Samples the server, and keeps the connection between turns.
@@ -347,8 +355,18 @@ impl Observer {
                 error.remedy().unwrap_or_default()
             );
         }
+        let version = session.version().await?;
+        let mut checkpointer = None;
+        if version.at_least(10) {
+            let found = session.simple("SELECT pid FROM pg_catalog.pg_stat_activity WHERE backend_type = 'checkpointer'").await?;
+            checkpointer = found
+                .into_iter()
+                .flatten()
+                .find_map(|pid| pid?.parse().ok());
+        }
         let mut connection = Connection {
-            version: session.version().await?,
+            version,
+            checkpointer,
             session,
             prepared: BTreeSet::new(),
         };
@@ -407,8 +425,25 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
     let restore = or_null(version.at_least(12), "current_setting('restore_command')");
     let slots = or_null(
         wants.slots && version >= PgVersion(90_400),
-        "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM pg_replication_slots s)",
+        match version.at_least(18) {
+            true => {
+                "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM \
+                     (SELECT *, timeout > '0' AND inactive_since < now() - timeout / 3 AS expires_soon FROM pg_replication_slots, \
+                     CAST(current_setting('idle_replication_slot_timeout') AS interval) timeout) s)"
+            }
+            false => {
+                "(SELECT COALESCE(json_agg(row_to_json(s)), '[]') FROM pg_replication_slots s)"
+            }
+        },
     );
+    let replay_due = match ten {
+        true => format!(
+            "CASE WHEN in_recovery AND {receive} > {replay} THEN CASE WHEN NOT {paused} THEN \
+             (SELECT COALESCE(wait_event_type NOT IN ('Lock', 'BufferPin') AND wait_event !~ '^(Recovery(Conflict|Apply|Pause)|Restore|BufferCleanup)', true) \
+             FROM pg_stat_activity WHERE backend_type = 'startup') END END"
+        ),
+        false => "NULL".to_owned(),
+    };
     // A role that may not read pg_stat_activity finds no such row, so the result is null.
     let replaying = match version.at_least(10) {
         true => format!(
@@ -458,7 +493,8 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
          {replaying}, \
          {limits}, \
          checkpointing, \
-         current_setting('archive_mode') \
+         current_setting('archive_mode'), \
+         {replay_due} \
          FROM (SELECT pg_is_in_recovery() AS in_recovery, {checkpointing} AS checkpointing OFFSET 0) q"
     )
 }
@@ -476,8 +512,12 @@ impl Connection {
         let at = clock::now();
         let rows = self.session.simple(&format!("EXECUTE {name}")).await?;
         let row = rows.into_iter().next().unwrap_or_default();
-        understand(at, version, &row)
-            .ok_or_else(|| SqlError::Unexpected(format!("monitoring query: {row:?}")))
+        let sample = understand(at, version, &row)
+            .ok_or_else(|| SqlError::Unexpected(format!("monitoring query: {row:?}")))?;
+        Ok(Sample {
+            checkpointer: self.checkpointer,
+            ..sample
+        })
     }
 }
 
@@ -516,6 +556,8 @@ fn understand(at: Moment, version: PgVersion, row: &[Option<String>]) -> Option<
         checkpointing: text(17) == Some("t"),
         archives: text(18) == Some("on"),
         streams_by_title: false,
+        is_replay_due: text(19) == Some("t"),
+        checkpointer: None,
     })
 }
 
@@ -598,6 +640,7 @@ fn slot(row: &Map<String, Value>) -> Slot {
         wal_status: string(row, "wal_status"),
         failover: flag(row, "failover"),
         synced: flag(row, "synced"),
+        expires_soon: flag(row, "expires_soon"),
     }
 }
 

@@ -8,12 +8,14 @@
 //!
 //! The server sets its own umask from the data directory's mode (spec §2.2), so none is passed on.
 
+pub mod activity;
 pub mod binaries;
 pub mod hooks;
 pub mod output;
 pub mod pidfile;
 pub mod single_user;
 pub mod start;
+pub mod start_log;
 pub(in crate::postgres) mod watch;
 
 use std::fs;

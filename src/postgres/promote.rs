@@ -166,7 +166,8 @@ pub fn receivers(postmaster: &Postmaster) -> Vec<Process> {
 }
 
 /// The postmaster's children with this title.
-pub(in crate::postgres) fn titled(postmaster: &Postmaster, name: &str) -> Vec<Process> {
+#[must_use]
+pub fn titled(postmaster: &Postmaster, name: &str) -> Vec<Process> {
     postmaster.children_that(|title| has_part(title, name))
 }
 

@@ -37,6 +37,7 @@ pub struct Target {
     database: String,
     credentials: Credentials,
     application_name: String,
+    connect_limit: Duration,
     statement_limit: Option<Duration>,
     replication: bool,
     writable: bool,
@@ -110,6 +111,7 @@ impl Target {
             database: database.to_owned(),
             credentials: credentials.clone(),
             application_name: "Patroni".to_owned(),
+            connect_limit: CONNECT_TIMEOUT,
             statement_limit: Some(STATEMENT_TIMEOUT),
             replication: false,
             writable: false,
@@ -136,6 +138,13 @@ impl Target {
     #[must_use]
     pub fn database(mut self, database: &str) -> Target {
         database.clone_into(&mut self.database);
+        self
+    }
+
+    /// Sets the timeout for connecting to each address.
+    #[must_use]
+    pub fn connect_limit(mut self, limit: Duration) -> Target {
+        self.connect_limit = limit;
         self
     }
 
@@ -175,7 +184,7 @@ impl Target {
         let mut last = SqlError::Timeout("connecting");
         for address in &self.addresses {
             let attempt = self.connect_to(address);
-            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+            match tokio::time::timeout(self.connect_limit, attempt).await {
                 Ok(Ok(session)) => return Ok(session),
                 Ok(Err(error)) => last = error,
                 Err(_) => last = SqlError::Timeout("connecting"),
@@ -183,7 +192,7 @@ impl Target {
         }
         if let Some(address) = self.detour.as_ref().filter(|_| last.is_refusal())
             && let Ok(Ok(mut session)) =
-                tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(address)).await
+                tokio::time::timeout(self.connect_limit, self.connect_to(address)).await
         {
             session.refused = Some(last);
             return Ok(session);
@@ -438,6 +447,18 @@ impl SqlError {
             | SqlError::OtherSystem { .. }
             | SqlError::Unexpected(_) => false,
         }
+    }
+
+    /// Whether the server itself is at fault, so that every client fails alike. A full server is not, because another would be just as full.
+    #[must_use]
+    pub fn is_server_failure(&self) -> bool {
+        let is_broken = |code: &str| {
+            code != "53300"
+                && ["53", "58", "XX"]
+                    .iter()
+                    .any(|class| code.starts_with(class))
+        };
+        self.is_unresponsive() || self.code().is_some_and(is_broken)
     }
 
     /// What an operator can do about it, where that is known.
@@ -703,11 +724,10 @@ impl Session {
     /// # Errors
     /// The query fails.
     pub async fn terminate_clients(&self) -> Result<usize, SqlError> {
-        // `backend_type` exists from 10 on; before, only clients have rows there besides the WAL senders.
-        let statement = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity a \
-            WHERE pid <> pg_catalog.pg_backend_pid() \
-            AND COALESCE(pg_catalog.row_to_json(a)->>'backend_type', 'client backend') = 'client backend' \
-            AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication)";
+        let statement = &format!(
+            "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE {}",
+            other_clients(self.version().await?)
+        );
         Ok(self.simple(statement).await?.len())
     }
 
@@ -749,6 +769,18 @@ impl Session {
             .ok_or_else(|| SqlError::Unexpected("TIMELINE_HISTORY: no content".to_owned()))?;
         Ok(parse_history(&content))
     }
+}
+
+/// The condition for the rows of `pg_stat_activity` that are other clients' sessions. It reads no query text, which may be in any encoding.
+pub(super) fn other_clients(version: PgVersion) -> String {
+    // Before PostgreSQL 10 the view has no `backend_type`, and shows workers and WAL senders as sessions.
+    let kind = match version.at_least(10) {
+        true => "backend_type = 'client backend'",
+        false => {
+            "pg_catalog.left(query, 12) <> 'autovacuum: ' AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_replication)"
+        }
+    };
+    format!("{kind} AND pid <> pg_catalog.pg_backend_pid()")
 }
 
 /// Parses a timeline history file. Lines that are not entries are skipped, as PostgreSQL skips comments.

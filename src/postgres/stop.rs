@@ -12,9 +12,11 @@ use rustix::process::Signal;
 use crate::clock;
 use crate::postgres::Settings;
 use crate::postgres::control::{self, ControlData, ControlState};
+use crate::postgres::process::activity::{Activity, Work};
 use crate::postgres::process::pidfile::{PidFile, Status};
 use crate::postgres::process::watch::Watch;
 use crate::postgres::process::{self, Postmaster};
+use crate::postgres::promote;
 use crate::postgres::wal::consumers::Consumers;
 use crate::types::Lsn;
 
@@ -79,6 +81,8 @@ impl Hooks for () {}
 pub enum Stopped {
     /// The server stopped in the requested mode.
     AsAsked,
+    /// The server wrote its shutdown checkpoint. It got SIGQUIT after that, because its archiver or a WAL sender did not finish.
+    AfterCheckpoint,
     /// The server stopped only after SIGQUIT.
     Immediate,
     /// The server stopped only after SIGKILL.
@@ -91,6 +95,7 @@ impl Stopped {
     pub fn log_suffix(self) -> &'static str {
         match self {
             Stopped::AsAsked => "",
+            Stopped::AfterCheckpoint => ", before all of its WAL was archived and sent",
             Stopped::Immediate => ", without a checkpoint",
             Stopped::Killed => ", killed",
         }
@@ -114,6 +119,12 @@ const IMMEDIATE_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// extension that never checks for interrupts) would otherwise leave the other clients without a server for ever. The checkpoint that follows is not
 /// subject to this limit.
 const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a shutdown may be without any progress. A process that hangs would otherwise keep the cluster without a primary for ever.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Replaces [`NO_PROGRESS_TIMEOUT`] after the shutdown checkpoint. An `archive_command` may wait for the network without any sign of work.
+const NO_PROGRESS_TIMEOUT_AFTER_CHECKPOINT: Duration = Duration::from_secs(30);
 
 /// A shutdown counts as stalled when this many consecutive checks, [`STALL_CHECK_INTERVAL`] apart, find no activity.
 const STALL_CHECKS: u32 = 10;
@@ -159,10 +170,16 @@ pub async fn stop(
 
     let mut progress = Progress {
         safepoint: false,
+        is_checkpointed: false,
         old_shutdown,
-        consumers,
     };
-    let stepwise = step(settings, postmaster, mode, hooks, &mut progress);
+    let stepwise = async {
+        let patience = NO_PROGRESS_TIMEOUT + consumers.time_limit();
+        tokio::select! {
+            in_time = step(settings, postmaster, mode, hooks, &mut progress, &consumers) => in_time,
+            () = without_progress(settings, postmaster, patience, old_shutdown), if mode != Mode::Smart => false,
+        }
+    };
     let in_time = match timeout {
         None => stepwise.await,
         Some(limit) => tokio::time::timeout(limit, stepwise).await.unwrap_or(false),
@@ -175,7 +192,11 @@ pub async fn stop(
         );
         if mode != Mode::Immediate {
             signal(Signal::QUIT)?;
-            how = Stopped::Immediate;
+            how = if progress.is_checkpointed {
+                Stopped::AfterCheckpoint
+            } else {
+                Stopped::Immediate
+            };
         }
         let limit = timeout.map_or(IMMEDIATE_STOP_TIMEOUT, |timeout| {
             timeout.min(IMMEDIATE_STOP_TIMEOUT)
@@ -232,8 +253,8 @@ struct Progress {
     safepoint: bool,
     /// The shutdown checkpoint the control file showed before the signal.
     old_shutdown: Option<Lsn>,
-    /// The consumers of logical slots, from [`Hooks::before_signal`].
-    consumers: Consumers,
+    /// The shutdown checkpoint has been written.
+    is_checkpointed: bool,
 }
 
 /// Follows a stop in the requested mode through the safe point and the shutdown checkpoint to the exit. Returns `false` if a client does not exit or
@@ -244,6 +265,7 @@ async fn step(
     mode: Mode,
     hooks: &mut dyn Hooks,
     progress: &mut Progress,
+    consumers: &Consumers,
 ) -> bool {
     await_signal_handled(settings, postmaster).await;
     let leaving = await_clients_exit(postmaster);
@@ -256,11 +278,67 @@ async fn step(
             }
         }
     }
-    let consumers = std::mem::take(&mut progress.consumers);
+
     tokio::select! {
         () = shut_down(settings, postmaster, mode, hooks, progress) => true,
         () = stalled(settings, postmaster) => false,
         never = consumers.end() => match never {},
+    }
+}
+
+/// Resolves when no process of a stopping server has worked or exited for `patience`, and logs the processes that are left.
+async fn without_progress(
+    settings: &Settings,
+    postmaster: &Postmaster,
+    patience: Duration,
+    old_shutdown: Option<Lsn>,
+) {
+    tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+    let cluster_name = cluster_name(postmaster);
+    let serves_a_client = |title: &str| is_client(title, cluster_name.as_deref());
+    // Clients that connect later are only rejected. Neither they nor their lines in the log show progress.
+    let mut clients = postmaster.children_that(serves_a_client);
+    let (mut activity, mut checkpointed_at) = (Activity::default(), clock::now());
+    loop {
+        clients.retain(process::Process::is_alive);
+        let mut left = postmaster
+            .children_that(|title| !serves_a_client(title) && !title.contains(": logger"));
+        let archivers = promote::titled(postmaster, "archiver");
+        let commands: Vec<_> = archivers
+            .iter()
+            .flat_map(process::Process::descendants)
+            .collect();
+        let work = if clients.is_empty() && commands.is_empty() {
+            Work::Files
+        } else {
+            Work::Any
+        };
+        left.extend(clients.iter().cloned().chain(commands));
+        let idle_since = activity.look(&left, work);
+        let control = control::read(settings).await.ok();
+        let patience = match control.map(|it| (it.state, Some(it.checkpoint) != old_shutdown)) {
+            Some((ControlState::ShutDown, true)) => NO_PROGRESS_TIMEOUT_AFTER_CHECKPOINT,
+            // Some file systems show no sign of life while they flush the checkpoint.
+            Some((ControlState::ShuttingDown, _))
+                if !left.iter().any(process::Process::is_stopped) =>
+            {
+                checkpointed_at = clock::now();
+                patience
+            }
+            Some(_) | None => patience,
+        };
+        if clock::now().since(idle_since.max(checkpointed_at)) >= patience {
+            let titles: Vec<String> = left
+                .iter()
+                .filter_map(|it| Some(it.command_line()?.split('\0').next()?.trim().to_owned()))
+                .collect();
+            return tracing::warn!(
+                "the shutdown has made no progress for {} s; still running: {}",
+                patience.as_secs(),
+                titles.join(", ")
+            );
+        }
+        tokio::time::sleep(STALL_CHECK_INTERVAL * 2).await;
     }
 }
 
@@ -313,6 +391,7 @@ async fn shut_down(
             progress.safepoint = true;
             hooks.safepoint().await;
         }
+        progress.is_checkpointed = true;
         hooks.shut_down(&control).await;
     }
     postmaster.exited().await;

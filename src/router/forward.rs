@@ -5,6 +5,7 @@
 
 mod accept;
 mod closing;
+mod drain;
 mod periodic_checks;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,8 @@ pub(super) struct Limits {
     /// How long a server's host may leave everything unanswered. A client that leaves its server's first answer without a reply for this long can be
     /// evicted.
     pub(super) silence: Duration,
+    /// The address to which the pooler connects.
+    pub(super) pooler: Option<SocketAddr>,
 }
 
 /// Sends new routes to the forwarding thread and wakes it.
@@ -271,6 +274,7 @@ impl Forwarder {
                         (_, port) => self.routes.keeps(port, &member),
                     };
                     if may_stay {
+                        self.dismiss_if_drained(key);
                         continue;
                     }
                     if session.unanswered.is_empty() {
@@ -491,7 +495,7 @@ impl Forwarder {
         let Some(session) = self.sessions.get(key) else {
             return;
         };
-        if session.stage != Stage::Open {
+        if session.stage != Stage::Open || (from == Side::Client && session.is_dismissed) {
             return;
         }
         if from == Side::Server && !session.unanswered.is_empty() && !self.is_answered(key) {
@@ -512,7 +516,9 @@ impl Forwarder {
             return self.release(key);
         }
         match carried {
-            Ok(ForwardOutcome::All) => {}
+            Ok(ForwardOutcome::All) if from == Side::Client || session.client.is_behind() => {}
+            Ok(ForwardOutcome::All) if session.is_dismissed => self.say_farewell(key),
+            Ok(ForwardOutcome::All) => self.dismiss_if_drained(key),
             Ok(ForwardOutcome::Some) => self.busy.push((key, from)),
             Ok(ForwardOutcome::Finished) => {
                 let client_left = session.client.has_finished;
@@ -639,7 +645,11 @@ impl Forwarder {
                 Some(Stage::Waiting) => self.find_server(key),
                 Some(Stage::Connecting) => self.dial(key),
                 Some(Stage::Greeting | Stage::Refused(_) | Stage::Closing(_)) => self.give_up(key),
-                Some(Stage::Open) | None => {}
+                Some(Stage::Open) => {
+                    self.say_farewell(key);
+                    self.dismiss_if_drained(key);
+                }
+                None => {}
             }
         }
     }

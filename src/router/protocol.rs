@@ -116,12 +116,49 @@ pub(super) struct PlaintextSession {
     awaits_sync: bool,
     /// The transaction status in the last ReadyForQuery, or 0 if there was none yet.
     status: u8,
+    /// What the session has done since it was last outside a transaction, and what it had done up to then.
+    doing: Use,
+    done: Use,
+}
+
+/// What a client has done with its session, judging by the tags of the completed commands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Use {
+    /// It has logged in, or changed nothing and read at most one row. It may have checked the connection, and be about to rely on it.
+    #[default]
+    MayBeCheck,
+    Work,
+    /// It has prepared a transaction, which it has yet to commit.
+    Prepared,
+}
+
+impl Use {
+    /// Adds a completed command, of whose tag `tag` has the beginning.
+    fn after(self, tag: &[u8]) -> Use {
+        const HARMLESS: [&[u8]; 7] = [
+            b"SELECT 1\0",
+            b"BEGIN",
+            b"ROLLBACK\0",
+            b"SET",
+            b"SHOW",
+            b"RESET",
+            b"DISCARD",
+        ];
+        match tag {
+            _ if tag.starts_with(b"PREPARE T") => Use::Prepared,
+            _ if HARMLESS.iter().any(|it| tag.starts_with(it)) => self,
+            _ => Use::Work,
+        }
+    }
 }
 
 /// The progress through one message: its header, and the number of bytes that remain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Message {
     head: [u8; 5],
+    /// The first bytes of the body, and how many of them have arrived.
+    body: [u8; 10],
+    kept: usize,
     seen: usize,
     left: usize,
 }
@@ -165,12 +202,19 @@ impl ProtocolState {
                 server,
                 owed,
                 status,
+                doing,
+                done,
                 ..
-            }) => server.pass(bytes, |kind, last| {
-                if kind == b'Z' {
+            }) => server.pass(bytes, |kind, body| match kind {
+                b'C' => *doing = doing.after(body),
+                b'Z' => {
                     *owed = owed.saturating_sub(1);
-                    *status = last;
+                    *status = body.first().copied().unwrap_or_default();
+                    if *status == b'I' {
+                        *done = std::mem::take(doing);
+                    }
                 }
+                _ => {}
             }),
             ProtocolState::Asked => {
                 *self = match bytes {
@@ -198,6 +242,14 @@ impl ProtocolState {
         matches!(self, ProtocolState::Plaintext(session) if session.status != 0)
     }
 
+    /// What an idle session was last used for, or `None` unless it [is idle](Self::is_idle).
+    pub(super) fn last_use(&self) -> Option<Use> {
+        match self {
+            ProtocolState::Plaintext(session) if self.is_idle() => Some(session.done),
+            _ => None,
+        }
+    }
+
     /// Whether the session is known to be idle and outside a transaction.
     pub(super) fn is_idle(&self) -> bool {
         let ProtocolState::Plaintext(session) = self else {
@@ -209,10 +261,9 @@ impl ProtocolState {
 }
 
 impl Message {
-    /// Consumes `bytes`, and calls `ended` with the type and the last byte of each message that ends in them.
-    fn pass(&mut self, mut bytes: &[u8], mut ended: impl FnMut(u8, u8)) {
-        while let [first, ..] = *bytes {
-            let mut last = first;
+    /// Consumes `bytes`, and calls `ended` with the type and the first bytes of each message that ends in them.
+    fn pass(&mut self, mut bytes: &[u8], mut ended: impl FnMut(u8, &[u8])) {
+        while !bytes.is_empty() {
             if self.seen < self.head.len() {
                 let count = bytes.len().min(self.head.len() - self.seen);
                 self.head[self.seen..self.seen + count].copy_from_slice(&bytes[..count]);
@@ -225,14 +276,14 @@ impl Message {
                 self.left = (u32::from_be_bytes([a, b, c, d]) as usize).saturating_sub(4);
             }
             let count = bytes.len().min(self.left);
-            if let Some(byte) = bytes[..count].last() {
-                last = *byte;
-            }
+            let kept = count.min(self.body.len() - self.kept);
+            self.body[self.kept..self.kept + kept].copy_from_slice(&bytes[..kept]);
+            self.kept += kept;
             self.left -= count;
             bytes = &bytes[count..];
             if self.left == 0 {
                 self.seen = 0;
-                ended(self.head[0], last);
+                ended(self.head[0], &self.body[..std::mem::take(&mut self.kept)]);
             }
         }
     }

@@ -19,6 +19,8 @@ pub struct Report {
     pub system_id: Option<SystemId>,
     /// The member's own availability, which is more reliable than its document in the store.
     pub itself: Availability,
+    /// Set once routers are to end their sessions to this member between transactions. It has the client ports of those that must stay.
+    pub spared_ports: Option<Vec<u16>>,
     /// The member's last snapshot of the store, or `None` if the store does not answer.
     pub cluster: Option<ClusterSnapshot>,
 }
@@ -113,6 +115,8 @@ struct Document {
     system_id: Option<String>,
     #[serde(flatten)]
     itself: AvailabilityDocument,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    spared_ports: Option<Vec<u16>>,
     cluster: Option<SeenDocument>,
 }
 
@@ -205,6 +209,7 @@ impl Report {
             member: self.member.to_string(),
             system_id: self.system_id.as_ref().map(SystemId::to_string),
             itself: self.itself.into(),
+            spared_ports: self.spared_ports.clone(),
             cluster: self.cluster.as_ref().map(|seen| SeenDocument {
                 leader: seen.leader.as_ref().map(|(name, _)| name.to_string()),
                 revision: seen.leader.as_ref().map_or(0, |(_, revision)| revision.0),
@@ -233,6 +238,7 @@ impl Report {
             member: MemberName::new(document.member).ok()?,
             system_id: document.system_id.and_then(|id| id.parse().ok()),
             itself: document.itself.into(),
+            spared_ports: document.spared_ports,
             cluster: document.cluster.map(|seen| ClusterSnapshot {
                 leader: (seen.leader.and_then(|name| MemberName::new(name).ok()))
                     .map(|name| (name, Revision(seen.revision))),
@@ -272,6 +278,7 @@ mod tests {
             lag: 7,
         };
         let mut report = Report {
+            spared_ports: None,
             scope: "demo".to_owned(),
             member: name("a"),
             system_id: "7000000000000000001".parse().ok(),

@@ -61,6 +61,8 @@ pub(super) struct Routes {
     servers: Vec<Backend>,
     /// A leader may have been replaced without knowing it. A commit that is cancelled there would report success and be lost.
     pub(super) drops_cancels: bool,
+    /// The members that are about to stop, each with the local ports of the sessions that it ends itself.
+    pub(super) draining: BTreeMap<MemberName, Vec<u16>>,
     /// The members on which read-write sessions may stay, or `None` if nothing is known yet.
     writers: Option<BTreeSet<MemberName>>,
     /// The members on which read-only sessions may stay, or `None` if nothing is known yet.
@@ -143,6 +145,8 @@ pub(super) struct RoutingState {
 struct ReceivedReport {
     /// The reporting member and its own availability, or `None` for the store.
     itself: Option<(MemberName, Availability)>,
+    /// See [`Report::spared_ports`].
+    spared_ports: Option<Vec<u16>>,
     cluster_id: ClusterIdentity,
     /// The source's last snapshot of the store.
     seen: Option<ClusterSnapshot>,
@@ -183,6 +187,9 @@ impl RoutingState {
         };
         let itself = Some((report.member, report.itself));
         self.take(url, itself, cluster_id, report.cluster);
+        if let Some(received) = self.reports.get_mut(url) {
+            received.spared_ports = report.spared_ports;
+        }
     }
 
     /// Records a snapshot that the router has read from the store itself.
@@ -219,6 +226,7 @@ impl RoutingState {
         };
         let received = ReceivedReport {
             itself,
+            spared_ports: None,
             cluster_id,
             is_current: cluster.is_some(),
             seen: cluster.or(before.and_then(|before| before.seen)),
@@ -473,6 +481,9 @@ impl RoutingState {
             replicas,
             servers,
             drops_cancels: seen.members.iter().any(|it| availability(it).isolated),
+            draining: (self.ours().filter(|it| it.is_connected))
+                .filter_map(|it| Some((it.itself.as_ref()?.0.clone(), it.spared_ports.clone()?)))
+                .collect(),
             writers: Some(writers),
             readers: Some(members.chain(heard).collect()),
         }

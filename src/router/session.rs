@@ -166,6 +166,12 @@ pub(super) struct Session {
     pub(super) turns: u32,
     /// Whether the session ends as soon as it is idle.
     pub(super) is_leaving: bool,
+    /// When the server last sent something.
+    pub(super) last_answer: Moment,
+    /// The session is being ended, so no more requests are forwarded.
+    pub(super) is_dismissed: bool,
+    /// The reason that a dismissed client gets once it has read what its server had sent.
+    pub(super) farewell: Option<(String, CloseReason)>,
     /// When the session's timer fires.
     pub(super) due: Option<Moment>,
 }
@@ -190,6 +196,9 @@ impl Session {
             idle_rounds: 0,
             turns: 0,
             is_leaving: false,
+            last_answer: clock::now(),
+            is_dismissed: false,
+            farewell: None,
             due: None,
         }
     }
@@ -236,6 +245,7 @@ impl Session {
             return Ok(ForwardOutcome::All);
         };
         let dialogue = &mut self.protocol;
+        self.last_answer = clock::now();
         server.forward_to(&mut self.client, buffer, |said| {
             dialogue.on_server_bytes(said)
         })

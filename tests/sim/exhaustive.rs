@@ -528,6 +528,7 @@ impl Model {
                             answer: index(&asked.name).and_then(|peer| self.answer(peer)),
                             name: asked.name,
                             state: None,
+                            error: None,
                         })
                         .collect(),
                 );

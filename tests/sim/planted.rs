@@ -41,6 +41,7 @@ pub(crate) fn asks_nobody(obs: &Observation, memory: &Memory) -> Decision {
                 name: peer.name.clone(),
                 answer: None,
                 state: Some(PgState::Stopped),
+                error: None,
             };
         }
     }

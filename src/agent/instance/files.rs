@@ -1,6 +1,6 @@
 //! Reads the state of the data directory in one pass, beside the loop.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tokio::runtime::Handle;
 
@@ -24,6 +24,8 @@ pub(in crate::agent) struct Files {
     /// The disk has answered at least once.
     pub(in crate::agent) seen: bool,
     pub(in crate::agent) directory: Directory,
+    /// The path of the directory without links, as `/proc` shows it.
+    pub(in crate::agent) real_path: PathBuf,
     pub(in crate::agent) control: Option<ControlData>,
     /// The major version of the data.
     pub(in crate::agent) major: Option<PgVersion>,
@@ -53,6 +55,7 @@ impl Files {
     pub(in crate::agent) fn unknown() -> Files {
         Files {
             seen: false,
+            real_path: PathBuf::new(),
             directory: Directory::Inaccessible("its disk does not answer".to_owned()),
             control: None,
             major: None,
@@ -90,6 +93,7 @@ impl Files {
         let look = postmaster.as_ref().map(|it| ready::now(settings, it));
         Files {
             seen: true,
+            real_path: std::fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.clone()),
             directory,
             control,
             major: directory::major_version(data_dir),

@@ -32,6 +32,9 @@ const API_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The API counts as silent after this many unanswered requests in a row.
 const API_FAILURE_THRESHOLD: u32 = 3;
 
+/// With fewer free inodes, PostgreSQL is about to fail on its next WAL segment or table.
+const MIN_FREE_INODES: u64 = 16;
+
 /// The settings of the checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::agent) struct CheckSettings {
@@ -188,10 +191,21 @@ async fn files(checks: CheckSettings, blocking_worker: &BlockingWorker) -> Optio
     }
 }
 
-/// Returns what is wrong with the data or WAL directory. A directory that does not exist yet is not a problem.
+/// Returns what is wrong with the data directory, the WAL directory or a tablespace. A directory that does not exist yet is not a problem.
 fn storage_problem(checks: &CheckSettings) -> Option<String> {
     let wal = ["pg_wal", "pg_xlog"].map(|name| checks.data_dir.join(name));
-    let directories = std::iter::once(&checks.data_dir).chain(&wal);
+    let tablespaces = std::fs::read_dir(checks.data_dir.join("pg_tblspc"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let tablespaces: Vec<PathBuf> = tablespaces
+        .map(|it| it.path())
+        .filter(|it| it.is_symlink())
+        .filter_map(|it| it.canonicalize().ok())
+        .collect();
+    let directories = std::iter::once(&checks.data_dir)
+        .chain(&wal)
+        .chain(&tablespaces);
     directories
         .filter(|path| !matches!(path.try_exists(), Ok(false)))
         .find_map(|path| directory_problem(path, checks.free_space))
@@ -213,6 +227,10 @@ fn directory_problem(path: &Path, free_space: u64) -> Option<String> {
     };
     if space.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Some(format!("the file system of {shown} is read-only"));
+    }
+    // A file system that makes its inodes on demand reports none at all.
+    if free_space > 0 && space.f_files > 0 && space.f_favail < MIN_FREE_INODES {
+        return Some(format!("the file system of {shown} has run out of inodes"));
     }
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     (free < free_space).then(|| {

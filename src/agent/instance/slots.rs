@@ -210,7 +210,7 @@ impl Agent {
                     } else {
                         member.slot_name()
                     },
-                    replicatefrom: cluster.named_upstream(tags).cloned(),
+                    replicatefrom: cluster.named_upstream(&member.name, tags).cloned(),
                     nostream: tags.nostream,
                     position: member
                         .xlog_location
@@ -731,5 +731,6 @@ fn present_slot(slot: &Slot) -> PresentSlot {
         xmin: slot.xmin.is_some() || slot.catalog_xmin.is_some(),
         lost: slot.wal_status.as_deref() == Some("lost"),
         failover: slot.failover,
+        expires_soon: slot.expires_soon,
     }
 }

@@ -223,6 +223,9 @@ impl JobContext {
         {
             self.archive_waiting(ARCHIVE_COMMAND_TIMEOUT).await;
         }
+        if directory::incomplete(data_dir).is_none() {
+            directory::own_files::take_out(self.settings()).await;
+        }
         self.copy_from(from, Some(because), reporter).await
     }
 }

@@ -1,6 +1,7 @@
 //! Starts and restarts PostgreSQL, as a primary or as a standby.
 
-use std::time::Duration;
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
 
@@ -15,6 +16,7 @@ use crate::ha::observation::{ControlState, JobEnd, Upstream};
 use crate::mutex::lock;
 use crate::postgres::directory;
 use crate::postgres::directory::exchange::contents;
+use crate::postgres::directory::own_files;
 use crate::postgres::files::conninfo;
 use crate::postgres::files::locales;
 use crate::postgres::files::params::PendingRestart;
@@ -22,6 +24,7 @@ use crate::postgres::files::write::Recovery;
 use crate::postgres::process::Postmaster;
 use crate::postgres::process::hooks::Event;
 use crate::postgres::process::start::{self, StartError};
+use crate::postgres::process::start_log::{self, Tap};
 use crate::postgres::ready::{self, Readiness};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::upgrade::marks;
@@ -31,6 +34,9 @@ use crate::postgres::{directory::former_primary, files::write, process::single_u
 use crate::types::Timeline;
 
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
+
+/// How long the log of a server that has given up may take to end.
+const LAST_WORDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl JobContext {
     /// Writes the files and starts the server; returns when it accepts connections.
@@ -51,7 +57,11 @@ impl JobContext {
 
     /// Starts the postmaster. A primary accepts writes as soon as it is up, so nothing slow may come between the lease check and the start. Returns
     /// the outer `Err` if the lease is lost or the job was cancelled.
-    fn begin(&self, layout: &Layout) -> anyhow::Result<Result<Postmaster, StartError>> {
+    fn begin(
+        &self,
+        layout: &Layout,
+        tap: Option<&OwnedFd>,
+    ) -> anyhow::Result<Result<Postmaster, StartError>> {
         let standby = directory::is_standby(&self.settings().data_dir);
         if self.leased && !standby && !self.authority.holds(clock::now()) {
             bail!("the leader key is not ours any more; not starting PostgreSQL as a primary");
@@ -60,17 +70,33 @@ impl JobContext {
         if self.gate.is_shut() {
             bail!("cancelled; not starting PostgreSQL");
         }
-        Ok(start::start(
+        Ok(start::start_logging_to(
             self.settings(),
             &layout.arguments,
             layout.output,
+            tap.map(AsFd::as_fd),
         ))
     }
 
     pub(super) async fn launch(&self, layout: &Layout, limit: Duration) -> anyhow::Result<()> {
         let settings = self.settings();
-        let postmaster = self.spawn_postmaster(layout).await?;
-        match tokio::time::timeout(limit, ready::wait(settings, &postmaster)).await {
+        let began = UNIX_EPOCH + Duration::from_millis(clock::wall().0.unsigned_abs());
+        let (mut tap, log) = match self.has_failed_to_start {
+            true => Tap::open(layout.output).await.ok().unzip(),
+            false => (None, None),
+        };
+        let postmaster = self.spawn_logging_to(layout, log).await?;
+        let listening = async {
+            if let Some(tap) = &mut tap {
+                tap.follow().await;
+            }
+            std::future::pending().await
+        };
+        let readiness = tokio::select! {
+            readiness = tokio::time::timeout(limit, ready::wait(settings, &postmaster)) => readiness,
+            never = listening => never,
+        };
+        match readiness {
             Ok(Readiness::Accepting | Readiness::Standby) => Ok(self.back_up(layout)?),
             Ok(Readiness::Stopping | Readiness::Exited) => {
                 if let Some((setting, locale)) = locales::missing(settings).await {
@@ -79,7 +105,15 @@ impl JobContext {
                          Add it to the image, or set {setting} to one that `locale -a` lists"
                     );
                 }
-                bail!("PostgreSQL ended while starting; its reason is in its log output above")
+                if let Some(tap) = &mut tap {
+                    let _ = tokio::time::timeout(LAST_WORDS_TIMEOUT, tap.follow()).await;
+                }
+                match start_log::reason(tap.as_ref(), &settings.data_dir, began) {
+                    Some(reason) => bail!("PostgreSQL ended while starting: {reason}"),
+                    None => bail!(
+                        "PostgreSQL ended while starting; its reason is in its log output above"
+                    ),
+                }
             }
             Err(_) => bail!(
                 "PostgreSQL is not ready after {} s; it goes on starting",
@@ -96,6 +130,14 @@ impl JobContext {
 
     /// Writes the files and starts the postmaster.
     pub(super) async fn spawn_postmaster(&self, layout: &Layout) -> anyhow::Result<Postmaster> {
+        self.spawn_logging_to(layout, None).await
+    }
+
+    async fn spawn_logging_to(
+        &self,
+        layout: &Layout,
+        tap: Option<OwnedFd>,
+    ) -> anyhow::Result<Postmaster> {
         let settings = self.settings();
         contents::resume(&settings.data_dir)?;
         directory::check_startable(&settings.data_dir)?;
@@ -105,6 +147,7 @@ impl JobContext {
             tracing::warn!("{problem}");
         }
         directory::restrict_permissions(&settings.data_dir)?;
+        own_files::put_back(&settings.data_dir)?;
         directory::ensure_support(
             settings,
             layout.wanted.parameters.get("stats_temp_directory"),
@@ -138,10 +181,10 @@ impl JobContext {
             tracing::warn!("the passwords that were made are not kept with the data: {error}");
         }
         marks::mark_started(&settings.data_dir)?;
-        let postmaster = match self.begin(layout)? {
+        let postmaster = match self.begin(layout, tap.as_ref())? {
             Err(StartError::Survivors(_)) => {
                 stop::kill_leftovers(settings).await;
-                self.begin(layout)??
+                self.begin(layout, tap.as_ref())??
             }
             started => started?,
         };

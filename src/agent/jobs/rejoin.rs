@@ -7,6 +7,7 @@ use crate::agent::instance::plan::{StartAs, address_of};
 use crate::agent::job::Ended;
 use crate::ha::observation::{ControlState, Divergence, JobEnd, Source, Upstream};
 use crate::postgres::comparison::{self, Server, Verdict};
+use crate::postgres::directory::own_files;
 use crate::postgres::files::conninfo::Conninfo;
 use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
@@ -177,6 +178,8 @@ impl JobContext {
             restore_command: restore_command.as_deref(),
         };
         tracing::info!(from = %self.source_of(from)?, "running pg_rewind");
+        own_files::take_out(settings).await;
+        own_files::clear_obstacles(&settings.data_dir)?;
         let never = std::future::pending::<()>;
         let mut rewound = rewind::run(&request, never()).await;
         // pg_rewind ignores the WAL that a standby has received and its control file does not show as replayed. The next start would replay it.
@@ -190,6 +193,12 @@ impl JobContext {
         ) {
             single_user::recover(settings, self.version, never()).await?;
             rewound = rewind::run(&request, never()).await;
+        }
+        // A failure here must not hide the result of the rewind. The next start puts the files back, or says why it cannot.
+        if let Err(error) = own_files::clear_obstacles(&settings.data_dir)
+            .and_then(|()| own_files::put_back(&settings.data_dir))
+        {
+            tracing::warn!("{error}");
         }
         match rewound {
             Ok(()) => {

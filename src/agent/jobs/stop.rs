@@ -193,13 +193,20 @@ impl<Inner: Hooks> Hooks for Drained<'_, Inner> {
             // From here on, routers send no clients to this member. The flag is cleared when the job ends.
             work.view
                 .send_modify(|view| Arc::make_mut(view).draining = true);
-            match drain::drain(work.settings(), limit).await {
+            let tell_routers = |spared| {
+                work.view
+                    .send_modify(|view| Arc::make_mut(view).spared_ports = Some(spared));
+                work.view.borrow().routers.is_any_connected(clock::now())
+            };
+            match drain::drain(work.settings(), limit, tell_routers).await {
                 Ok(0) => {}
                 Ok(count) => tracing::warn!(
                     "{count} sessions were still in a transaction after {} s and are cut off (drain_timeout)",
                     limit.as_secs_f32()
                 ),
-                Err(error) => tracing::debug!("sessions are not ended before the stop: {error}"),
+                Err(error) => tracing::warn!(
+                    "the sessions could not be drained, so open transactions are cut off: {error}"
+                ),
             }
         }
         if self.settles_slots

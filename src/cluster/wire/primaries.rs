@@ -24,6 +24,18 @@ pub fn parse_primaries(text: &str, revision: Revision) -> Primaries {
     };
     Primaries {
         revision: Some(revision),
+        restored: (data["restored"]["system_id"].as_str())
+            .and_then(|id| id.parse().ok())
+            .zip(timeline(&data["restored"]["timeline"])),
+        causes: entries("causes")
+            .filter_map(|(number, it)| {
+                let leader = MemberName::new(it["leader"].as_str()?).ok()?;
+                Some((
+                    Timeline(number.parse().ok()?),
+                    (leader, it["cause"].as_str()?.to_owned()),
+                ))
+            })
+            .collect(),
         failsafe_ttl: data["failsafe_ttl"].as_u64().map(Duration::from_secs),
         timelines: entries("timelines")
             .filter_map(|(id, number)| Some((id.parse().ok()?, timeline(number)?)))
@@ -46,7 +58,17 @@ pub fn primaries_text(primaries: &Primaries) -> String {
         })
         .collect();
     let failsafe_ttl = primaries.failsafe_ttl.map(|ttl| ttl.as_secs());
-    json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl}).to_string()
+    let causes: Map<_, _> = (primaries.causes.iter())
+        .map(|(number, (leader, cause))| {
+            (
+                number.0.to_string(),
+                json!({"leader": leader.as_str(), "cause": cause}),
+            )
+        })
+        .collect();
+    let restored = (primaries.restored.as_ref())
+        .map(|(id, first)| json!({"system_id": id.as_str(), "timeline": first.0}));
+    json!({"timelines": timelines, "unleased": unleased, "failsafe_ttl": failsafe_ttl, "restored": restored, "causes": causes}).to_string()
 }
 
 pub(super) fn parse_waypoint(value: &Value) -> Option<Waypoint> {

@@ -107,6 +107,7 @@ pub(in crate::ha) fn restores_the_same(
 pub(in crate::ha) struct Diverged {
     pub(in crate::ha) detail: String,
     /// The histories differ within a timeline of the same number. pg_rewind compares timelines by number, so it would miss that.
+    /// It is also set for data that must not be rewound ([`predates_restore`]).
     pub(in crate::ha) same_number: bool,
 }
 
@@ -151,13 +152,29 @@ fn judge(turn: &Turn<'_>, cluster: &Cluster, leader: &Reference) -> Option<Diver
             ..
         }
     );
-    let same_number = is_hidden || (number.is_some() && number == leader.timeline);
+    let same_number = is_hidden
+        || (number.is_some() && number == leader.timeline)
+        || number.is_some_and(|it| predates_restore(turn, cluster, it));
     same_timeline(turn, cluster).or_else(|| {
         detail.map(|detail| Diverged {
             detail,
             same_number,
         })
     })
+}
+
+/// Whether data on this timeline has survived a loss after which the cluster was restored from its backups. Its last commits may be nowhere else,
+/// even in a synchronous mode, and a rewind would discard them.
+fn predates_restore(turn: &Turn<'_>, cluster: &Cluster, timeline: Timeline) -> bool {
+    let Some((system_id, first)) = &cluster.primaries.restored else {
+        return false;
+    };
+    let known = [
+        cluster.timeline(),
+        cluster.primaries.timelines.get(system_id).copied(),
+    ];
+    let last = known.into_iter().flatten().fold(*first, Timeline::max);
+    turn.system_id() == Some(system_id) && !(*first..=last).contains(&timeline)
 }
 
 /// Detects that two members have each opened a timeline with the same number, possibly at the same position. Neither numbers nor history files nor
@@ -231,7 +248,7 @@ pub(in crate::ha) fn can_repair(turn: &Turn<'_>, diverged: &Diverged) -> bool {
 }
 
 /// The position at which the cluster's history left this member's timeline, or `None` if it has not or that is unknown.
-fn left_at(turn: &Turn<'_>, cluster: &Cluster) -> Option<Lsn> {
+pub(in crate::ha) fn left_at(turn: &Turn<'_>, cluster: &Cluster) -> Option<Lsn> {
     let of_a_remote = turn.obs.settings.standby_cluster.is_some();
     let history = cluster.history.as_ref().filter(|_| !of_a_remote)?;
     let timeline = turn.my_timeline()?;

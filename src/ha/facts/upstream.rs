@@ -17,9 +17,7 @@ impl Turn<'_> {
         if self.obs.tags.nostream {
             return Some(Upstream::Nobody);
         }
-        let wanted = cluster
-            .named_upstream(&self.obs.tags)
-            .filter(|name| **name != self.obs.me);
+        let wanted = cluster.named_upstream(&self.obs.me, &self.obs.tags);
         // A primary that is not the leader may not know yet that it was replaced. Commits that this standby confirmed to it would be lost.
         let serves =
             |member: &&Member| member.name == *leader || member.role != Some(Role::Primary);

@@ -1,18 +1,24 @@
 //! Finds the standbys that may be synchronous, best first (spec/ha.md §12.2).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::cluster::{Cluster, Member};
-use crate::types::{Lsn, MemberName, PgState};
+use crate::types::{Lsn, MemberName, Moment, PgState};
 
 use super::super::observation::{Acknowledged, Connection, Replication, SenderSyncState};
 use super::plan::{Node, Nodes};
+
+/// A standby that is behind and confirms nothing for this long is stalled, for example by its disk. PostgreSQL would wait a minute for it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A standby that streams from this primary and may be synchronous.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::ha) struct Candidate {
     pub(in crate::ha) node: Node,
     pub(in crate::ha) never_leads: bool,
+    /// The member reports that it could not serve as leader.
+    is_impaired: bool,
     priority: i64,
     pub(in crate::ha) standing: SenderSyncState,
     lsn: Lsn,
@@ -50,9 +56,42 @@ pub(in crate::ha) fn candidates(
     }
     found.sort_by_key(|candidate| {
         let rank = (candidate.priority, candidate.standing, candidate.lsn);
-        (candidate.never_leads, std::cmp::Reverse(rank))
+        (
+            candidate.never_leads,
+            candidate.is_impaired,
+            std::cmp::Reverse(rank),
+        )
     });
     found
+}
+
+/// Moves the stalled candidates to the end, so that any other is picked first, and returns them. `at` is the primary's position, and `unmoved`
+/// is kept between the calls.
+pub(in crate::ha) fn put_stalled_last(
+    found: &mut [Candidate],
+    unmoved: &mut BTreeMap<MemberName, (Lsn, Moment)>,
+    at: Lsn,
+    now: Moment,
+) -> Nodes {
+    let highest = found.iter().map(|it| it.lsn).max();
+    let behind = found
+        .iter()
+        .filter(|it| it.holds < at || Some(it.lsn) < highest);
+    *unmoved = behind
+        .map(|it| {
+            let before = unmoved.get(&it.node.name).filter(|(lsn, _)| *lsn == it.lsn);
+            (
+                it.node.name.clone(),
+                before.copied().unwrap_or((it.lsn, now)),
+            )
+        })
+        .collect();
+    let stalled: Nodes = (unmoved.iter())
+        .filter(|(_, (_, since))| now.since(*since) >= STALL_TIMEOUT)
+        .map(|(name, _)| Node::from(name))
+        .collect();
+    found.sort_by_key(|it| stalled.contains(&it.node));
+    stalled
 }
 
 /// Builds a candidate from the member's connection. If several connections have its name, the one that is furthest behind counts.
@@ -76,6 +115,7 @@ fn candidate(member: &Member, replication: &Replication) -> Option<Candidate> {
             Some(Candidate {
                 node: Node::from(&member.name),
                 never_leads: member.tags.never_leads(),
+                is_impaired: member.cannot_serve.is_some(),
                 priority: member.tags.sync_priority.unwrap_or(1),
                 standing: connection.standing,
                 lsn: shown(connection)?,
@@ -93,7 +133,7 @@ fn cascades(
     connected: &BTreeSet<String>,
 ) -> bool {
     let mut seen = BTreeSet::from([&member.name]);
-    let mut from = member.tags.replicatefrom.as_ref();
+    let mut from = cluster.named_upstream(&member.name, &member.tags);
     while let Some(name) = from.filter(|name| *name != me) {
         let Some(upstream) = cluster.members.get(name) else {
             return false;
@@ -104,7 +144,7 @@ fn cascades(
         if connected.contains(&name.folded()) {
             return true;
         }
-        from = upstream.tags.replicatefrom.as_ref();
+        from = cluster.named_upstream(name, &upstream.tags);
     }
     false
 }

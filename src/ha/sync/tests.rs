@@ -545,6 +545,7 @@ impl World {
                                     name: asked.name,
                                     answer,
                                     state: None,
+                                    error: None,
                                 }
                             })
                             .collect(),
@@ -972,6 +973,7 @@ fn a_voter_that_never_leads_votes() {
                     ..answer(10)
                 }),
                 state: None,
+                error: None,
             })
             .collect(),
     );
@@ -1079,6 +1081,7 @@ fn a_primary_is_started_again_with_what_goes_with_the_published_state() {
                 name: name(at),
                 answer: None,
                 state: None,
+                error: None,
             })
             .collect(),
     );
@@ -1134,6 +1137,9 @@ fn member(index: usize) -> Member {
         scheduled_restart: None,
         pause: false,
         cannot_serve: None,
+        last_failure: None,
+        resignation: None,
+        disconnected: Default::default(),
         instance: None,
         slot: None,
         certificate: None,
@@ -1187,6 +1193,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             may_clone_without_leader: false,
             watchdog_required: false,
             use_slots: true,
+            restores_if_lost: false,
             hand_over: true,
             stop_margin: Duration::from_secs(5),
             reset_margin: Duration::ZERO,
@@ -1225,6 +1232,8 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
             cut: None,
             received_at: None,
             refusal: None,
+            malfunction: None,
+            crashed_at: None,
             replication: None,
         },
         job: JobView::Idle,
@@ -1241,6 +1250,7 @@ fn base_observation(me: usize, cluster: Cluster) -> Observation {
         agent_since: Moment(Duration::ZERO),
         serving_problem: None,
         disk_hangs_since: None,
+        job_stalled_since: None,
         silence: None,
         death: None,
         holder: crate::ha::ledger::HolderView::default(),

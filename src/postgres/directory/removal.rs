@@ -38,6 +38,8 @@ pub enum Removal {
     OlderRemains,
     /// Before PostgreSQL 11, pg_rewind copies the source's replication slots, which would hold back WAL here.
     SlotsOfRewindSource,
+    /// This is the source's log or TLS file in the place of the member's own, or a spare copy of that ([`super::own_files`]).
+    CopyOfOwnFile,
 }
 
 /// Deletes `path`, which may be missing. Only `OwnUnfinished`, `Reinitialise` and `Configured` follow the links to the WAL directory and the
@@ -57,28 +59,25 @@ pub fn remove(path: &Path, why: Removal) -> Result<(), FileError> {
         Removal::UnusedReplacement | Removal::ReplacedByUpgrade | Removal::Scratch => {
             remove_if_present(path)
         }
-        Removal::CloneStaging | Removal::OrphanedAndReinitialised | Removal::OlderRemains => {
-            remove_file_or_directory(path)
-        }
+        Removal::CloneStaging
+        | Removal::OrphanedAndReinitialised
+        | Removal::OlderRemains
+        | Removal::CopyOfOwnFile => remove_file_or_directory(path),
         Removal::SlotsOfRewindSource => empty_directory(path),
     }
 }
 
 /// Removes the data directory and its files in the linked WAL directory and tablespaces, but no other cluster's files there. A mount point is only
-/// emptied. If `data_dir` is a link or a file, just that is removed, as in Patroni. Our own unfinished work is the exception: its link stays, because
-/// the next attempt belongs on the same volume. That link goes too if it leads to the root of a volume, which pg_basebackup refuses.
+/// emptied. So is the target of a link, because the next data belongs on the same volume.
 fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileError> {
     tracing::info!(directory = %data_dir.display(), ?why, "Removing data directory");
-    let mut keeps_link =
-        why == Removal::OwnUnfinished && data_dir.is_symlink() && data_dir.is_dir();
-    if keeps_link && data_dir.join("lost+found").exists() {
-        tracing::warn!(
-            "{} links to the root of a volume, which pg_basebackup refuses, so a directory replaces the link; to use that volume, link to a directory inside it",
-            data_dir.display()
-        );
-        keeps_link = false;
+    let target = super::behind_link(data_dir);
+    let keeps_link = target != data_dir;
+    // An agent that was killed while it set the data aside has left the link without its target.
+    if keeps_link && !target.exists() && target.parent().is_some_and(Path::is_dir) {
+        return super::create_private(&target);
     }
-    if (data_dir.is_symlink() && !keeps_link) || data_dir.is_file() {
+    if data_dir.is_file() || (keeps_link && !target.exists()) {
         return fs::remove_file(data_dir).map_err(FileError::wrap("remove", data_dir));
     }
     if !data_dir.exists() {
@@ -100,10 +99,29 @@ fn remove_with_linked_parts(data_dir: &Path, why: Removal) -> Result<(), FileErr
             Ok(()) => {}
         }
     }
-    match keeps_link {
-        true => empty_directory(data_dir),
-        false => remove_tree(data_dir),
+    if !keeps_link {
+        return remove_tree(data_dir);
     }
+    empty_directory(data_dir)?;
+    match target.join("lost+found").exists() {
+        true => link_below(data_dir, &target),
+        false => Ok(()),
+    }
+}
+
+/// Points a link to the root of a volume, which pg_basebackup refuses, at a new directory on that volume.
+fn link_below(link: &Path, volume: &Path) -> Result<(), FileError> {
+    let (target, draft) = (volume.join("data"), super::with_suffix(link, ".link"));
+    tracing::warn!(
+        "{} links to the root of a volume, which pg_basebackup refuses; linking it to {} instead",
+        link.display(),
+        target.display()
+    );
+    super::create_private(&target)?;
+    remove_file_or_directory(&draft)?;
+    std::os::unix::fs::symlink(&target, &draft)
+        .and_then(|()| fs::rename(&draft, link.components().as_path()))
+        .map_err(FileError::wrap("link", link))
 }
 
 /// Marks the directory as incomplete before the first file goes. PostgreSQL starts without a tablespace or most of its tables, and streams.

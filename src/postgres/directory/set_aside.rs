@@ -7,7 +7,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{Removal, exchange, free_space, outside, remove, size, unusable, with_suffix};
+use super::{
+    Removal, behind_link, create_private, exchange, free_space, outside, remove, size, unusable,
+    with_suffix,
+};
 use crate::ha::observation::Damage;
 use crate::postgres::files::write::FileError;
 
@@ -17,7 +20,7 @@ use crate::postgres::files::write::FileError;
 /// # Errors
 /// Returns the error of the first step that failed. A mount point cannot be moved (resource busy).
 pub fn move_aside(data_dir: &Path) -> Result<PathBuf, FileError> {
-    rename_with_links(data_dir, ".failed")
+    rename_in_place(data_dir, ".failed")
 }
 
 /// The suffix of a diverged data directory that the settings allow to be deleted. It is kept until the next one replaces it or its space is needed.
@@ -50,8 +53,8 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetA
     } else {
         UNREWINDABLE_SUFFIX
     };
-    let done = check_can_keep(data_dir, limit, may_delete)
-        .and_then(|()| rename_with_links(data_dir, suffix).map_err(|error| error.to_string()));
+    let done = check_can_keep(&behind_link(data_dir), limit, may_delete)
+        .and_then(|()| rename_in_place(data_dir, suffix).map_err(|error| error.to_string()));
     match done {
         Ok(path) => SetAside::Kept(path),
         Err(reason) => SetAside::NotKept { reason },
@@ -63,6 +66,7 @@ pub fn set_aside_diverged(data_dir: &Path, limit: u64, may_delete: bool) -> SetA
 /// # Errors
 /// The reason why it cannot be set aside.
 pub fn check_set_aside(data_dir: &Path, limit: u64) -> Result<(), String> {
+    let data_dir = &behind_link(data_dir);
     check_can_keep(data_dir, limit, false)?;
     let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
     match first_mount_point(data_dir, &parts) {
@@ -81,9 +85,6 @@ fn first_mount_point<'a>(data_dir: &'a Path, parts: &'a [outside::Part]) -> Opti
 /// Checks that the directory can be kept next to a new copy. The error is the reason why it cannot.
 fn check_can_keep(data_dir: &Path, limit: u64, may_delete: bool) -> Result<(), String> {
     if !may_delete {
-        if data_dir.is_symlink() {
-            return Err("it is a link, and the new copy would land outside its volume".to_owned());
-        }
         let parts = outside::parts(data_dir).map_err(|error| error.to_string())?;
         // A part that is missing has been renamed by an attempt that was killed.
         let places = parts
@@ -152,7 +153,7 @@ fn space_shortage(data_dir: &Path, limit: u64, may_delete: bool) -> io::Result<O
 /// # Errors
 /// The directory could not be removed.
 pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
-    let kept = with_suffix(data_dir, DIVERGED_SUFFIX);
+    let kept = with_suffix(&behind_link(data_dir), DIVERGED_SUFFIX);
     let takes_space = kept.exists() && !kept.is_symlink();
     if takes_space {
         // An agent that was killed while it set the directory aside has left links to places that are in use again.
@@ -167,6 +168,16 @@ pub fn remove_diverged(data_dir: &Path) -> Result<bool, FileError> {
         remove(&kept, why)?;
     }
     Ok(takes_space)
+}
+
+/// Renames the data on its own volume. If `data_dir` is a link, it stays, and leads to an empty directory.
+fn rename_in_place(data_dir: &Path, suffix: &str) -> Result<PathBuf, FileError> {
+    let target = behind_link(data_dir);
+    let kept = rename_with_links(&target, suffix)?;
+    if target != data_dir {
+        create_private(&target)?;
+    }
+    Ok(kept)
 }
 
 /// Appends a suffix to the data directory and to its external WAL directory and tablespaces. If one of them cannot be renamed, the earlier

@@ -86,20 +86,33 @@ impl PidFile {
     }
 }
 
-/// Removes `postmaster.pid` if it is empty, as after a power cut. The server would assume that another server is starting, and give up
-/// (`CreateLockFile` in its `miscinit.c`). The caller must know that no server is using the directory.
+/// Removes the server's lock files that a power cut has left empty, or filled with zeros. The server would assume that another one is starting, and
+/// give up (`CreateLockFile` in its `miscinit.c`). The caller must know that no server is using the directory.
 ///
 /// # Errors
-/// Fails if the file cannot be removed.
-pub(in crate::postgres) fn remove_empty(data_dir: &Path) -> std::io::Result<()> {
-    let file = data_dir.join("postmaster.pid");
-    let is_empty = fs::metadata(&file).is_ok_and(|it| it.is_file() && it.len() == 0);
-    if is_empty {
-        tracing::warn!(
-            "removing {}, which is empty: a power cut leaves it so",
-            file.display()
-        );
-        fs::remove_file(&file)?;
+/// Fails if such a file cannot be removed.
+pub(in crate::postgres) fn remove_blank_locks(settings: &Settings) -> std::io::Result<()> {
+    let defaults = ["/var/run/postgresql".to_owned(), "/tmp".to_owned()];
+    let sockets = settings
+        .unix_socket_directories
+        .as_deref()
+        .unwrap_or(&defaults);
+    let of_socket =
+        |directory: &String| Path::new(directory).join(format!(".s.PGSQL.{}.lock", settings.port));
+    for name in sockets
+        .iter()
+        .map(of_socket)
+        .chain(["postmaster.pid".into()])
+    {
+        let file = settings.data_dir.join(name);
+        let is_file = fs::symlink_metadata(&file).is_ok_and(|it| it.is_file());
+        if is_file && fs::read(&file).is_ok_and(|content| content.iter().all(|byte| *byte == 0)) {
+            tracing::warn!(
+                "removing the lock file {}, which is empty, as after a power cut",
+                file.display()
+            );
+            fs::remove_file(&file)?;
+        }
     }
     Ok(())
 }

@@ -40,6 +40,7 @@ pub async fn recover(
     cancelled: impl Future<Output = ()>,
 ) -> Result<(), SingleUserError> {
     let data = &settings.data_dir;
+    pidfile::remove_blank_locks(settings)?;
     let wal = if version.at_least(10) {
         "pg_wal"
     } else {
@@ -84,6 +85,7 @@ pub async fn lower_limits(
     arguments: &[String],
 ) -> Result<(), SingleUserError> {
     let data = &settings.data_dir;
+    pidfile::remove_blank_locks(settings)?;
     let mut command = settings.tool("postgres");
     command.envs(pidfile::stale_lock_override(&pidfile::find(settings)));
     command.arg("--single").arg("-D").arg(data);

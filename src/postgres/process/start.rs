@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
@@ -50,6 +50,19 @@ pub fn start(
     arguments: &[String],
     output: Output,
 ) -> Result<Postmaster, StartError> {
+    start_logging_to(settings, arguments, output, None)
+}
+
+/// Like [`start`]. With `tap`, the log is written there ([`super::start_log`]).
+///
+/// # Errors
+/// Fails like [`start`].
+pub fn start_logging_to(
+    settings: &Settings,
+    arguments: &[String],
+    output: Output,
+    tap: Option<BorrowedFd<'_>>,
+) -> Result<Postmaster, StartError> {
     let found = pidfile::find(settings);
     let excuse = pidfile::stale_lock_override(&found);
     match found {
@@ -63,7 +76,7 @@ pub fn start(
     }
 
     let program = settings.program("postgres");
-    pidfile::remove_empty(&settings.data_dir).map_err(|source| StartError::Unstartable {
+    pidfile::remove_blank_locks(settings).map_err(|source| StartError::Unstartable {
         program: program.clone(),
         source,
     })?;
@@ -80,8 +93,9 @@ pub fn start(
         // As pg_ctl does, for the commands that the server runs.
         .env("PGDATA", &settings.data_dir)
         .process_group(0);
-    if output == Output::StandardOutput {
-        let output = io::stdout().as_fd().try_clone_to_owned();
+    let stdout = io::stdout();
+    if let Some(log) = tap.or((output == Output::StandardOutput).then(|| stdout.as_fd())) {
+        let output = log.try_clone_to_owned();
         command.stderr(output.map_err(|source| StartError::Unstartable {
             program: program.clone(),
             source,

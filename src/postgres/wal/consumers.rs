@@ -53,6 +53,15 @@ impl Consumers {
         }
     }
 
+    /// How long the consumers may hold up the stop.
+    pub(in crate::postgres) fn time_limit(&self) -> Duration {
+        if self.senders.is_empty() {
+            Duration::ZERO
+        } else {
+            self.time_limit
+        }
+    }
+
     /// Disconnects the consumers of a stopping server that have not left in time, then waits until the future is dropped. Call this once no client
     /// can write any more.
     pub(in crate::postgres) async fn end(&self) -> Infallible {

@@ -41,7 +41,7 @@ pub async fn advance(
         .connect()
         .await?;
     let statement = "SELECT pg_catalog.pg_replication_slot_advance(slot_name, $2::text::pg_lsn) FROM pg_catalog.pg_replication_slots \
-                     WHERE slot_name = $1::text AND NOT active AND confirmed_flush_lsn < $2::text::pg_lsn";
+                     WHERE slot_name = $1::text AND NOT active AND confirmed_flush_lsn <= $2::text::pg_lsn";
     session.query(statement, &[&name, &to.to_string()]).await?;
     Ok(())
 }

@@ -67,6 +67,7 @@ pub async fn read(
                 restart_lsn: restart.and_then(|lsn| u64::try_from(lsn).ok()).map(Lsn),
                 xmin: row.try_get(6)?,
                 lost: row.try_get(7)?,
+                expires_soon: false,
                 failover: row.try_get(8)?,
                 confirmed_flush: row
                     .try_get::<_, Option<i64>>(9)?
@@ -113,7 +114,7 @@ pub async fn carry_out(
         SlotAction::Advance { name, to } => {
             let to = to.to_string();
             let statement = "SELECT pg_catalog.pg_replication_slot_advance(slot_name, $2::text::pg_lsn) FROM pg_catalog.pg_replication_slots \
-                             WHERE slot_name = $1::text AND NOT active AND restart_lsn < $2::text::pg_lsn";
+                             WHERE slot_name = $1::text AND NOT active AND restart_lsn <= $2::text::pg_lsn";
             client.query(statement, &[name, &to]).await?;
         }
     }

@@ -17,7 +17,7 @@ impl Forwarder {
             }
             Port::Replica => format!("terminating connection: {member} has left the cluster"),
         };
-        self.close_with_reason(key, Refusal::Deposed, &text, CloseReason::Deposed);
+        self.dismiss(key, text, CloseReason::Deposed);
     }
 
     /// Ends a session, and sends the client the reason if possible.

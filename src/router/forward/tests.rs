@@ -80,6 +80,7 @@ impl Router {
             member: name,
             system_id: None,
             itself,
+            spared_ports: None,
             cluster,
         };
         self.routing.hear("", report);
@@ -113,6 +114,7 @@ impl Router {
 }
 
 const LIMITS: Limits = Limits {
+    pooler: None,
     wait: Duration::from_secs(20),
     connections: 2,
     silence: DEAD_HOST_TIMEOUT,

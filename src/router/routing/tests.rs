@@ -67,6 +67,7 @@ fn say(
     cluster: Option<ClusterSnapshot>,
 ) {
     let report = Report {
+        spared_ports: None,
         scope: "demo".to_owned(),
         member: name(member),
         system_id: Some(id(1)),
@@ -176,6 +177,7 @@ fn nobody_is_sent_to_an_address_that_somebody_else_has() {
     assert_eq!(primary(&routing).as_deref(), Some("a"), "it is back");
     // Another member of this cluster has got the address.
     let report = Report {
+        spared_ports: None,
         scope: "demo".to_owned(),
         member: name("c"),
         system_id: Some(id(1)),
@@ -193,6 +195,7 @@ fn a_namesake_of_another_cluster_gets_nobody_whatever_it_says() {
         let mut seen = store(Some((member, 99)));
         seen.as_mut().unwrap().system_ids = Some(vec![id(2)]);
         Report {
+            spared_ports: None,
             scope: "demo".to_owned(),
             member: name(member),
             system_id: Some(id(2)),

@@ -321,6 +321,7 @@ impl World {
                 name: asked.name.clone(),
                 answer,
                 state: talks.map(|i| self.nodes[i].state()),
+                error: None,
             });
         }
         self.agent_at(node, wait, AgentEvent::Peers { id, peers });

@@ -56,35 +56,35 @@ const EXIT_USAGE: u8 = 2;
 #[derive(Debug, Parser)]
 #[command(
     about = "Keeps a PostgreSQL cluster highly available; one process per node, PID 1 in a container",
-    after_help = "Without a file everything comes from PATRONI_* environment variables.
+    after_help = "Without a file, all settings come from PATRONI_* environment variables.
 
 Other programs in this binary:
-  howdah ctl COMMAND …               the command line for people (also as patronictl)
+  howdah ctl COMMAND …               the command-line client (also as patronictl)
   howdah raft-controller [CONFIG]    a voter of the embedded store without PostgreSQL (also as patroni_raft_controller)
   howdah router [CONFIG]             routes connections to the primary, on a machine without a member
-  howdah cluster [COMMAND]           a whole cluster on this machine, with faults on request, for tests
-  howdah healthcheck [ENDPOINT]      asks the local REST API, by default /liveness
+  howdah cluster [COMMAND]           a whole cluster on this machine, with fault injection, for tests
+  howdah healthcheck [ENDPOINT]      queries the local REST API, by default /liveness
 
-Exit status: 0 normal end, 1 the node gave up (the log says why) or the validated configuration has faults, 2 wrong usage,
+Exit status: 0 success, 1 fatal error (see the log) or the validated configuration has errors, 2 usage error,
 64 the configuration cannot be used."
 )]
 struct Arguments {
-    /// Check the configuration and end.
+    /// Validate the configuration and exit.
     #[arg(long, group = "mode")]
     validate_config: bool,
-    /// Write a sample configuration and end.
+    /// Generate a sample configuration and exit.
     #[arg(long, group = "mode")]
     generate_sample_config: bool,
-    /// Write the configuration of a running instance and end.
+    /// Generate a configuration from a running PostgreSQL instance and exit.
     #[arg(long, group = "mode")]
     generate_config: bool,
-    /// Print the reference of environment variables (Markdown) and end.
+    /// Print the environment variable reference (Markdown) and exit.
     #[arg(long, group = "mode")]
     print_variables: bool,
-    /// With --generate-config: how to connect, as superuser; else libpq's PG* variables say it.
+    /// With --generate-config: superuser connection string. Defaults to libpq's PG* variables.
     #[arg(long)]
     dsn: Option<String>,
-    /// With --validate-config: a listen port in use is no fault.
+    /// With --validate-config: ignore listen ports that are already in use.
     #[arg(short, long)]
     ignore_listen_port: bool,
     /// With --validate-config: also print the merged configuration, passwords included.
@@ -98,7 +98,7 @@ struct Arguments {
 #[derive(Debug, Parser)]
 #[command(about = "A voting member of the embedded store, without PostgreSQL")]
 struct Voter {
-    /// The configuration, with a section `raft`; without it the PATRONI_RAFT_* variables.
+    /// Configuration file with a `raft` section. Defaults to the PATRONI_RAFT_* variables.
     #[arg(value_name = "CONFIG")]
     config: Option<PathBuf>,
 }
@@ -108,7 +108,7 @@ struct Voter {
     about = "Routes connections to the primary and to replicas, on a machine without a member"
 )]
 struct Routing {
-    /// The configuration, with a section for the store; without it the PATRONI_* variables.
+    /// Configuration file with a section for the store. Defaults to the PATRONI_* variables.
     #[arg(value_name = "CONFIG")]
     config: Option<PathBuf>,
 }

@@ -32,15 +32,15 @@ pub(super) struct Backup {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show what backups there are, and which moments can be restored.
+    /// List the backups and the time ranges that can be restored.
     List(List),
-    /// Make a backup, and wait until it is complete.
+    /// Take a backup, and wait until it is complete.
     Now(Now),
     /// Exempt a full backup from expiry.
     Keep(Labelled),
     /// Let a kept backup expire again.
     Release(Labelled),
-    /// List the commits that dropped or truncated tables, to find the moment to go back to.
+    /// List the commits that dropped or truncated tables, to find a recovery target.
     Drops(Drops),
 }
 
@@ -135,10 +135,10 @@ struct List {
 struct Now {
     #[command(flatten)]
     cluster: ClusterArgument,
-    /// What it has; without a word what the schedule would have it be.
+    /// Backup type. By default, the schedule decides.
     #[arg(short = 't', long = "type", value_enum)]
     kind: Option<Kind>,
-    /// Make a full backup that is exempt from expiry.
+    /// Take a full backup that is exempt from expiry.
     #[arg(long, conflicts_with = "kind")]
     keep: bool,
 }
@@ -147,9 +147,9 @@ struct Now {
 enum Kind {
     /// Everything.
     Full,
-    /// What has changed since the last full one.
+    /// Changes since the last full backup.
     Diff,
-    /// What has changed since the last one.
+    /// Changes since the last backup.
     Incr,
 }
 

@@ -28,7 +28,7 @@ const CONFIG_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 pub(super) struct Pause {
     #[command(flatten)]
     cluster: ClusterArgument,
-    /// Wait until all members know.
+    /// Wait until all members have applied the change.
     #[arg(long)]
     wait: bool,
 }
@@ -49,10 +49,10 @@ pub(super) struct EditConfig {
     /// Merge a YAML file; - for standard input.
     #[arg(long, value_name = "FILE")]
     apply: Option<String>,
-    /// Replace everything by a YAML file; - for standard input.
+    /// Replace the whole configuration with a YAML file; - for standard input.
     #[arg(long, value_name = "FILE")]
     replace: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }
@@ -64,7 +64,7 @@ pub(super) struct DemoteCluster {
     /// Address of the remote primary.
     #[arg(long)]
     host: Option<String>,
-    /// Its port.
+    /// Port of the remote primary.
     #[arg(long)]
     port: Option<u16>,
     /// Command that restores WAL.
@@ -73,10 +73,10 @@ pub(super) struct DemoteCluster {
     /// Slot on the remote primary.
     #[arg(long)]
     primary_slot_name: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
-    /// Seconds to wait for the end of it; without it, for ever.
+    /// Seconds to wait for completion; no limit by default.
     #[arg(long)]
     timeout: Option<u64>,
 }
@@ -85,10 +85,10 @@ pub(super) struct DemoteCluster {
 pub(super) struct PromoteCluster {
     /// Name of the cluster.
     cluster: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
-    /// Seconds to wait for the end of it; without it, for ever.
+    /// Seconds to wait for completion; no limit by default.
     #[arg(long)]
     timeout: Option<u64>,
 }

@@ -37,10 +37,10 @@ pub(super) struct Switchover {
     /// The new leader.
     #[arg(long)]
     candidate: Option<String>,
-    /// When; ISO 8601, or now.
+    /// Time to schedule it for, in ISO 8601, or now.
     #[arg(long)]
     scheduled: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }
@@ -52,7 +52,7 @@ pub(super) struct Failover {
     /// The new leader.
     #[arg(long)]
     candidate: Option<String>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }

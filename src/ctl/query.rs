@@ -52,7 +52,7 @@ pub(super) struct Query {
     /// Output format.
     #[arg(long, default_value = "tsv")]
     format: String,
-    /// Delimiter of tsv.
+    /// Column delimiter for tsv.
     #[arg(long, default_value = "\t", allow_hyphen_values = true)]
     delimiter: String,
     #[command(flatten)]

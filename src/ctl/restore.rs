@@ -19,7 +19,7 @@ pub(super) struct Restore {
     cluster: ClusterArgument,
     #[command(flatten)]
     moment: Moment,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }
@@ -33,13 +33,13 @@ pub(super) struct Extract {
     /// The database.
     #[arg(long, value_name = "NAME")]
     database: String,
-    /// A table, as it is written in SQL. Can be repeated. Without it, the whole database is taken.
+    /// A table, written as in SQL. Can be repeated. The default is the whole database.
     #[arg(long = "table", value_name = "NAME")]
     tables: Vec<String>,
-    /// The new schema for the tables, or the name of the new database. The default has the present time in it.
+    /// The new schema for the tables, or the name of the new database. The default includes the current time.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
-    /// Leave a file for pg_restore on the leader, and change nothing in the cluster.
+    /// Write a file for pg_restore on the leader, and change nothing in the cluster.
     #[arg(long, conflicts_with = "name")]
     dump: bool,
 }
@@ -54,7 +54,7 @@ struct Moment {
     /// Follow this timeline instead of the one on which the cluster was at the target's time.
     #[arg(long, value_name = "NUMBER")]
     timeline: Option<String>,
-    /// Begin with this backup instead of the one that suits the target.
+    /// Start from this backup instead of the one chosen for the target.
     #[arg(long, value_name = "LABEL")]
     backup: Option<String>,
 }
@@ -62,13 +62,13 @@ struct Moment {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Target {
-    /// How the cluster was before it was restored last.
+    /// The state of the cluster before the last restore.
     #[arg(long)]
     undo: bool,
-    /// A time with its zone, as "2026-03-01 12:00:00+01:00".
+    /// A time with its zone, such as "2026-03-01 12:00:00+01:00".
     #[arg(long, value_name = "TIME")]
     to_time: Option<String>,
-    /// A name given with pg_create_restore_point.
+    /// A restore point created with pg_create_restore_point.
     #[arg(long, value_name = "NAME")]
     to_name: Option<String>,
     /// A position in the WAL.

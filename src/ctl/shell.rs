@@ -7,16 +7,16 @@ use super::{Arguments, Done, Failure, Session, error};
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {
-    /// The shell that is to complete.
+    /// The shell to generate completions for.
     shell: Shell,
-    /// The name under which the command line is called.
+    /// The command name to complete.
     #[arg(long, default_value = "patronictl")]
     name: String,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Man {
-    /// Page of this command; without it of the whole program.
+    /// Print the page of this command instead of the whole program's.
     command: Option<String>,
 }
 

@@ -24,19 +24,19 @@ pub(super) struct Upgrade {
     to: Option<String>,
     #[command(flatten)]
     cluster: ClusterArgument,
-    /// Say what would speak against it, and change nothing.
+    /// Check whether the upgrade is possible, and change nothing.
     #[arg(long)]
     check: bool,
-    /// Go on with the data from before an upgrade, where the member that has the upgraded ones is lost.
+    /// Revert to the data from before an upgrade, if the member with the upgraded data is lost.
     #[arg(long, conflicts_with_all = ["to", "check"])]
     undo: bool,
-    /// Go on with the upgraded data after an undo, where no member has the data from before any more.
+    /// Return to the upgraded data after an undo, if no member has the older data any more.
     #[arg(long, conflicts_with_all = ["to", "check", "undo"])]
     redo: bool,
-    /// Make no backup before the upgrade.
+    /// Skip the backup before the upgrade.
     #[arg(long, requires = "to")]
     no_backup: bool,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }

@@ -14,8 +14,8 @@ use super::fault::{Target, duration};
 #[derive(Debug, Parser)]
 #[command(
     bin_name = "howdah cluster",
-    about = "Runs a whole cluster on this machine, for tests; with a command, injects a fault into the one that runs",
-    after_help = "PATRONI_RESTAPI_LISTEN is where the cluster takes commands (port 8008).",
+    about = "Runs a whole cluster on this machine, for tests; with a command, injects a fault into the running cluster",
+    after_help = "PATRONI_RESTAPI_LISTEN is where the cluster accepts commands (port 8008).",
     args_conflicts_with_subcommands = true
 )]
 pub(super) struct Arguments {
@@ -59,7 +59,7 @@ fn member_count(text: &str) -> Result<usize, String> {
 pub(super) enum Command {
     #[command(flatten)]
     Request(Request),
-    /// Becomes a member or the router, which ends when the process `parent` does.
+    /// Run as a member or the router, and exit when the process `parent` does.
     #[command(hide = true)]
     Supervised { parent: i32, words: Vec<OsString> },
 }

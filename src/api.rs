@@ -360,7 +360,9 @@ impl ActiveSettings {
                 HeaderName::try_from(name.as_str()),
                 HeaderValue::try_from(value.as_str()),
             ) else {
-                tracing::error!("restapi extra header {name:?} is no valid header; it is ignored");
+                tracing::error!(
+                    "restapi extra header {name:?} is not a valid header; it is ignored"
+                );
                 continue;
             };
             headers.retain(|(other, _)| *other != name);
@@ -380,7 +382,7 @@ fn server_token(tokens: &str) -> HeaderValue {
         other => {
             if other != "original" {
                 tracing::warn!(
-                    "restapi.server_tokens {tokens:?} is none of original, productonly, minimal; original is used"
+                    "restapi.server_tokens {tokens:?} is not one of original, productonly, minimal; original is used"
                 );
             }
             concat!("Howdah/", env!("CARGO_PKG_VERSION")).to_owned()
@@ -657,7 +659,7 @@ impl Api {
         let crowded = || {
             self.text(
                 503,
-                "Too many requests wait for this node or its store; ask again later",
+                "Too many requests are waiting for this node or its store; try again later",
             )
         };
         let is_known = self.live().rules.knows(caller, request.headers());
@@ -673,7 +675,7 @@ impl Api {
             },
             () = overdue(&mark, self.time_limit) => self.text(
                 503,
-                "The node or its store did not answer in time; what was asked for may still happen",
+                "The node or its store did not answer in time; the request may still take effect",
             ),
             () = evicted(&mark, &permit) => crowded(),
             // The client has gone, so this response is never read.

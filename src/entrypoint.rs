@@ -112,7 +112,7 @@ fn settings(words: &[String]) -> Result<Vec<(String, String)>, Fault> {
         }
         let mut letters = word.chars().skip(1);
         let Some(letter) = letters.next().filter(|_| word.starts_with('-')) else {
-            return Err(fault("is no option of the server"));
+            return Err(fault("is not a server option"));
         };
         let rest: String = letters.collect();
         let fixed = |name: &str, value: &str| Ok((name.to_owned(), value.to_owned()));
@@ -134,7 +134,7 @@ fn settings(words: &[String]) -> Result<Vec<(String, String)>, Fault> {
             'l' if rest.is_empty() => fixed("ssl", "on")?,
             _ => {
                 return Err(fault(
-                    "is not an option that a member can take; write -c NAME=VALUE",
+                    "is not an option that a member accepts; use -c NAME=VALUE",
                 ));
             }
         });

@@ -531,7 +531,7 @@ impl Init {
             say(
                 "WARNING",
                 &format!(
-                    "PostgreSQL (pid {}) has no agent any more: stopping it fast",
+                    "PostgreSQL (pid {}) has lost its agent: stopping it with a fast shutdown",
                     postmaster.pid
                 ),
             );
@@ -625,7 +625,7 @@ impl Init {
                 if !noticed {
                     say(
                         "WARNING",
-                        "the agent's lease runs out and was not renewed; PostgreSQL does not run",
+                        "the agent's lease is expiring and was not renewed; PostgreSQL is not running",
                     );
                 }
                 return;
@@ -655,7 +655,7 @@ impl Init {
         {
             say(
                 "ERROR",
-                "PostgreSQL is stopped, because nobody could say that this node still leads",
+                "PostgreSQL is stopped, because this node's leadership could not be confirmed",
             );
             self.fencing = None;
             match self.agent {
@@ -708,7 +708,7 @@ impl Init {
             // Start the agent anyway, since it matters more. The standbys then wait for the lease to end.
             say(
                 "WARNING",
-                &format!("standbys cannot learn at once when this container ends: {error}"),
+                &format!("standbys cannot detect immediately when this container exits: {error}"),
             );
         }
         let mut command = self.command();
@@ -737,7 +737,7 @@ fn anchor() -> Option<Anchor> {
     if let Err(error) = &anchor {
         say(
             "WARNING",
-            &format!("standbys cannot learn at once when this container ends: {error}"),
+            &format!("standbys cannot detect immediately when this container exits: {error}"),
         );
     }
     anchor.ok()

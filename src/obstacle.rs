@@ -85,15 +85,14 @@ fn remedy(dir: &Path, place: &Path, owner: u32, me: u32, why: ErrorKind) -> Stri
         return format!("{nearest} must be writable");
     }
     let or =
-        "or start the container with --user 0, which does that and goes on as an ordinary user";
+        "or start the container with --user 0, which does that and then runs as an ordinary user";
     if place == dir {
         format!(
             "it belongs to user {owner}, and this is user {me}: give it to this user (chown {me} {shown}), {or}"
         )
     } else {
         format!(
-            "it does not exist, and this is user {me}, who may not make it in {nearest}, which belongs to user {owner}: make it \
-             and give it to this user (mkdir -p {shown} && chown {me} {shown}), {or}"
+            "it does not exist, and this is user {me}, who may not create it in {nearest}, which belongs to user {owner}: create it and give it to this user (mkdir -p {shown} && chown {me} {shown}), {or}"
         )
     }
 }

@@ -77,7 +77,9 @@ impl Pooler {
                     if std::mem::take(&mut is_first) {
                         tracing::info!("no pooler yet: {error}");
                     } else {
-                        tracing::error!("no pooler, the next attempt is in {seconds} s: {error}");
+                        tracing::error!(
+                            "the pooler is not running; retrying in {seconds} s: {error}"
+                        );
                     }
                 }
             }
@@ -98,7 +100,7 @@ impl Pooler {
         let replication = replication.clone().or_else(kept);
         let Some(password) = config.pooler.password(replication.as_ref()) else {
             bail!(
-                "PATRONI_POOLER_PASSWORD is not set, and there is no password of the replication user to make one of"
+                "PATRONI_POOLER_PASSWORD is not set, and there is no replication password to derive it from"
             );
         };
         let (database, wait) = (&config.local_database(), config.router.wait);
@@ -128,7 +130,7 @@ impl Pooler {
             .context("start the pooler")?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         let process = pid.map(Process::open).transpose()?.flatten();
-        let process = process.context("the pooler ended at once")?;
+        let process = process.context("the pooler exited immediately")?;
         let mut log_lines = child
             .stderr
             .take()
@@ -176,14 +178,14 @@ impl Pooler {
                     }
                     bail!("PgBouncer ended: {}", ended?);
                 }
-                changed = self.primary.changed() => changed.context("nobody hears the members any more")?,
+                changed = self.primary.changed() => changed.context("updates from the members have stopped")?,
                 () = tokio::time::sleep(due) => {}
                 never = &mut presence, if is_ready => match never {},
                 _ = self.hangups.recv() => {
                     self.read_again();
                     let wanted = self.settings()?;
                     if wanted.need_restart(&settings) {
-                        tracing::info!("the pooler is started anew for its new settings");
+                        tracing::info!("restarting the pooler to apply its new settings");
                         child.kill().await?;
                         return Ok(());
                     }
@@ -220,7 +222,7 @@ fn announce(title: &str, settings: &Settings, home: &RuntimeDir) {
     );
     if settings.shares_sessions() {
         tracing::info!(
-            "through the pooler nothing of a session outlives its transaction: no SET, no temporary table, no advisory lock, no LISTEN"
+            "through the pooler, session state does not outlive a transaction: SET, temporary tables, advisory locks and LISTEN do not persist"
         );
     }
 }
@@ -269,7 +271,7 @@ impl RuntimeDir {
             }
         }
         bail!(
-            "no directory can be made for the pooler: {}",
+            "cannot create a directory for the pooler: {}",
             refused.join("; ")
         )
     }
@@ -308,7 +310,9 @@ fn own_directory(path: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(path)?;
     let me = rustix::process::geteuid().as_raw();
     if !found.is_dir() || found.uid() != me || found.mode() & 0o077 != 0 {
-        return Err(io::Error::other("it is there and not this user's alone"));
+        return Err(io::Error::other(
+            "it already exists and is not private to this user",
+        ));
     }
     Ok(())
 }

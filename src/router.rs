@@ -136,7 +136,7 @@ pub fn alone(path: Option<&Path>, environment: &dyn Environment) -> anyhow::Resu
     }
     let replication = &config.postgresql.authentication.replication.password;
     if config.pooler.listen.is_some() && config.pooler.password(replication.as_ref()).is_none() {
-        let reason = "is required: the members have it as well, and make with it the role that looks users up";
+        let reason = "is required: set it as on the members, which use it to create the role that looks up users";
         return Err(Faults(vec![Fault {
             name: "PATRONI_POOLER_PASSWORD".to_owned(),
             reason: reason.to_owned(),
@@ -262,10 +262,10 @@ fn run(
             () = show(&figures, &client, agent.as_deref()) => Ok(()),
             () = serve(status, page) => Ok(()),
             () = pool(pooler) => Ok(()),
-            () = follower.run(requests) => anyhow::bail!("nothing can be heard any more"),
+            () = follower.run(requests) => anyhow::bail!("updates from the cluster have stopped"),
             ended = ended => match ended {
                 Ok(outcome) => Ok(outcome?),
-                Err(_) => anyhow::bail!("the thread that carries connections is gone"),
+                Err(_) => anyhow::bail!("the thread that forwards connections has exited"),
             },
         }
     });
@@ -335,7 +335,7 @@ async fn show(figures: &LiveCounters, client: &Client, agent: Option<&str>) {
         if complaint != trouble
             && let Some(trouble) = &trouble
         {
-            tracing::info!("the agent does not take this router's figures: {trouble}");
+            tracing::info!("cannot report this router's metrics to the agent: {trouble}");
         }
         (shown, complaint) = (Some(counters), trouble);
     }
@@ -371,7 +371,7 @@ fn connections(wanted: usize) -> usize {
     if limit.current.is_some_and(|now| now < needed) {
         limit.current = Some(limit.maximum.map_or(needed, |most| needed.min(most)));
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!("cannot have more descriptors: {error}");
+            tracing::warn!("cannot raise the limit of open files: {error}");
         }
     }
     let have = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);

@@ -122,7 +122,7 @@ async fn run(
     let stop_signal = stop_signal()?;
     let address = variables.control.to_string();
     let listener = listen::bind(&address, 0).with_context(|| {
-        format!("cannot take requests for faults on {address}; PATRONI_RESTAPI_LISTEN names another address")
+        format!("cannot listen for fault requests on {address}; set another address in PATRONI_RESTAPI_LISTEN")
     })?;
     let _client_ports = variables.reserve_client_ports()?;
     let directory = Directory::open(directory, members, variables.is_throwaway)?;
@@ -132,7 +132,7 @@ async fn run(
         None => Log::in_file(directory.path.join("log"))?,
     };
     say(&format!(
-        "Starting {members} members in {}. This cluster is for tests: one machine is no high availability.",
+        "Starting {members} members in {}. This cluster is for tests: a single machine is not highly available.",
         directory.path.display()
     ));
     let socket = container.map(|it| unix_socket::listen(&it.socket_dir, variables.primary_port()));

@@ -121,7 +121,7 @@ enum State {
 enum Unusable {
     #[error("cannot open it: {0}")]
     Open(#[source] io::Error),
-    #[error("it does not tell its timeout: {0}")]
+    #[error("it does not report its timeout: {0}")]
     Mute(#[source] io::Error),
     #[error(
         "a timeout of {timeout} s is too short: at least {shortest} s are needed between two renewals of the leader key and for stopping \
@@ -130,7 +130,7 @@ enum Unusable {
     TooShort { timeout: u64, shortest: u64 },
     #[error("its timeout is {actual} s and cannot be set to {wanted} s")]
     TooLong { actual: u64, wanted: u64 },
-    #[error("it does not take keepalives: {0}")]
+    #[error("it does not accept keepalives: {0}")]
     KeepAlive(#[source] io::Error),
 }
 
@@ -256,7 +256,7 @@ impl Watchdog {
             Ok(actual) => {
                 if actual > rules.timeout {
                     tracing::warn!(
-                        "the watchdog fires after {} s, not after {} s as its settings want",
+                        "the watchdog fires after {} s, not after {} s as configured",
                         actual.as_secs(),
                         rules.timeout.as_secs()
                     );
@@ -288,7 +288,7 @@ impl Watchdog {
             // This is usual in a container, and mode `automatic` allows it.
             tracing::info!("no watchdog: there is no device {device}");
         } else {
-            tracing::warn!("going on without the watchdog {device}: {reason}");
+            tracing::warn!("continuing without the watchdog {device}: {reason}");
         }
         self.state = State::Failed;
     }

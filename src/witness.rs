@@ -76,8 +76,8 @@ fn reload(loaded: &mut crate::config::Loaded) {
     }
     let log = crate::telemetry::Settings::from_config(&loaded.config.log);
     match crate::telemetry::apply(&log) {
-        Ok(()) => tracing::info!("the log is as configured; other settings need a restart"),
-        Err(error) => tracing::error!("the log stays as it is: {error:#}"),
+        Ok(()) => tracing::info!("the log settings were reloaded; other settings need a restart"),
+        Err(error) => tracing::error!("the log settings are unchanged: {error:#}"),
     }
 }
 

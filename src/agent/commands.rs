@@ -32,7 +32,7 @@ enum Reply {
 /// Sends an answer. It is not an error if the client has gone away.
 fn send<T>(reply: oneshot::Sender<T>, answer: T) {
     if reply.send(answer).is_err() {
-        tracing::debug!("nobody waits for the answer any more");
+        tracing::debug!("the requester is no longer waiting for the answer");
     }
 }
 
@@ -171,7 +171,7 @@ impl Agent {
                     match senders::end(&settings, &standby).await {
                         Ok(count) => send(reply, count),
                         Err(error) => {
-                            tracing::debug!("cannot end what sends to {standby}: {error}")
+                            tracing::debug!("cannot terminate the WAL sender of {standby}: {error}")
                         }
                     }
                 });
@@ -293,7 +293,7 @@ impl Agent {
             self.queue_restart(&restart.conditions, None);
             self.wake_by(clock::now());
         } else {
-            tracing::info!("the scheduled restart is not done: its conditions do not hold");
+            tracing::info!("the scheduled restart is skipped: its conditions are not met");
         }
     }
 

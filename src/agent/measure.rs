@@ -18,7 +18,7 @@ impl Agent {
                     self.counters.failovers.observe(took);
                     let ms = took.as_millis();
                     tracing::info!(
-                        "writes are taken again, {ms} ms after the cluster was without a leader"
+                        "accepting writes again, {ms} ms after the cluster lost its leader"
                     );
                 }
             }

@@ -82,7 +82,7 @@ impl Peers {
                     .call(Method::DELETE, &api_url, "failsafe", Some(&body), limit)
                     .await;
                 if let Err(error) = response {
-                    tracing::debug!("{name} is not released from its word: {error}");
+                    tracing::debug!("cannot release {name} from its promise: {error}");
                 }
             });
         }

@@ -188,7 +188,7 @@ impl Rules {
         }
         Err(Refused(
             403,
-            "Access is denied: a page may change something under this node's own address only, or where restapi.authentication is set",
+            "Access is denied: a web page may make changes only from this node's own address, or if restapi.authentication is set",
         ))
     }
 

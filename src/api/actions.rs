@@ -607,15 +607,15 @@ pub(super) async fn failsafe(State(api): State<Arc<Api>>, request: Request) -> A
             Err(api.text(500, &format!("{leader} holds the leader lock")))
         }
         FailsafeOutcome::Refused => {
-            let text = "The store answers here and refuses whoever asks: this member may lead";
+            let text = "The store is reachable from here and refuses the caller: this member may become the leader";
             Err(api.text(500, text))
         }
         FailsafeOutcome::Removed => {
-            let text = "The store says that whoever asks has been removed from the cluster";
+            let text = "The store says that the caller has been removed from the cluster";
             Err(api.text(500, text))
         }
         FailsafeOutcome::Stranger => {
-            let text = "Whoever asks is no member of this cluster with that api_url";
+            let text = "The caller is not a member of this cluster with that api_url";
             Err(api.text(500, text))
         }
         FailsafeOutcome::NotEnabled => Err(error_page(
@@ -642,7 +642,7 @@ pub(super) async fn delete_failsafe(State(api): State<Arc<Api>>, request: Reques
     if ask(&api, Some(AGENT_TIMEOUT), command).await? {
         Ok(api.text(200, "Released"))
     } else {
-        Err(api.text(404, "No such word was given"))
+        Err(api.text(404, "No such promise was given"))
     }
 }
 

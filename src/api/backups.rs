@@ -137,7 +137,7 @@ impl Api {
         backups.filter(is_configured).ok_or_else(|| {
             self.text(
                 404,
-                "No backups are made here: PATRONI_BACKUP_REPOSITORY is not set",
+                "Backups are not configured: PATRONI_BACKUP_REPOSITORY is not set",
             )
         })
     }
@@ -217,7 +217,7 @@ pub(super) async fn post_task(State(api): State<Arc<Api>>, request: Request) -> 
         .flatten()
     {
         Some(progress) => Ok(api.json(&json!(progress))),
-        None => Err(api.text(503, "The backup does not answer in time")),
+        None => Err(api.text(503, "The backup request timed out")),
     }
 }
 
@@ -307,14 +307,14 @@ fn answer_to(api: &Api, taken: Option<RequestOutcome>) -> Response<Body> {
         Some(RequestOutcome::Restoring) => api.text(202, "A restore has begun"),
         Some(RequestOutcome::Busy(kind)) => api.text(
             409,
-            &format!("A backup is being made already: {}", kind.word()),
+            &format!("A backup is already running: {}", kind.word()),
         ),
         Some(RequestOutcome::NotLeader) => api.text(
             503,
-            "Only the leader makes backups, and only while its PostgreSQL takes writes",
+            "Only the leader takes backups, and only while its PostgreSQL accepts writes",
         ),
         Some(RequestOutcome::Trouble(trouble)) => api.text(500, &trouble),
-        None => api.text(503, "The repository does not answer in time"),
+        None => api.text(503, "The repository did not answer in time"),
     }
 }
 
@@ -335,7 +335,10 @@ mod tests {
                 json!({"target_xid": "7", "target_name": "sale"}),
                 "exactly one target",
             ),
-            (json!({"target_time": "2026-03-01 12:00"}), "has no zone"),
+            (
+                json!({"target_time": "2026-03-01 12:00"}),
+                "has no time zone",
+            ),
             (json!({"target_time": true}), "should be a text"),
             (json!({"target": "yesterday"}), "is not known here"),
             (json!({"undo": true, "target_xid": 7}), "is not known here"),

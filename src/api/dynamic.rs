@@ -137,7 +137,7 @@ pub(super) async fn check(
         None => Err(error_page(
             503,
             "Service Unavailable",
-            "The node did not find out in time what PostgreSQL takes",
+            "Validating the settings with PostgreSQL timed out",
         )),
     }
 }
@@ -166,7 +166,7 @@ async fn with_warnings(
         .any(|section| before.get(*section) != data.get(*section));
     if is_about_postgresql {
         for line in objections(api, data).await.unwrap_or_default() {
-            let text = format!("PostgreSQL does not take {line}").replace(['"', '\\'], "'");
+            let text = format!("PostgreSQL rejects {line}").replace(['"', '\\'], "'");
             let text = text.replace(|c: char| !(' '..='~').contains(&c), "?");
             if let Ok(value) = HeaderValue::try_from(format!("299 - \"{text}\"")) {
                 response.headers_mut().append(WARNING, value);

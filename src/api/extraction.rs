@@ -36,7 +36,7 @@ async fn ask<T>(
         Ok(Some(answer)) => answer.map_err(|reason| api.text(500, &reason)),
         Ok(None) | Err(_) => Err(api.text(
             503,
-            "The repository does not answer in time, or this member does not lead any more",
+            "The repository did not answer in time, or this member is no longer the leader",
         )),
     }
 }
@@ -80,7 +80,7 @@ fn parse(mut body: Map<String, Value>) -> Result<Extraction, String> {
         }
         _ => {
             return Err(
-                "dump should be true or false, and a dump has no name in the cluster".to_owned(),
+                "dump should be true or false, and cannot be combined with a new name".to_owned(),
             );
         }
     };
@@ -105,7 +105,7 @@ pub(super) async fn drops(
             Some(Parsed::Zoned(time)) => Ok(timestamps::wall(time)),
             Some(Parsed::Local(_)) | None => Err(api.text(
                 400,
-                &format!("{key} should be a time with its zone, as 2026-03-01 12:00:00+01:00 is"),
+                &format!("{key} should be a time with its zone, such as 2026-03-01 12:00:00+01:00"),
             )),
         },
     };

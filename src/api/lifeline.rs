@@ -36,7 +36,7 @@ pub(super) async fn post(State(api): State<Arc<Api>>, mut request: Request) -> A
     let (Some(session), Some(from), Some(to)) =
         (query.get("session"), address("from"), address("to"))
     else {
-        let what = "\"session\" has to name the leader key's, \"from\" and \"to\" both ends of the connection";
+        let what = "\"session\" must be the leader key's session, and \"from\" and \"to\" the two ends of the connection";
         return Err(api.text(400, what));
     };
     let session = session.to_owned();
@@ -110,7 +110,7 @@ async fn keep<S: AsyncWrite + Unpin>(
     if seen != (plain(from), plain(to)) {
         let (peer, own) = seen;
         return Err(io::Error::other(format!(
-            "it arrives from {peer} at {own}: something between the members carries it"
+            "it arrives from {peer} at {own}: a proxy or NAT is between the members"
         )));
     }
     if clock.is_some_and(|clock| !end_to_end::is_opened_by(line, clock)) {

@@ -138,7 +138,7 @@ impl Listener {
         );
         let watch = |stream: &TcpStream, mark: &Arc<ConnectionState>| {
             if let Err(error) = self.hangups.watch(stream, mark.number()) {
-                tracing::debug!("connection of {peer}: {error}; it is not seen when it hangs up");
+                tracing::debug!("connection of {peer}: {error}; a disconnect will not be detected");
             }
         };
         match self.tls.acceptor.clone() {
@@ -214,7 +214,7 @@ async fn encrypted(
         }
         Ok(Err(error)) => tracing::debug!("TLS handshake with {peer}: {error}"),
         Err(_) => tracing::debug!(
-            "TLS handshake with {peer}: no end within {} s",
+            "TLS handshake with {peer}: timed out after {} s",
             REQUEST_HEAD_TIMEOUT.as_secs()
         ),
     }

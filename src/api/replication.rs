@@ -18,7 +18,7 @@ const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn delete(State(api): State<Arc<Api>>, request: Request) -> Answer {
     let body = read_object(request, BodyRequirement::Body).await?;
     let Some(standby) = body.get("standby").and_then(Value::as_str) else {
-        return Err(api.text(400, "\"standby\" has to name who receives"));
+        return Err(api.text(400, "\"standby\" must name the receiving standby"));
     };
     let standby = standby.to_owned();
     let ended = ask(&api, Some(TERMINATE_TIMEOUT), |reply| Command::EndSender {

@@ -62,7 +62,7 @@ pub(crate) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>,
         let allowed = ciphers::allowed(list);
         if allowed.is_empty() {
             tracing::warn!(
-                "restapi.ciphers {list:?} leaves no cipher of TLS 1.2 that this program has: only clients with TLS 1.3 can connect"
+                "restapi.ciphers {list:?} contains no supported TLS 1.2 cipher: only clients with TLS 1.3 can connect"
             );
         }
         provider

@@ -106,7 +106,7 @@ pub(super) async fn post(
     };
     let found = tokio::time::timeout(UPGRADE_CHECK_TIMEOUT, asking).await;
     let Ok(Some(found)) = found else {
-        return Err(api.text(503, "PostgreSQL could not be looked at in time"));
+        return Err(api.text(503, "Checking PostgreSQL timed out"));
     };
     let begun = !check && !found.iter().any(|finding| finding.blocks);
     let findings: Vec<Value> = found.iter().map(finding).collect();
@@ -138,13 +138,13 @@ pub(super) async fn reindex(
         Ok(Some(Ok(lines))) if lines.is_empty() => Ok(api.text(200, "There is nothing to rebuild")),
         Ok(Some(Ok(lines))) => Ok(api.text(202, &lines.join("\n"))),
         Ok(Some(Err(reason))) => Err(api.text(503, &reason)),
-        Ok(None) | Err(_) => Err(api.text(503, "PostgreSQL could not be looked at in time")),
+        Ok(None) | Err(_) => Err(api.text(503, "Checking PostgreSQL timed out")),
     }
 }
 
 fn parse_request(body: &Map<String, Value>) -> Result<(PgVersion, bool), &'static str> {
     if body.keys().any(|key| key != "to" && key != "check") {
-        return Err("only \"to\", \"check\" and \"backup\" are known here");
+        return Err("only \"to\", \"check\" and \"backup\" are accepted");
     }
     let to = match body.get("to") {
         Some(Value::String(text)) => PgVersion::from_major(text).ok(),
@@ -177,7 +177,7 @@ mod tests {
             (json!({}), "a major version"),
             (json!({"to": "newest"}), "a major version"),
             (json!({"to": "18", "check": "so"}), "true or false"),
-            (json!({"to": "18", "force": true}), "known here"),
+            (json!({"to": "18", "force": true}), "are accepted"),
         ] {
             let refused = read(body).unwrap_err();
             assert!(refused.contains(reason), "{refused}");

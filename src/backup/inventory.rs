@@ -297,7 +297,7 @@ pub enum InfoError {
     #[error("{0}")]
     Repository(String),
     /// The output is not in pgBackRest's format.
-    #[error("pgbackrest's answer is not understood: {0}")]
+    #[error("cannot parse pgbackrest's output: {0}")]
     Unreadable(String),
 }
 
@@ -456,8 +456,7 @@ fn trouble(message: &str) -> String {
     }
     let file = message.split('\'').nth(1).unwrap_or("its files");
     format!(
-        "{file} {UNDECRYPTABLE}: the passphrase is missing or not the one with which this repository was made (PATRONI_BACKUP_PASSPHRASE, for a \
-         new cluster of another one's backups PATRONI_RESTORE_PASSPHRASE), or the file is damaged"
+        "{file} {UNDECRYPTABLE}: the passphrase is missing or not the one this repository was created with (PATRONI_BACKUP_PASSPHRASE, or PATRONI_RESTORE_PASSPHRASE when restoring another cluster's backups), or the file is damaged"
     )
 }
 

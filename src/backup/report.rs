@@ -168,7 +168,7 @@ impl Report {
                 say(false, format!("Every moment {ranges} can be restored"));
             }
             true if self.running.is_some() => {
-                say(false, "The first backup is being made".to_owned());
+                say(false, "The first backup is running".to_owned());
             }
             true if self.inventory.is_some() => say(
                 true,
@@ -180,13 +180,13 @@ impl Report {
             Some((at, None)) => say(
                 false,
                 format!(
-                    "A restore was tried on {}, and everything could be read",
+                    "The trial restore on {} succeeded, and all data could be read",
                     iso_utc(at)
                 ),
             ),
             Some((at, Some(reason))) => say(
                 true,
-                format!("A restore was tried in vain on {}: {reason}", iso_utc(at)),
+                format!("The trial restore on {} failed: {reason}", iso_utc(at)),
             ),
             None => {}
         }
@@ -215,7 +215,10 @@ impl Report {
             && self.running.is_none()
         {
             let next = iso_utc(next);
-            say(true, format!("The backup of {next} has not been made"));
+            say(
+                true,
+                format!("The backup scheduled for {next} was not taken"),
+            );
         }
         if let Some(trouble) = &self.trouble {
             say(true, format!("No new backups: {trouble}"));
@@ -225,10 +228,10 @@ impl Report {
         {
             let full = archive.full_at(now).map(|at| {
                 let at = iso_utc(at);
-                format!(", and at this rate its disk is full at {at}")
+                format!(", and at this rate its disk will be full at {at}")
             });
             let text = format!(
-                "{} WAL segments wait for the archive since {}{}",
+                "{} WAL segments have been waiting to be archived since {}{}",
                 archive.waiting,
                 iso_utc(since),
                 full.unwrap_or_default()
@@ -265,7 +268,7 @@ mod tests {
         assert!(
             remarks[0]
                 .text
-                .ends_with("its disk is full at 2027-01-15T14:00:00+00:00"),
+                .ends_with("its disk will be full at 2027-01-15T14:00:00+00:00"),
             "{remarks:?}"
         );
         assert_eq!(report.remarks(WallTime(hours(0).0 + 60_000)), []);

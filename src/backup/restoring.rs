@@ -29,8 +29,7 @@ pub enum Unreachable {
     },
     /// The recovery could not go from this backup to the target.
     #[error(
-        "the backup {label:?} is not in the history of timeline {timeline}, which a restore has begun at an earlier moment: choose another one, \
-         or its own timeline {own}"
+        "the backup {label:?} is not in the history of timeline {timeline}, which a restore started at an earlier point: choose another backup, or its own timeline {own}"
     )]
     Elsewhere {
         label: String,
@@ -50,7 +49,7 @@ pub enum Unreachable {
     },
     /// The archive lacks WAL between every backup and the target.
     #[error(
-        "{target} cannot be restored, because {segment} is missing or damaged in the archive: what can be had is {range}"
+        "{target} cannot be restored, because {segment} is missing or damaged in the archive: the restorable range is {range}"
     )]
     Gap {
         /// The target, as text for users.
@@ -71,11 +70,11 @@ pub enum Unreachable {
     },
     /// There is nothing to undo.
     #[error(
-        "the archive knows of no restore that could be undone: there was none, or the backups from before it have expired"
+        "the archive has no restore to undo: there was none, or the backups from before it have expired"
     )]
     NotRestored,
     /// The target is before the first backup, or after the last WAL.
-    #[error("{target} cannot be restored: what can be had is {range}")]
+    #[error("{target} cannot be restored: the restorable range is {range}")]
     Outside {
         /// The target, as text for users.
         target: String,
@@ -576,7 +575,7 @@ mod tests {
             (
                 "TARGET_TIME",
                 "2026-03-01 11:59:59Z",
-                "2026-03-01T11:59:59+00:00 cannot be restored: what can be had is every moment from 2026-03-01T12:00:01+00:00 \
+                "2026-03-01T11:59:59+00:00 cannot be restored: the restorable range is every moment from 2026-03-01T12:00:01+00:00 \
                  (position 0/3000000) to 2026-03-03T12:00:00+00:00",
             ),
             ("TARGET_TIME", "2026-03-03 12:01Z", "cannot be restored"),

@@ -173,7 +173,7 @@ pub(super) fn section(
     {
         reader.fault(
             "backup.repository",
-            "lies in the data directory, with which it would be lost",
+            "is inside the data directory and would be lost with it",
         );
     }
     let stanza = match plain(reader, "backup.stanza").map(|text| text.parse::<Stanza>()) {
@@ -273,7 +273,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Location> {
                 };
                 reader.fault(
                     there,
-                    format!("is given without PATRONI_BACKUP_{missing}; both belong together"),
+                    format!("is given without PATRONI_BACKUP_{missing}; set both"),
                 );
             }
             return Some(Location::S3 {
@@ -322,10 +322,7 @@ fn place(reader: &mut Reader<'_>, key: &str, text: &str) -> Option<Location> {
 pub(super) fn plain(reader: &mut Reader<'_>, key: &str) -> Option<String> {
     let text = reader.text(key)?;
     if text.contains(char::is_control) {
-        reader.fault(
-            key,
-            "has more than one line, or characters that do not print",
-        );
+        reader.fault(key, "has more than one line, or non-printable characters");
         return None;
     }
     Some(text)
@@ -394,8 +391,8 @@ mod tests {
             ("REPOSITORY", "/var/lib/postgresql/data/b", "data directory"),
             ("REPOSITORY", "/b\nrepo1-type=s3", "more than one line"),
             ("STANZA", "a/b", "name of a stanza"),
-            ("SCHEDULE", "nightly", "\"nightly\" is no schedule"),
-            ("SCHEDULE", "0 0 1 * * *", "is no schedule"),
+            ("SCHEDULE", "nightly", "\"nightly\" is not a cron schedule"),
+            ("SCHEDULE", "0 0 1 * * *", "is not a cron schedule"),
             ("SCHEDULE", "0 0 30 2 *", "there is no such day"),
             ("KEEP", "0", "must be between 1"),
             ("FROM", "standby", "one of leader, replica"),

@@ -44,8 +44,7 @@ impl Address {
     }
 
     fn parse(text: &str) -> Result<Address, &'static str> {
-        let wanted =
-            "is no address of a server, as postgresql://postgres:secret@db.example:5432 is";
+        let wanted = "is not a server URL such as postgresql://postgres:secret@db.example:5432";
         let (scheme, user, rest) = Address::parts(text).ok_or(wanted)?;
         if !["postgresql://", "postgres://"].contains(&scheme) || rest.is_empty() {
             return Err(wanted);
@@ -53,7 +52,7 @@ impl Address {
         let (_, query) = rest.split_once('?').unwrap_or_default();
         if query.split('&').any(|pair| pair.starts_with("password=")) {
             return Err(
-                "has the password among its options, where others could see it; write it behind the user, as user:password@host",
+                "has the password among its options, where others could see it; put it after the user, as user:password@host",
             );
         }
         let (user, password) = match user.map(|user| user.split_once(':').unwrap_or((user, ""))) {
@@ -121,7 +120,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Option<Import> {
             reader.missing(
                 "import.from",
                 "PATRONI_IMPORT_FROM",
-                format!("is required where there is something to import ({name})"),
+                format!("is required for an import ({name})"),
             );
         }
         return None;
@@ -188,7 +187,7 @@ mod tests {
         for (more, expected) in [
             (
                 &[("PATRONI_IMPORT_FROM", "db.example")][..],
-                "PATRONI_IMPORT_FROM: is no address of a server",
+                "PATRONI_IMPORT_FROM: is not a server URL",
             ),
             (
                 &[("PATRONI_IMPORT_FROM", "postgresql://db/?password=x")],
@@ -196,14 +195,14 @@ mod tests {
             ),
             (
                 &[("PATRONI_IMPORT_JOBS", "4")],
-                "PATRONI_IMPORT_FROM: is required where there is something to import",
+                "PATRONI_IMPORT_FROM: is required for an import",
             ),
             (
                 &[
                     ("PATRONI_IMPORT_FROM", "postgresql://db"),
                     ("PATRONI_RESTORE_FROM", "/backups"),
                 ],
-                "both say how a new cluster is made",
+                "both say how to create a new cluster",
             ),
         ] {
             let faults = load(more).unwrap_err();

@@ -35,7 +35,7 @@ pub(super) fn find(variables: &BTreeMap<String, String>) -> Vec<Fault> {
         .map(|(theirs, whose, ours)| {
             Fault::new(
                 theirs,
-                format!("is a variable of {whose} and has no effect; here it is {ours}"),
+                format!("is a variable of {whose} and has no effect; use {ours} instead"),
             )
         })
         .collect()
@@ -68,7 +68,7 @@ mod tests {
         assert_eq!(
             hints,
             [
-                "PGPASSWORD_STANDBY: is a variable of Spilo and has no effect; here it is PATRONI_REPLICATION_PASSWORD"
+                "PGPASSWORD_STANDBY: is a variable of Spilo and has no effect; use PATRONI_REPLICATION_PASSWORD instead"
             ]
         );
     }

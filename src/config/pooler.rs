@@ -82,9 +82,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
         match own {
             Some((_, "")) => reader.fault(
                 &key,
-                format!(
-                    "{name} is not for you to set: the pooler's own role and files depend on it"
-                ),
+                format!("{name} cannot be set: the pooler's own role and files depend on it"),
             ),
             Some((_, ours)) => reader.fault(
                 &key,
@@ -96,7 +94,7 @@ pub(super) fn section(reader: &mut Reader<'_>) -> Pooler {
             None if name.is_empty() || !name.bytes().all(is_name) => {
                 reader.fault(
                     &key,
-                    format!("{name:?} is no name of a setting of PgBouncer"),
+                    format!("{name:?} is not a valid PgBouncer setting name"),
                 );
             }
             None if !is_line(&text) || given.is_object() || given.is_array() => {
@@ -149,8 +147,8 @@ mod tests {
         );
         for (given, reason) in [
             ("{default_pool_size: 5}", "PATRONI_POOLER_SIZE"),
-            ("{auth_query: SELECT 1}", "auth_query is not for you to set"),
-            ("{\"a\\nb\": 1}", "no name of a setting"),
+            ("{auth_query: SELECT 1}", "auth_query cannot be set"),
+            ("{\"a\\nb\": 1}", "not a valid PgBouncer setting name"),
             ("{server_check_query: \"a\\nb\"}", "one line"),
         ] {
             let faults = read(&[("PATRONI_POOLER_PARAMETERS", given)]).unwrap_err();

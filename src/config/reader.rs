@@ -65,7 +65,7 @@ impl<'a> Reader<'a> {
         }
         let ours = self.layers.name_of(key);
         self.warnings
-            .push(format!("{theirs} is not used: {ours} says the same thing"));
+            .push(format!("{theirs} is not used: {ours} sets the same thing"));
         false
     }
 

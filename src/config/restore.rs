@@ -76,15 +76,15 @@ impl Target {
         match name {
             "target_time" => match timestamps::parse(text) {
                 Some(Parsed::Zoned(time)) => Ok(Target::Time(time)),
-                Some(Parsed::Local(_)) => Err(
-                    "has no zone, and clocks differ: write one behind it, as in 2026-03-01 12:00:00+01:00",
-                ),
-                None => Err("is no time, as 2026-03-01 12:00:00+01:00 is"),
+                Some(Parsed::Local(_)) => {
+                    Err("has no time zone: add one, as in 2026-03-01 12:00:00+01:00")
+                }
+                None => Err("is not a time such as 2026-03-01 12:00:00+01:00"),
             },
             "target_lsn" => (text.parse().map(Target::Position))
-                .map_err(|_| "is no position in the WAL, as 0/3000060 is"),
+                .map_err(|_| "is not a WAL position such as 0/3000060"),
             "target_xid" => {
-                (text.parse().map(Target::Transaction)).map_err(|_| "is no number of a transaction")
+                (text.parse().map(Target::Transaction)).map_err(|_| "is not a transaction ID")
             }
             "target_backup" => Ok(Target::Backup(text.to_owned())),
             _ => Ok(Target::Name(text.to_owned())),
@@ -127,7 +127,7 @@ pub(super) fn section(
     let targets = TARGETS.map(|name| format!("restore.{name}"));
     let Some(from) = repository(reader, "restore.from", "restore.passphrase") else {
         if let Some(key) = targets.iter().find(|key| reader.is_given(key)) {
-            let reason = "is required where there is something to restore";
+            let reason = "is required for a restore";
             let name = reader.layers.name_of(key);
             reader.missing(
                 "restore.from",
@@ -156,7 +156,7 @@ pub(super) fn section(
         .filter(|key| reader.is_given(key))
         .collect();
     if let [_, second, ..] = given[..] {
-        reader.fault(second, "is one target too many: a restore has one");
+        reader.fault(second, "is a second recovery target: set at most one");
     }
     let target = match given.first() {
         None => Target::End,
@@ -173,7 +173,7 @@ pub(super) fn section(
     if follow && target != Target::End {
         reader.fault(
             "restore.follow",
-            "and a target contradict each other: who follows the archive has no end",
+            "cannot be combined with a target: a cluster that follows the archive never stops replaying",
         );
     }
     Some(Restore {
@@ -237,10 +237,14 @@ mod tests {
     #[test]
     fn what_cannot_be_meant_is_refused() {
         for (name, text, reason) in [
-            ("RESTORE_TARGET_TIME", "2026-03-01 12:00", "has no zone"),
-            ("RESTORE_TARGET_TIME", "noon", "is no time"),
-            ("RESTORE_TARGET_LSN", "12", "is no position"),
-            ("RESTORE_TARGET_XID", "x", "is no number"),
+            (
+                "RESTORE_TARGET_TIME",
+                "2026-03-01 12:00",
+                "has no time zone",
+            ),
+            ("RESTORE_TARGET_TIME", "noon", "is not a time"),
+            ("RESTORE_TARGET_LSN", "12", "is not a WAL position"),
+            ("RESTORE_TARGET_XID", "x", "is not a transaction ID"),
             ("RESTORE_TARGET_TIMELINE", "oldest", "is neither a number"),
             ("BOOTSTRAP_METHOD", "other", "both say how"),
         ] {
@@ -252,7 +256,11 @@ mod tests {
             ("PATRONI_RESTORE_TARGET_TIME", "2026-03-01 12:00Z"),
             ("PATRONI_RESTORE_TARGET_XID", "7"),
         ];
-        assert!(load(&both).unwrap_err().contains("one target too many"));
+        assert!(
+            load(&both)
+                .unwrap_err()
+                .contains("a second recovery target")
+        );
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub enum SecretsError {
     Malformed(PathBuf),
     /// Throwaway mode is set for data that was not created in it, and that the user may want to keep.
     #[error(
-        "the data in {0} was made to be kept, and PATRONI_THROWAWAY would not flush what is written there; take the variable away, or give the member another data directory"
+        "the data in {0} was created as durable, and PATRONI_THROWAWAY would not flush writes to it; unset the variable, or give the member another data directory"
     )]
     NotThrowaway(PathBuf),
 }
@@ -94,7 +94,7 @@ impl fmt::Display for Origin {
             ),
             Origin::Made(path) => write!(
                 f,
-                "passwords that are not configured were made; they are in {}",
+                "passwords that are not configured were generated; they are in {}",
                 path.display()
             ),
         }

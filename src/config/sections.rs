@@ -311,7 +311,7 @@ fn check_single_bootstrap_method(reader: &mut Reader<'_>, bootstrap: &mut Bootst
         let first = reader.layers.name_of(first);
         reader.fault(
             second,
-            format!("and {first} both say how a new cluster is made; remove one of them"),
+            format!("and {first} both say how to create a new cluster; remove one of them"),
         );
     }
 }
@@ -453,7 +453,7 @@ fn official_superuser(
     if official.has_empty_password && superuser.password.is_none() && !official.trusts_everybody() {
         reader.fault(
             "POSTGRES_PASSWORD",
-            "is empty: give the superuser a password, or set POSTGRES_HOST_AUTH_METHOD=trust to let everybody in without one",
+            "is empty: give the superuser a password, or set POSTGRES_HOST_AUTH_METHOD=trust to allow all connections without one",
         );
     }
     let key = format!("{KEY}.username");
@@ -636,7 +636,7 @@ pub(crate) fn config(reader: &mut Reader<'_>, source: &Source) -> Option<Config>
         if is_throwaway && config.may_have_other_members() {
             reader.fault(
                 "throwaway",
-                "is for a member without others: a standby could not tell what it has of a leader that loses data",
+                "is only for a single-member cluster: standbys cannot safely follow a leader that loses data",
             );
         }
     }
@@ -674,8 +674,7 @@ fn tune(
 ) {
     let Some(megabytes) = host.memory else {
         reader.warnings.push(
-            "tune_by_memory has no effect: this system does not say how much memory there is"
-                .to_owned(),
+            "tune_by_memory has no effect: cannot determine this system's memory size".to_owned(),
         );
         return;
     };
@@ -860,7 +859,7 @@ fn log_format(reader: &mut Reader<'_>, json: bool) -> LogFormat {
             }
         }
         _ => {
-            reader.fault("log.format", "must be a text or a list of field names");
+            reader.fault("log.format", "must be a string or a list of field names");
             LogFormat::Plain(DEFAULT.to_owned())
         }
     }

@@ -17,7 +17,7 @@ pub(super) fn of_files(layers: &Layers) -> Vec<String> {
         } in keys
         {
             if let Some(first) = replaces {
-                found.push(format!("{key} ({file}) is written twice: what line {first} says is dropped (line {line})"));
+                found.push(format!("{key} ({file}) is written twice: the value in line {first} is ignored (line {line})"));
             }
             if *is_respelt && is_text(key) {
                 found.push(format!(
@@ -64,7 +64,7 @@ mod tests {
             ),
             (
                 "tags: {nofailover: true}\ntags: {}",
-                "what line 4 says is dropped",
+                "the value in line 4 is ignored",
                 5,
             ),
             ("scope: 2024.10", "put it in quotes", 4),

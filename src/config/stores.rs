@@ -237,7 +237,7 @@ pub(crate) fn section(
         // A member that was given only one of the stores would form a separate cluster there.
         if reader.layers.from_file {
             reader.warnings.push(format!(
-                "several stores are configured: {used} is used, {} is not; remove what is not meant",
+                "several stores are configured: {used} is used, {} is not; remove the one you do not want",
                 others.join(", ")
             ));
         } else {
@@ -249,7 +249,7 @@ pub(crate) fn section(
             let fault = Fault::new(
                 first,
                 format!(
-                    "names another store than {}: only one can be used; remove what is not meant",
+                    "names a different store than {}: only one can be used; remove the one you do not want",
                     others.join(", ")
                 ),
             );

@@ -290,14 +290,16 @@ fn several_stores_are_a_fault_of_the_environment_and_a_warning_about_a_file() {
     .to_string();
     assert_eq!(
         faults,
-        "PATRONI_CONSUL_HOST: names another store than PATRONI_ETCD3_HOSTS: only one can be used; remove what is not meant"
+        "PATRONI_CONSUL_HOST: names a different store than PATRONI_ETCD3_HOSTS: only one can be used; remove the one you do not want"
     );
     // Patroni's files may have both.
     let loaded = load_yaml(FILE, &[("PATRONI_CONSUL_HOST", "c")]).unwrap();
     assert_eq!(loaded.config.dcs.name(), "consul");
     assert_eq!(
         loaded.warnings,
-        ["several stores are configured: consul is used, etcd3 is not; remove what is not meant"]
+        [
+            "several stores are configured: consul is used, etcd3 is not; remove the one you do not want"
+        ]
     );
 }
 
@@ -918,7 +920,7 @@ fn our_variables_win_over_the_official_images_with_a_word() {
         ("POSTGRES_INITDB_ARGS", "PATRONI_BOOTSTRAP_INITDB"),
     ];
     let expected =
-        pairs.map(|(theirs, ours)| format!("{theirs} is not used: {ours} says the same thing"));
+        pairs.map(|(theirs, ours)| format!("{theirs} is not used: {ours} sets the same thing"));
     assert_eq!(loaded.warnings, expected);
     // Entry scripts turn these variables into a configuration file, but still export them.
     let written = load_yaml(FILE, &[("POSTGRES_USER", "me"), ("POSTGRES_PASSWORD", "")]).unwrap();
@@ -1002,7 +1004,7 @@ fn a_throwaway_database_is_fast_and_alone() {
     let faults = load(&[&variables[..], &others].concat()).unwrap_err();
     let faults = faults.to_string();
     assert!(
-        faults.starts_with("PATRONI_THROWAWAY: is for a member without others"),
+        faults.starts_with("PATRONI_THROWAWAY: is only for a single-member cluster"),
         "{faults}"
     );
 }

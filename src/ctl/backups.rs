@@ -90,7 +90,7 @@ impl Leader {
                 api_url,
             }),
             None => Err(Failure::Error(format!(
-                "the cluster has no leader, and only that one {duty}"
+                "the cluster has no leader, and only the leader {duty}"
             ))),
         }
     }
@@ -220,7 +220,7 @@ impl Session<'_> {
             true => Ok(()),
             false => self
                 .screen
-                .line("The moment before one of them is --to-lsn POSITION --exclusive"),
+                .line("To restore to just before one of them, use --to-lsn POSITION --exclusive"),
         }
     }
 
@@ -270,7 +270,7 @@ impl Session<'_> {
 
     async fn make_backup(&mut self, arguments: Now) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let leader = Leader::of(&target, "makes backups").await?;
+        let leader = Leader::of(&target, "takes backups").await?;
         let name = &leader.name;
         let kind = arguments
             .kind
@@ -297,7 +297,7 @@ impl Session<'_> {
             let trouble = reported["trouble"].as_str().map(str::to_owned);
             Some(made.map(|label| (label, is_damaged)).ok_or_else(|| {
                 trouble.unwrap_or_else(|| {
-                    format!("{name} has given the backup up: it does not lead any more")
+                    format!("{name} cancelled the backup: it is no longer the leader")
                 })
             }))
         });
@@ -357,7 +357,7 @@ pub(super) async fn ask(target: &Target) -> Result<Value, Failure> {
     let view = target.load().await?;
     let peers = target.peers(view.system_ids())?;
     let cluster = view.cluster;
-    let mut failure = Failure::Error("the cluster has no members that could be asked".to_owned());
+    let mut failure = Failure::Error("the cluster has no members to ask".to_owned());
     for (name, api_url) in leader_first(&cluster) {
         match get_json(&peers.member(name), api_url, "backups").await {
             Ok(reported) => return Ok(reported),
@@ -385,8 +385,11 @@ async fn get_json(client: &Client, api_url: &str, endpoint: &str) -> Result<Valu
     if answer.status != 200 {
         return Err(Failure::Error(answer.body));
     }
-    serde_json::from_str(&answer.body)
-        .map_err(|error| Failure::Error(format!("{api_url} tells nothing of {endpoint}: {error}")))
+    serde_json::from_str(&answer.body).map_err(|error| {
+        Failure::Error(format!(
+            "{api_url} gave no usable answer for {endpoint}: {error}"
+        ))
+    })
 }
 
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
@@ -482,14 +485,14 @@ fn remarks(reported: &Value) -> Vec<String> {
     if waiting > 0 {
         let since = time(&reported["archive"]["since"]);
         lines.push(format!(
-            "WAL segments that wait for the archive: {waiting}, since {since}"
+            "WAL segments waiting to be archived: {waiting}, since {since}"
         ));
     }
     if let Value::Object(trial) = &reported["trial"] {
         let at = time(&trial["at"]);
         lines.push(match trial["failed"].as_str() {
             None => format!("Last verified restore: {at}"),
-            Some(reason) => format!("A restore was tried in vain on {at}: {reason}"),
+            Some(reason) => format!("The trial restore on {at} failed: {reason}"),
         });
     }
     let warnings = reported["warnings"].as_array().into_iter().flatten();

@@ -332,7 +332,7 @@ impl Session<'_> {
             // A timeout is harmless, because the members log the same warnings when they get the configuration.
             for line in refused.unwrap_or_default() {
                 self.screen.complain(&format!(
-                    "Warning: PostgreSQL does not take {line}; it would count as not set"
+                    "Warning: PostgreSQL rejects {line}; it would be treated as not set"
                 ));
             }
         }
@@ -565,7 +565,7 @@ impl Session<'_> {
                 && clock::now().since(begin) > Duration::from_secs(limit)
             {
                 return error(format!(
-                    "the {noun} of {} is not over after {limit} seconds; it may still be under way",
+                    "the {noun} of {} has not finished after {limit} seconds; it may still be in progress",
                     target.name
                 ));
             }

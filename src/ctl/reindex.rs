@@ -18,7 +18,7 @@ impl Session<'_> {
         let leader = view.cluster.leader_member();
         let Some((name, api_url)) = leader.and_then(|it| Some((&it.name, it.api_url.as_deref()?)))
         else {
-            return error("the cluster has no leader, and only that one can rebuild indexes");
+            return error("the cluster has no leader, and only the leader can rebuild indexes");
         };
         let client = peers.member(name);
         let asking = client.call(Method::POST, api_url, "reindex", None, REQUEST_TIMEOUT);
@@ -39,9 +39,9 @@ impl Session<'_> {
                 return Some(Ok(()));
             }
             let failed = reported["failed"].as_str().map(str::to_owned);
-            let forgotten = reported
-                .is_null()
-                .then(|| format!("{name} has been restarted, and has given it up: begin again"));
+            let forgotten = reported.is_null().then(|| {
+                format!("{name} was restarted, which cancelled the rebuild: run the command again")
+            });
             failed.or(forgotten).map(Err)
         });
         end.await?.map_err(Failure::Error)?;

@@ -134,13 +134,13 @@ impl Session<'_> {
         body["dump"] = arguments.dump.into();
         leader.post("extract", &body, SEARCH_TIMEOUT).await?;
         self.screen.line(&format!(
-            "{name} restores beside its data; the cluster goes on"
+            "{name} is restoring into a separate directory; the cluster keeps running"
         ))?;
         let done = follow(&leader.client, &leader.api_url, "backups", |reported| {
             let end = &reported["extraction"];
             let forgotten = end
                 .is_null()
-                .then(|| format!("{name} has been restarted, and has given the extraction up"));
+                .then(|| format!("{name} was restarted, which cancelled the extraction"));
             match end["done"].is_array() {
                 true => Some(Ok(end["done"].clone())),
                 false => end["failed"]
@@ -158,7 +158,7 @@ impl Session<'_> {
 
     pub(super) async fn restore(&mut self, arguments: Restore) -> Done {
         let target = self.open_default(&arguments.cluster).await?;
-        let leader = Leader::of(&target, "can take it back").await?;
+        let leader = Leader::of(&target, "can restore it").await?;
         let name = &leader.name;
         let (request_body, shown) = arguments.moment.request_body();
         if !arguments.force {
@@ -170,7 +170,7 @@ impl Session<'_> {
                     .line(&format!("Can be restored: every moment since {earliest}"))?;
             }
             let question = format!(
-                "Everything that was committed after that will be gone from all members of {}. Take it back to {shown}?",
+                "Everything that was committed after that will be lost on all members of {}. Restore it to {shown}?",
                 target.name
             );
             if !self.screen.confirm(&question)? {
@@ -181,7 +181,7 @@ impl Session<'_> {
             .post("restore", &request_body, REQUEST_TIMEOUT)
             .await?;
         self.screen.line(&format!(
-            "{name} restores beside its data; clients go on until that is done"
+            "{name} is restoring into a separate directory; clients are served until that is done"
         ))?;
         let kept = follow(&leader.client, &leader.api_url, "backups", |reported| {
             let end = &reported["restore"];
@@ -197,7 +197,9 @@ impl Session<'_> {
             }
             let failed = end["failed"].as_str().map(str::to_owned);
             let forgotten = end.is_null().then(|| {
-                format!("{name} has been restarted, and does not know of the restore any more: patronictl list")
+                format!(
+                    "{name} was restarted and no longer tracks the restore: check patronictl list"
+                )
             });
             failed.or(forgotten).map(Err)
         });
@@ -212,7 +214,7 @@ impl Session<'_> {
             ))?;
         }
         self.screen.line(&format!(
-            "The cluster is back at {shown}. {name} keeps what it had in {kept} until somebody removes it; the replicas follow by themselves"
+            "The cluster is back at {shown}. {name} keeps its previous data in {kept} until you remove it; the replicas follow automatically"
         ))
     }
 }

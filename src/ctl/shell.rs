@@ -45,7 +45,7 @@ impl Session<'_> {
         let mut page = Vec::new();
         clap_mangen::Man::new(described)
             .render(&mut page)
-            .map_err(|why| Failure::Error(format!("the page can not be made: {why}")))?;
+            .map_err(|why| Failure::Error(format!("cannot generate the manual page: {why}")))?;
         self.screen.text(&String::from_utf8_lossy(&page))
     }
 }

@@ -57,7 +57,7 @@ impl Session<'_> {
         let leader = cluster.leader_member();
         let Some((name, api_url)) = leader.and_then(|it| Some((&it.name, it.api_url.as_deref()?)))
         else {
-            return error("the cluster has no leader, and only that one can upgrade it");
+            return error("the cluster has no leader, and only the leader can upgrade it");
         };
         let client = peers.member(name);
         let found = ask(&client, api_url, to, true, arguments.no_backup).await?;
@@ -72,7 +72,7 @@ impl Session<'_> {
         }
         if !arguments.force {
             let question = format!(
-                "Nobody can write to {} for some seconds. Upgrade it to PostgreSQL {to}?",
+                "Writes to {} will be unavailable for a few seconds. Upgrade it to PostgreSQL {to}?",
                 target.name
             );
             if !self.screen.confirm(&question)? {
@@ -92,7 +92,9 @@ impl Session<'_> {
             }
             let failed = upgrade["failed"].as_str().map(str::to_owned);
             let forgotten = upgrade.is_null().then(|| {
-                format!("{name} has been restarted, and does not know of the upgrade any more: patronictl list")
+                format!(
+                    "{name} was restarted and no longer tracks the upgrade: check patronictl list"
+                )
             });
             failed.or(forgotten).map(Err)
         });
@@ -103,7 +105,7 @@ impl Session<'_> {
             self.screen.line(&format!("Note: {note}"))?;
         }
         self.screen.line(&format!(
-            "{} runs PostgreSQL {to}. Nobody could write for {seconds:.1} s; the replicas follow by themselves",
+            "{} runs PostgreSQL {to}. No client could write for {seconds:.1} s; the replicas follow automatically",
             target.name
         ))
     }

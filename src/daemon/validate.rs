@@ -185,7 +185,7 @@ impl Validator<'_> {
         }
         match directory::contents(data_dir) {
             Ok(Contents::Unrecognised) => self.errors.push(format!(
-                "postgresql.data_dir: {} is not empty, and holds no cluster of PostgreSQL",
+                "postgresql.data_dir: {} is not empty, and is not a PostgreSQL data directory",
                 data_dir.display()
             )),
             Err(error @ DirectoryError::NotADirectory { .. }) => {
@@ -469,7 +469,7 @@ postgresql:
             ("postgresql: {slots: {a: {}}}", "postgresql.slots ("),
             (
                 "postgresql: {pg_hba: {a: b}}",
-                "postgresql.pg_hba is neither a list nor a text",
+                "postgresql.pg_hba is neither a list nor a string",
             ),
             (
                 "tags: {nosync: perhaps}",
@@ -502,7 +502,7 @@ postgresql:
         let errors = || validated(&change).errors.join("\n");
         assert_eq!(errors(), "");
         std::fs::write(dir.path().join("x"), "").unwrap();
-        assert!(errors().ends_with("is not empty, and holds no cluster of PostgreSQL"));
+        assert!(errors().ends_with("is not empty, and is not a PostgreSQL data directory"));
         std::fs::write(dir.path().join("PG_VERSION"), "15\n").unwrap();
         std::fs::create_dir(dir.path().join("global")).unwrap();
         std::fs::write(dir.path().join("global/pg_control"), "").unwrap();

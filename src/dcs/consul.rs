@@ -307,9 +307,10 @@ impl Consul {
                     }
                 }
                 (Ok(SessionReply::NoSuchNode), _) => {
-                    return Err(Failure::Unreachable(self.agent.describe(
-                        "the node that the session should hang on is not in consul's catalog",
-                    )));
+                    return Err(Failure::Unreachable(
+                        self.agent
+                            .describe("the node for the session is not in consul's catalog"),
+                    ));
                 }
                 (Err(Failure::Rejected(detail)), Some(_)) => {
                     (node, refusal) = (None, Some(detail));
@@ -321,7 +322,7 @@ impl Consul {
             .store(node.is_some(), Ordering::SeqCst);
         if let Some(refusal) = refusal {
             tracing::warn!(
-                "consul does not allow a session on the node {SESSION_NODE} ({refusal}): it hangs on the agent's own node and ends early when that agent leaves, so this member gives up the lead sooner when consul does not answer; allow the token to write the node {SESSION_NODE} and sessions on it, and restart this member"
+                "consul does not allow a session on the node {SESSION_NODE} ({refusal}): the session is bound to the agent's own node and ends early when that agent leaves, so this member demotes itself sooner when consul does not answer; allow the token to write the node {SESSION_NODE} and sessions on it, and restart this member"
             );
         }
         if let Some((before, _)) = session.id.take() {

@@ -80,13 +80,13 @@ impl DnsCache {
             Ok(Err(panic)) => Err(io::Error::other(panic)),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("no name server has told the address of {host} in time"),
+                format!("resolving {host} timed out"),
             )),
         };
         let addresses = match (found, known) {
             (Ok(found), _) => found,
             (Err(error), Some(known)) => {
-                tracing::debug!(%error, host, "using the addresses that it had");
+                tracing::debug!(%error, host, "using its last known addresses");
                 known
             }
             (Err(error), None) => return Err(error),

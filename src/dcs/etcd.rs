@@ -185,7 +185,7 @@ async fn list(pool: &Pool, keys: &Keys, deadline: Moment) -> Result<(Contents, u
         Reply::Absent => {}
         Reply::Conflict | Reply::Cleared => {
             return Err(Failure::Rejected(
-                "an answer to another question".to_owned(),
+                "the response does not match the request".to_owned(),
             ));
         }
     }
@@ -205,7 +205,7 @@ impl Watcher {
         loop {
             if let Err(failure) = self.follow(restarted).await {
                 let error = failure.into_error();
-                tracing::debug!(%error, "the watch cannot be kept up, starting it again");
+                tracing::debug!(%error, "the watch was interrupted, restarting it");
             }
             self.copy.set_watched(false);
             restarted = true;
@@ -484,7 +484,7 @@ impl Etcd {
                     return Write::Refused(Refusal::Precondition);
                 }
                 Ok(LeaderKeyEvent::Unreported) => {
-                    let why = "nobody tells how the leader key has ended";
+                    let why = "cannot determine how the leader key was removed";
                     return Write::Unknown(pool::error("", why));
                 }
                 Err(failure) => return failed(failure),

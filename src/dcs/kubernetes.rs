@@ -327,13 +327,13 @@ impl Kubernetes {
                 Err(Failure::Rejected(detail) | Failure::Forbidden(detail)) => {
                     self.kept().refused_until = Some(now + SERVICE_RETRY_DELAY);
                     tracing::warn!(
-                        "cannot create the Service {name}; if there is none, Kubernetes deletes the Endpoints of that name: {detail}"
+                        "cannot create the Service {name}; without it, Kubernetes deletes the Endpoints of that name: {detail}"
                     );
                     return;
                 }
                 Err(failure) => {
                     let error = self.api.error(failure);
-                    tracing::debug!(%error, name, "the Service that keeps the Endpoints is not made yet");
+                    tracing::debug!(%error, name, "the Service that keeps the Endpoints has not been created yet");
                     return;
                 }
             }

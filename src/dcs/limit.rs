@@ -26,7 +26,7 @@ impl SizeLimit {
                 setting,
             } = self;
             let size = value.len();
-            format!("{key} has {size} bytes; {store} takes up to {bytes} ({setting}): {detail}")
+            format!("{key} has {size} bytes; {store} accepts up to {bytes} ({setting}): {detail}")
         };
         match written {
             Write::Refused(Refusal::Rejected(detail)) => {
@@ -70,7 +70,7 @@ mod tests {
         for (written, detail) in [(rejected(), "413"), (lost(), "closed")] {
             assert_eq!(
                 refusal_text(limit.explain("config", &long, written)),
-                format!("config has 3000 bytes; etcd takes up to 3000 (--max): {detail}")
+                format!("config has 3000 bytes; etcd accepts up to 3000 (--max): {detail}")
             );
         }
         assert_eq!(

@@ -19,7 +19,7 @@ pub async fn open(config: &Config, identity: Identity) -> anyhow::Result<Store> 
             }
             None => {
                 tracing::info!(
-                    "raft: no raft.self_addr is set, and {} are other hosts: this member is no node of the store but its client",
+                    "raft: no raft.self_addr is set, and {} are other hosts: this member is a client of the store, not one of its nodes",
                     section.partner_addrs.join(", ")
                 );
                 open_client(config, &identity)

@@ -73,7 +73,7 @@ impl Proxy {
         let first = head.lines().next().unwrap_or_default();
         match first.split(' ').nth(1) {
             Some(status) if status.starts_with('2') => Ok(()),
-            _ => Err(format!("it does not connect through: {first}")),
+            _ => Err(format!("it refused the tunnel: {first}")),
         }
     }
 }

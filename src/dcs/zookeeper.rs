@@ -170,7 +170,7 @@ fn acls(settings: &[(String, Vec<String>)]) -> anyhow::Result<Vec<Acl>> {
         "DELETE" => Ok(8),
         "ADMIN" => Ok(16),
         "ALL" => Ok(31),
-        other => bail!("{other:?} in zookeeper.set_acls is no permission"),
+        other => bail!("{other:?} in zookeeper.set_acls is not a permission"),
     };
     settings
         .iter()

@@ -62,7 +62,7 @@ pub(super) async fn run(
         Ok(instance) => instance,
         Err(why) => {
             say(&format!(
-                "this is no EC2 instance, or its metadata can not be read; nothing is tagged: {why}"
+                "this is not an EC2 instance, or its metadata cannot be read; nothing is tagged: {why}"
             ));
             return 0;
         }
@@ -650,7 +650,10 @@ mod tests {
         );
         assert!(asked.lock().unwrap().is_empty());
         let (code, logged) = ran("on_start replica c", "http://127.0.0.1:1", RETRY_TIMEOUT).await;
-        assert!(code == 0 && logged.contains("no EC2 instance"), "{logged}");
+        assert!(
+            code == 0 && logged.contains("not an EC2 instance"),
+            "{logged}"
+        );
         for line in [
             "",
             "on_start replica",

@@ -188,7 +188,7 @@ impl Switch<'_> {
         let when = parsed.required("switch-when")?;
         if !matches!(when, "promoted" | "demoted" | "always") {
             return Err(format!(
-                "--switch-when: {when} is none of promoted, demoted, always"
+                "--switch-when: {when} is not one of promoted, demoted, always"
             ));
         }
         let request = match (parsed.get("barman-model"), parsed.get("reset")) {
@@ -291,7 +291,7 @@ impl Api {
         if status.trim() == "\"OK\"" {
             Ok(())
         } else {
-            Err(format!("pg-backup-api is not well: {status}"))
+            Err(format!("pg-backup-api is not healthy: {status}"))
         }
     }
 

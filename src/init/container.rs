@@ -149,8 +149,7 @@ impl Container {
         Err(failed).with_context(|| {
             let User { uid, gid, .. } = user;
             format!(
-                "become user {uid} (group {gid}): PostgreSQL does not run as root; start the container with --user {uid}:{gid}, or \
-                 leave it the capabilities SETUID and SETGID"
+                "become user {uid} (group {gid}): PostgreSQL does not run as root; start the container with --user {uid}:{gid}, or grant it the capabilities SETUID and SETGID"
             )
         })
     }
@@ -298,7 +297,7 @@ fn give(path: &Path, user: &User, also_open: bool) -> anyhow::Result<bool> {
         return Ok(false);
     }
     std::os::unix::fs::lchown(path, Some(user.uid), Some(user.gid)).with_context(|| {
-        format!("give {} to user {}: start the container with --user {}:{}, or leave it the capability CHOWN", path.display(), user.uid, user.uid, user.gid)
+        format!("give {} to user {}: start the container with --user {}:{}, or grant it the capability CHOWN", path.display(), user.uid, user.uid, user.gid)
     })?;
     Ok(true)
 }

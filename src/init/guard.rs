@@ -161,7 +161,7 @@ impl Guard {
         let gone = || {
             io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("no postmaster with pid {postmaster} runs"),
+                format!("no postmaster with pid {postmaster} is running"),
             )
         };
         self.send(&Message::Postmaster(

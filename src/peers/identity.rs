@@ -52,7 +52,7 @@ impl ExpectedIdentity {
     pub fn stranger(&self, status: &str) -> Option<String> {
         match ReportedIdentity::read(status) {
             Some(reported) => self.other(&reported),
-            None => Some("what answers there is no member of a cluster".to_owned()),
+            None => Some("the server at this address is not a cluster member".to_owned()),
         }
     }
 

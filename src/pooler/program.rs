@@ -38,7 +38,7 @@ pub(super) async fn find() -> anyhow::Result<(PathBuf, String)> {
         _ => {
             let (major, minor) = MIN_VERSION;
             bail!(
-                "{} is {title:?}, and {major}.{minor} is the first that can do this: Debian 13 has a later one, as has the image with PostgreSQL 17, whose `howdah router` serves clusters of any version",
+                "{} is {title:?}, but {major}.{minor} or later is required: Debian 13 has a later one, as does the image with PostgreSQL 17, whose `howdah router` serves clusters of any version",
                 program.display()
             )
         }

@@ -47,7 +47,7 @@ pub(in crate::postgres) fn service_for_tool(
     let service = file.display().to_string() + ".service";
     let text = format!("[{SERVICE}]\nsslpassword={password}\n");
     if let Err(error) = write_passwords(Path::new(&service), &text) {
-        tracing::warn!("a tool does not get the password of its key: {error}");
+        tracing::warn!("cannot pass the key's password to a PostgreSQL tool: {error}");
     }
     Some(("PGSERVICEFILE", service))
 }

@@ -184,19 +184,19 @@ fn custom_method(name: &str, section: &Map<String, Value>) -> CustomMethod {
 #[derive(Debug, thiserror::Error)]
 pub enum CloneError {
     /// The directory has content, and the caller did not allow replacing it.
-    #[error("{} is not empty, and nothing says that it may be replaced; reinitialize the member to clone it anew", data_dir.display())]
+    #[error("{} is not empty and may not be replaced; reinitialize the member to clone it again", data_dir.display())]
     Occupied { data_dir: PathBuf },
     /// The directory may be replaced only if it is set aside, and that was not possible.
-    #[error("{} is not replaced because it cannot be kept aside: {reason}; reinitialize the member to give it up", data_dir.display())]
+    #[error("{} is not replaced because it cannot be kept aside: {reason}; reinitialize the member to discard it", data_dir.display())]
     NotKept { data_dir: PathBuf, reason: String },
-    #[error("no replica could be made in {}: {}", data_dir.display(), failures.join("; "))]
+    #[error("cannot create a replica in {}: {}", data_dir.display(), failures.join("; "))]
     AllFailed {
         data_dir: PathBuf,
         /// One error message for each method.
         failures: Vec<String>,
     },
     /// The clone was cancelled. The directory has been emptied, or marked as incomplete if the method has `keep_data`.
-    #[error("making a replica was cancelled")]
+    #[error("creating the replica was cancelled")]
     Cancelled,
     /// The data directory cannot be used.
     #[error(transparent)]
@@ -430,7 +430,9 @@ async fn base_backup(
         directory::remove(&settings.data_dir, Removal::OwnUnfinished).map_err(failed)?;
         locations.clear().map_err(failed)?;
         if is_full && directory::remove_diverged(&settings.data_dir).map_err(failed)? {
-            tracing::warn!("the diverged data directory that was kept has made room for the copy");
+            tracing::warn!(
+                "removed the diverged data directory that was kept, to make room for the copy"
+            );
             continue;
         }
         tokio::select! {

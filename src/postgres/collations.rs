@@ -135,7 +135,7 @@ pub async fn refresh_unused(settings: &Settings, found: &[StaleObjects]) -> Resu
         let database: String = row.get(0);
         session.execute(&refresh(&database)).await?;
         tracing::info!(
-            "nothing in {database} depends on how text is sorted; its version is that of this system"
+            "nothing in {database} depends on the collation; its version now matches this system's"
         );
     }
     Ok(())
@@ -285,7 +285,7 @@ impl StaleObjects {
         if !self.partitioned.is_empty() {
             let tables = named(self.partitioned.iter().map(String::as_str));
             remedies.push(format!(
-                "Rows may lie in the wrong partition of {tables} in {database}, whose ranges are of text: copy them out and in again"
+                "Rows may be in the wrong partition of {tables} in {database}, which is partitioned by text ranges: copy them out and back in"
             ));
         }
         remedies
@@ -343,7 +343,7 @@ async fn rebuild_in(session: &Session, stale: &StaleObjects) -> Result<Vec<Strin
         // Only PostgreSQL's own log shows which rows are duplicates.
         let advice = match error.code() {
             Some("23505") => {
-                ". It has a key twice, which PostgreSQL's log names: remove one of the rows, and begin again"
+                ". It has a duplicate key, which PostgreSQL's log names: remove one of the rows and try again"
             }
             // The index has been dropped in the meantime.
             Some("42P01" | "42704") => continue,
@@ -374,7 +374,10 @@ async fn remove_unfinished(session: &Session, index: &Index) {
         Ok::<(), SqlError>(())
     };
     if let Err(error) = removing.await {
-        tracing::warn!("what was begun of {} stays: {error}", index.name);
+        tracing::warn!(
+            "cannot remove the unfinished rebuild of {}: {error}",
+            index.name
+        );
     }
 }
 

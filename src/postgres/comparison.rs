@@ -118,7 +118,7 @@ pub fn judge(
         (Some(fork), _) if lsn > fork || own.timeline_before(fork) != timeline => {
             Verdict::Diverged {
                 reason: format!(
-                    "the WAL reaches {lsn} on timeline {timeline}, and the leader's history parts from it at {fork}"
+                    "the WAL reaches {lsn} on timeline {timeline}, and the leader's history forks from it at {fork}"
                 ),
                 is_rewindable: true,
             }
@@ -328,7 +328,7 @@ async fn local_position(
         match running_position(settings, version).await {
             Ok(position) => return Ok(position),
             Err(error) => tracing::debug!(
-                "the running server does not tell its position, reading its files: {error}"
+                "the running server did not report its position, reading its files: {error}"
             ),
         }
     }

@@ -45,7 +45,7 @@ pub async fn end_blockers(
         let looked = look(settings, &statement(known_to_wait), &mut session).await;
         pause = looked.unwrap_or_else(|error| {
             // Without hot_standby, or at the very end of recovery, the server refuses connections, and there are no sessions to end.
-            tracing::debug!("cannot ask for what the replay waits: {error}");
+            tracing::debug!("cannot check what is blocking WAL replay: {error}");
             session = None;
             POLL_INTERVAL
         });
@@ -78,7 +78,7 @@ async fn look(
         let mut row = row.into_iter().map(Option::unwrap_or_default);
         let (pid, user, locked) = (row.next(), row.next(), row.next());
         tracing::warn!(
-            "ended session {} of {:?}: the replay waited for it, and this member is to be promoted",
+            "ended session {} of {:?}: it blocked WAL replay, and this member is about to be promoted",
             pid.unwrap_or_default(),
             user.unwrap_or_default()
         );

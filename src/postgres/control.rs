@@ -111,7 +111,7 @@ pub enum ControlError {
     #[error(transparent)]
     Tool(#[from] ToolError),
     /// The output of `pg_controldata` lacks a required line.
-    #[error("pg_controldata does not say {0:?}")]
+    #[error("pg_controldata does not report {0:?}")]
     Missing(&'static str),
 }
 
@@ -519,7 +519,7 @@ Data page checksum version:           0
         let error = parse("pg_control version number: 1300\n").unwrap_err();
         assert_eq!(
             error.to_string(),
-            "pg_controldata does not say \"Database cluster state\""
+            "pg_controldata does not report \"Database cluster state\""
         );
     }
 

@@ -79,9 +79,7 @@ pub enum ScriptError {
     /// The shell could not be run, usually because bash is not installed.
     #[error("cannot run the scripts for a new cluster with bash: {0}")]
     Unstartable(io::Error),
-    #[error(
-        "a script for the new cluster failed ({0}); the log above names it, and has what it said"
-    )]
+    #[error("a script for the new cluster failed ({0}); see the log above for its name and output")]
     Failed(ExitStatus),
 }
 
@@ -129,7 +127,7 @@ pub async fn run(
         path.is_file() && EXTENSIONS.iter().any(|end| name_of(path).ends_with(end))
     };
     for other in scripts.iter().filter(|path| !is_script(path)) {
-        tracing::warn!("ignoring {}: it is no script", other.display());
+        tracing::warn!("ignoring {}: it is not a script", other.display());
     }
     let scripts: Vec<&PathBuf> = scripts.iter().filter(is_script).collect();
     if scripts.is_empty() {

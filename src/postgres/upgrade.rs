@@ -67,7 +67,7 @@ pub enum UpgradeError {
     #[error("{0}")]
     Refused(String),
     /// The new major version rejects the configuration, for example a setting in a file outside the data directory.
-    #[error("PostgreSQL {major} does not take the configuration in {}: {reason}", path.display())]
+    #[error("PostgreSQL {major} rejects the configuration in {}: {reason}", path.display())]
     Configuration {
         /// The new major version.
         major: String,
@@ -192,7 +192,7 @@ async fn end(data_dir: &Path) {
     };
     for process in process::all().filter(belongs) {
         let pid = process.pid();
-        tracing::warn!(pid, "ending what is left of an upgrade");
+        tracing::warn!(pid, "terminating leftover processes of an upgrade");
         process::kill_tree(&process).await;
     }
 }

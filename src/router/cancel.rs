@@ -38,13 +38,13 @@ impl CancelRequests {
             };
             let place = self.busy.entry(first).or_default().clone();
             if Arc::strong_count(&place) > MAX_IN_FLIGHT + 1 {
-                tracing::debug!("a request to cancel is dropped: {first} has too many already");
+                tracing::debug!("dropped a cancel request: {first} has too many already");
                 continue;
             }
             let (client, request) = (client.clone(), request.to_vec());
             let delivery = move || {
                 if let Err(error) = deliver(&addresses, &request) {
-                    tracing::debug!("a request to cancel did not reach {first}: {error}");
+                    tracing::debug!("a cancel request did not reach {first}: {error}");
                 }
                 drop((client, place));
             };
@@ -53,7 +53,7 @@ impl CancelRequests {
                 .stack_size(THREAD_STACK_SIZE)
                 .spawn(delivery);
             if let Err(error) = started {
-                tracing::warn!("a request to cancel is dropped: {error}");
+                tracing::warn!("dropped a cancel request: {error}");
             }
         }
     }

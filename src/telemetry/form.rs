@@ -63,7 +63,7 @@ impl LineFormat {
             None | Some("") => DEFAULT_DATE_FORMAT.to_owned(),
             Some(date) if StrftimeItems::new(date).any(|item| item == Item::Error) => {
                 warnings.push(format!(
-                    "log.dateformat {date:?} is no strftime format; the default is used"
+                    "log.dateformat {date:?} is not a strftime format; the default is used"
                 ));
                 DEFAULT_DATE_FORMAT.to_owned()
             }

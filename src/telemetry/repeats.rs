@@ -168,9 +168,8 @@ impl Repeats {
                 let goes_on = now.since(topic.last) < TOPIC_TTL;
                 if !goes_on && topic.held > 0 {
                     let (text, held) = (&topic.text, topic.held);
-                    let line = format!(
-                        "not repeated any more, after {held} times that were left out: {text}"
-                    );
+                    let line =
+                        format!("no longer repeating, after {held} suppressed occurrences: {text}");
                     lines.push((LogLevel::Info, line));
                 }
                 goes_on
@@ -178,7 +177,7 @@ impl Repeats {
             if place.held > 0 && now.since(place.since) >= SUPPRESSED_REPORT_INTERVAL {
                 let (text, held) = (&place.text, std::mem::take(&mut place.held));
                 let line = format!(
-                    "{held} more messages of this kind were left out, the last of them: {text}"
+                    "{held} more messages of this kind were suppressed, the last of them: {text}"
                 );
                 lines.push((LogLevel::Warning, line));
             }
@@ -307,7 +306,7 @@ mod tests {
         assert_eq!(log("10.0.0.3:5432 refuses", 102).0, Verdict::Write(0));
         let (verdict, ended) = log("n2 refuses", 399);
         assert_eq!(verdict, Verdict::Write(0));
-        let end = "not repeated any more, after 95 times that were left out: n1 refuses";
+        let end = "no longer repeating, after 95 suppressed occurrences: n1 refuses";
         assert_eq!(ended, [(LogLevel::Info, end.to_owned())]);
         assert_eq!(log("n1 refuses", 400), (Verdict::Write(0), vec![]));
     }

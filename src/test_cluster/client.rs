@@ -30,7 +30,7 @@ pub(super) async fn ask(control: &HostPort, request: &Request) -> anyhow::Result
     let url = format!("http://{}", from_here(control));
     let absent = || {
         format!(
-            "no test cluster answers at {url}; start one with `howdah cluster`, or set PATRONI_RESTAPI_LISTEN as it is set for it"
+            "no test cluster answers at {url}; start one with `howdah cluster`, or set PATRONI_RESTAPI_LISTEN to its address"
         )
     };
     await_listener(&from_here(control)).await;

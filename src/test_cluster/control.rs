@@ -39,7 +39,7 @@ pub(super) async fn serve(supervisor: Arc<Supervisor>, listener: TcpListener) {
         .fallback(page)
         .with_state(supervisor);
     if let Err(error) = axum::serve(listener, routes).await {
-        super::say(&format!("cannot take requests any more: {error}"));
+        super::say(&format!("can no longer accept requests: {error}"));
     }
 }
 

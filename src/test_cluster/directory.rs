@@ -103,7 +103,7 @@ impl Directory {
                     .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
                     .tempdir()
                     .context(
-                        "cannot make a temporary directory; --directory names another place",
+                        "cannot create a temporary directory; choose another location with --directory",
                     )?;
                 (made.path().to_owned(), Some(made))
             }
@@ -192,7 +192,7 @@ fn read_layout(path: &Path, members: usize, is_throwaway: bool) -> anyhow::Resul
     );
     ensure!(
         layout.is_throwaway || !is_throwaway,
-        "the cluster there was made to be kept; start it without PATRONI_THROWAWAY"
+        "the cluster there was created as durable; start it without PATRONI_THROWAWAY"
     );
     Ok(layout)
 }

@@ -125,7 +125,7 @@ impl Supervisor {
                 if !self.has_started() {
                     return Ok(self.report_failed_start(exit).await);
                 }
-                say(&format!("{} has ended: starting it again", exit.name));
+                say(&format!("{} has exited: restarting it", exit.name));
             }
             let next = self.advance(clock::now())?;
             let pause = next.map_or(Duration::MAX, |next| next.since(clock::now()));
@@ -148,7 +148,7 @@ impl Supervisor {
         wait_until(Duration::from_secs(1), || running.is_logged()).await;
         let unseen = self.log.unseen(&name);
         say(&format!(
-            "{unseen}The test cluster cannot start, because {name} has ended; its last lines say why."
+            "{unseen}The test cluster cannot start, because {name} has exited; see its last log lines."
         ));
         let status = status.exit_status().and_then(|it| u8::try_from(it).ok());
         status.unwrap_or(1).max(1)

@@ -119,7 +119,7 @@ pub(crate) fn config(trust: &Trust, identity: Option<&Identity>) -> Result<Clien
             identity.key.key(password)?,
         )
         .map_err(|error| {
-            let what = format!("the certificate and its key do not fit: {error}");
+            let what = format!("the certificate and its key do not match: {error}");
             TlsError::of(identity.certificate.name(), what)
         })
 }

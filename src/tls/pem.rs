@@ -151,7 +151,7 @@ fn encrypted_key(text: &str) -> Option<Result<Vec<u8>, String>> {
     use base64::Engine as _;
     let (_, rest) = text.split_once("-----BEGIN ENCRYPTED PRIVATE KEY-----")?;
     let Some((body, _)) = rest.split_once("-----END ENCRYPTED PRIVATE KEY-----") else {
-        return Some(Err("the encrypted private key has no end".to_owned()));
+        return Some(Err("the encrypted private key is truncated".to_owned()));
     };
     let body: String = body.split_whitespace().collect();
     let der = base64::engine::general_purpose::STANDARD.decode(body);

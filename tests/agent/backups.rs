@@ -126,7 +126,7 @@ fn one_variable_is_enough_for_an_archive_and_a_first_backup() {
     let (status, text) = node.ask("POST", "/backup", "").unwrap();
     assert_eq!(
         (status, text.as_str()),
-        (409, "A backup is being made already: diff")
+        (409, "A backup is already running: diff")
     );
     node.await_backups(&["full", "diff"]);
 }
@@ -187,7 +187,7 @@ fn a_second_cluster_leaves_the_place_of_the_first_alone_and_serves_all_the_same(
     second.await_healthy();
     let node = &second.nodes[0];
     node.await_trouble("belongs to another cluster");
-    node.await_log("give it a name of its own with PATRONI_BACKUP_STANZA");
+    node.await_log("give it its own name with PATRONI_BACKUP_STANZA");
     assert_eq!(
         node.kinds(),
         [""; 0],
@@ -371,7 +371,7 @@ fn a_restore_is_tried_and_tells_a_good_backup_from_a_damaged_one() {
     wait_until("the next one fails", BACKUP_TIMEOUT, || {
         trial()["failed"].is_string()
     });
-    node.await_log("the restore that was tried has failed");
+    node.await_log("the trial restore failed");
 }
 
 /// A network mount hangs like this when its server is gone.

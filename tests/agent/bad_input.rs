@@ -257,7 +257,8 @@ fn a_value_that_postgresql_refuses_is_told_at_once_and_keeps_no_server_from_star
         "{opinion}"
     );
     cluster.configure(mistyped);
-    let said = "PostgreSQL does not take timezone = 'Europe/Berln', which counts as not set: invalid value";
+    let said =
+        "PostgreSQL rejects timezone = 'Europe/Berln', so it is treated as not set: invalid value";
     for node in &cluster.nodes {
         node.await_log(said);
         assert!(!node.log().contains("Changed TimeZone"), "{}", node.name);

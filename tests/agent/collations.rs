@@ -88,7 +88,7 @@ fn databases_can_be_made_after_a_change_of_the_image() {
     assert!(node.stop().success());
     node.start();
     wait_until("a database can be made", TIMEOUT, || node.sql(copy).is_ok());
-    assert!(!node.log().contains("text may sort otherwise"));
+    assert!(!node.log().contains("the collation version of this system"));
 }
 
 /// The table has rows that are duplicates under the current collation, so its unique index cannot be rebuilt.

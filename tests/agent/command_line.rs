@@ -85,7 +85,7 @@ fn a_voter_is_told_to_reload_and_goes_on() {
     wait_until("it runs", TIMEOUT, || says("INFO"));
     wait_until("it has reloaded", TIMEOUT, || {
         kill_process(pid, Signal::HUP).unwrap();
-        says("the log is as configured")
+        says("the log settings were reloaded")
     });
     assert!(voter.0.try_wait().unwrap().is_none(), "it has ended");
     kill_process(pid, Signal::TERM).unwrap();

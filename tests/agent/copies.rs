@@ -226,7 +226,7 @@ fn a_target_that_cannot_be_reached_ends_with_what_can_be_had() {
     let log = node.log();
     assert!(
         log.contains(
-            "2100-01-01T00:00:00+00:00 cannot be restored: what can be had is every moment from"
+            "2100-01-01T00:00:00+00:00 cannot be restored: the restorable range is every moment from"
         ),
         "{log}"
     );
@@ -237,7 +237,9 @@ fn a_target_that_cannot_be_reached_ends_with_what_can_be_had() {
     let mut cluster = copy_of(dir.path(), "copy", &[unknown]);
     let node = &mut cluster.nodes[0];
     assert!(!node.ended(RESTORED).success());
-    node.await_log("transaction 4000000000 was not reached: what can be had is every moment from");
+    node.await_log(
+        "transaction 4000000000 was not reached: the restorable range is every moment from",
+    );
     node.start();
     assert!(!node.ended(RESTORED).success());
     node.await_log("this restore has failed and is not tried again");
@@ -380,12 +382,15 @@ fn tablespaces_come_back_where_they_were_or_where_they_are_sent() {
     let then = node.query("SELECT clock_timestamp()");
     archive_everything(node);
     let refused = restore_in_place(node, &["--to-time", &then]).unwrap_err();
-    assert!(refused.contains("lies elsewhere"), "{refused}");
+    assert!(
+        refused.contains("is outside the data directory"),
+        "{refused}"
+    );
 
     // Without a mapping, the copy would use the tablespace directory of the source, which runs on the same machine.
     let mut copy = copy_of(dir.path(), "taken", &[]);
     assert!(!copy.nodes[0].ended(RESTORED).success());
-    copy.nodes[0].await_log("or below PGBACKREST_TABLESPACE_MAP_ALL");
+    copy.nodes[0].await_log("or under PGBACKREST_TABLESPACE_MAP_ALL");
     let elsewhere = node.dir.join("elsewhere");
     let option = "PGBACKREST_TABLESPACE_MAP_ALL";
     let sent = copy_of(dir.path(), "sent", &[(option, elsewhere.to_str().unwrap())]);

@@ -86,7 +86,7 @@ fn tables_come_back_beside_the_writes_made_since() {
     let counts = r#"SET ROLE ann; SELECT (SELECT count(*) FROM "Old one".orders), (SELECT count(*) FROM "Old one".events), count(*) FROM customers"#;
     assert_eq!(app(node, counts), "2|1|2");
     let refused = extract(&["--table", "orders", "--as", "Old one"]).unwrap_err();
-    assert!(refused.contains("nothing is overwritten"), "{refused}");
+    assert!(refused.contains("will not be overwritten"), "{refused}");
     let refused = extract(&["--table", "nothing"]).unwrap_err();
     assert!(
         refused.contains("there was no table public.nothing"),

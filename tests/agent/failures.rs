@@ -526,7 +526,7 @@ fn a_standby_whose_primary_conninfo_was_changed_by_hand_comes_back() {
     let standby = &cluster.nodes[cluster.others(cluster.await_primary())[0]];
     standby.query("ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=1 user=nobody'");
     standby.query("SELECT pg_reload_conf()");
-    standby.await_log("are not those that it was given: setting them again");
+    standby.await_log("differ from the expected ones: applying them again");
     cluster.await_healthy();
     assert!(
         standby

@@ -72,7 +72,7 @@ fn standbys_keep_what_the_archive_lacks_and_the_next_leader_archives_it() {
     }
     cluster.nodes[old].kill();
     let new = cluster.await_other(old, TIMEOUT);
-    cluster.nodes[new].await_log("WAL of the last leader waits for the archive");
+    cluster.nodes[new].await_log("WAL of the last leader is waiting to be archived");
     allow(0o700);
     wait_until("the archive has the last leader's WAL", TIMEOUT, || {
         segments

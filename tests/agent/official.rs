@@ -89,7 +89,7 @@ fn a_cluster_in_the_official_images_words_has_its_scripts_done_before_anybody_ge
     let second = log.rfind(READY).unwrap();
     assert!(first < complete && complete < second);
     assert!(log.contains("\na script has been here\n"));
-    assert!(log.contains("readme: it is no script"));
+    assert!(log.contains("readme: it is not a script"));
 
     let ask = |statement: &str| query(node, "me", "orders", statement).unwrap();
     assert_eq!(ask("SELECT count(*) FROM steps"), "3");
@@ -242,7 +242,7 @@ fn scripts_share_their_shell_and_may_make_any_role() {
     let node = &mut cluster.nodes[0];
     node.start();
     wait_until("it leads", TIMEOUT, || node.is_primary());
-    node.await_log("the role replicator was made by a script and stays as it is");
+    node.await_log("the role replicator was created by a script and is left unchanged");
     let log = node.log();
     assert!(
         !log.contains("ERROR:") && !log.contains("already exists"),
@@ -276,14 +276,14 @@ fn a_slot_that_a_user_makes_stays() {
     wait_until("it leads", TIMEOUT, || node.is_primary());
     let ask = |statement: &str| query(node, "postgres", "postgres", statement).unwrap();
     ask("SELECT pg_create_physical_replication_slot('replica', true)");
-    node.await_log("the replication slot replica was made by a user and stays");
+    node.await_log("the replication slot replica was created by a user and is kept");
     let count = "SELECT count(*) FROM pg_replication_slots";
     assert_eq!(ask(count), "1");
     // The slot must survive a restart, during which the member is a standby without an upstream until it leads again.
     assert!(node.stop().success());
     node.start();
     wait_until("it has seen the slot again", TIMEOUT, || {
-        let said = "the replication slot replica was made by a user and stays";
+        let said = "the replication slot replica was created by a user and is kept";
         node.log().matches(said).count() == 2
     });
     let node = &cluster.nodes[0];

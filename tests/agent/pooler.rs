@@ -159,7 +159,7 @@ fn whoever_the_database_knows_is_let_in() {
     cluster.await_healthy();
     let node = &cluster.nodes[0];
     node.await_log("cannot listen on 127.0.0.1");
-    node.await_log("no pooler, the next attempt is in");
+    node.await_log("the pooler is not running; retrying in");
     drop(taken);
     await_pooler(port);
 
@@ -223,7 +223,7 @@ fn without_its_program_only_the_pooler_is_missing() {
     node.environment.insert("PATH".to_owned(), path);
     node.start();
     cluster.await_healthy();
-    cluster.nodes[0].await_log("1.21 is the first that can do this");
+    cluster.nodes[0].await_log("1.21 or later is required");
     assert_eq!(cluster.nodes[0].query("SELECT 1"), "1");
 }
 

@@ -86,7 +86,7 @@ fn a_replica_makes_the_backups_and_they_can_be_restored() {
         label = node.back_up();
         is_from_replica(dir.path(), &label)
     });
-    replica.await_log(&format!("backups: made one for {}, full", node.name));
+    replica.await_log(&format!("backups: took a backup for {}, full", node.name));
     let repository = dir.path().to_str().unwrap();
     let variables = [
         ("PATRONI_SCOPE", "copy"),
@@ -128,12 +128,12 @@ fn a_switchover_ends_a_backup_by_a_replica_and_the_next_leader_has_one_made() {
     }
     assert!(!at_work(leader, "server").is_empty());
     cluster.switchover(new);
-    replica.await_log("backups: the full one is given up: this member leads now");
+    replica.await_log("backups: the full backup is cancelled: this member leads now");
     wait_until("nobody is let in any more", TIMEOUT, || {
         at_work(leader, "server").is_empty()
     });
     cluster.await_healthy();
-    let made = format!("backups: made one for {}, full", replica.name);
+    let made = format!("backups: took a backup for {}, full", replica.name);
     wait_until(
         "the other one makes the next, in both",
         BACKUP_TIMEOUT,
@@ -174,5 +174,5 @@ fn a_leader_that_can_let_no_replica_in_says_why_and_makes_the_backup_itself() {
     let cluster = start(1, alone.path(), &[]);
     let node = &cluster.nodes[0];
     node.await_backups(&["full"]);
-    node.await_log("there is no replica that can make it, so the leader does");
+    node.await_log("no replica can take the backup, so the leader takes it");
 }

@@ -188,7 +188,7 @@ fn a_scheduled_restart_whose_condition_does_not_hold_is_dropped_when_its_time_co
     };
     let dropped = || {
         node.log()
-            .matches("the scheduled restart is not done: its conditions do not hold")
+            .matches("the scheduled restart is skipped: its conditions are not met")
             .count()
     };
     let unmet = [

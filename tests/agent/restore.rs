@@ -87,7 +87,7 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     // A restore to an invalid or unreachable target is refused and changes nothing.
     for (target, reason) in [
         (["--to-time", "2100-01-01 00:00Z"], "cannot be restored"),
-        (["--to-time", "2026-01-01 00:00"], "has no zone"),
+        (["--to-time", "2026-01-01 00:00"], "has no time zone"),
         (["--to-name", "no such point"], "was not reached"),
     ] {
         let refused = restore_in_place(node, &target).unwrap_err();
@@ -126,7 +126,7 @@ fn a_running_cluster_goes_back_to_an_earlier_moment_with_all_its_members() {
     node.await_backups(&["full", "incr"]);
     let refused = restore_in_place(node, &["--to-time", &then]).unwrap_err();
     assert!(
-        refused.contains("is still there from an earlier restore"),
+        refused.contains("is left over from an earlier restore"),
         "{refused}"
     );
     let to = cluster.others(leader)[0];
@@ -165,7 +165,7 @@ fn a_restore_whose_request_is_abandoned_does_not_begin() {
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
     kill_process(archiver, Signal::CONT).unwrap();
 
-    node.await_log("the request ended before its check did");
+    node.await_log("the request ended before its check finished");
     assert!(node.backups()["restore"].is_null());
     assert!(!node.dir.join("data.howdah-restoring").exists());
     assert_eq!(node.query("SELECT count(*) FROM kept"), "2");
@@ -204,7 +204,7 @@ fn after_a_backup_has_expired_everything_since_the_next_one_can_be_restored() {
     node.query("INSERT INTO sales VALUES (3)");
     let refused = restore_in_place(node, &["--to-time", &early]).unwrap_err();
     assert!(
-        refused.contains("cannot be restored: what can be had"),
+        refused.contains("cannot be restored: the restorable range"),
         "{refused}"
     );
     restore_in_place(node, &["--to-time", &late]).unwrap();

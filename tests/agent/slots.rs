@@ -204,7 +204,7 @@ fn a_logical_slot_is_not_put_in_place_ahead_of_the_replay() {
         r#"{"slots": {"events": {"type": "logical", "database": "postgres", "plugin": "test_decoding"}}}"#,
     );
     await_slots(&cluster, old, "events test_decoding");
-    standby.await_log("not replayed up to what the slots' consumers have");
+    standby.await_log("not replayed up to the position of the slots' consumers");
     assert_eq!(slots(&cluster, new), "");
     assert_eq!(standby.postmaster(), before, "nothing was stopped for it");
 
@@ -426,7 +426,7 @@ fn what_a_user_makes_on_the_primary_stays_where_the_cluster_keeps_it() {
     await_slots(&cluster, new, "cdc test_decoding, events test_decoding");
     let all = "by_hand, cdc test_decoding, events test_decoding";
     assert_eq!(slots(&cluster, old), all);
-    let said = "the logical replication slot cdc was made by a user";
+    let said = "the logical replication slot cdc was created by a user";
     assert_eq!(node.log().matches(said).count(), 1);
     cluster.nodes[new].await_log("Logical slot cdc is safe to be used after a failover");
     cluster.await_healthy();

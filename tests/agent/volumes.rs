@@ -125,7 +125,7 @@ fn a_copy_that_a_killed_agent_has_left_at_work_is_ended_before_the_next_begins()
     copying.ended(TIMEOUT);
     copying.environment.remove(slow.0);
     copying.start();
-    copying.await_log("ending what a killed agent has left at work");
+    copying.await_log("terminating processes that a killed agent left running");
     cluster.await_healthy();
 }
 

@@ -94,7 +94,7 @@ impl Site {
             self.keep.is_some() && self.is_healthy() && ranges.first().is_some_and(is_later)
         };
         let Some(target) = self.model.before_restore().filter(|it| !has_expired(it)) else {
-            return self.refuses(&restore_spec, "no restore that could be undone");
+            return self.refuses(&restore_spec, "no restore to undo");
         };
         let rows = self.model.mark(target).seen.rows.clone();
         self.go_back(&restore_spec, target, &rows)

@@ -55,7 +55,7 @@ fn a_restore_that_fails_gives_pgbackrests_reason() {
         let log = node.container.logs();
         let mut failures = log
             .lines()
-            .filter(|line| line.contains("stays where it is"));
+            .filter(|line| line.contains("the cluster was not restored"));
         failures.any(|line| line.contains("bundle/1"))
     });
     assert!(node.is_primary());

@@ -86,7 +86,7 @@ fn clients_miss_a_moment_and_no_data() {
         "create view gone as select buffers_backend from pg_stat_bgwriter",
     );
     let refused = upgrade(leader, &["18"]).unwrap_err();
-    assert!(refused.contains("and none of 18"), "{refused}");
+    assert!(refused.contains("but not of 18"), "{refused}");
     let checked = upgrade(leader, &["17", "--check"]).unwrap_err();
     assert!(checked.contains("old_snapshot_threshold"), "{checked}");
     assert!(
@@ -322,7 +322,7 @@ fn goes(from: u32, to: u32, place: &str) {
 
     let new = run(&image_with_older(to));
     let said = upgrade(&new, &[&to.to_string()]).unwrap();
-    assert!(said.contains("Nobody could write for"), "{said}");
+    assert!(said.contains("No client could write for"), "{said}");
     assert_eq!((major(&new), sql(&new, CHECKSUM)), (to, before.clone()));
     let updated =
         "select count(*) from pg_available_extensions where installed_version <> default_version";
@@ -475,10 +475,7 @@ fn what_sorts_otherwise_is_rebuilt_and_who_subscribes_is_told() {
     let explained = node.container.exec(&["patronictl", "explain"]).unwrap();
     assert!(!explained.contains("Collations"), "{explained}");
     let log = node.container.logs();
-    assert!(
-        !log.contains("not all indexes on text are rebuilt"),
-        "{log}"
-    );
+    assert!(!log.contains("not all text indexes were rebuilt"), "{log}");
     let backup = ["patronictl", "backup", "now"];
     wait_until("there is a backup of the upgraded data", TIMEOUT, || {
         node.container.exec(&backup).is_ok()

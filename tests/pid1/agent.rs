@@ -130,7 +130,7 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
                 .unwrap();
             let log = dir.join("log");
             wait_until("the promised time has come", 10, || {
-                fs::read_to_string(&log).is_ok_and(|log| log.contains("PostgreSQL does not run"))
+                fs::read_to_string(&log).is_ok_and(|log| log.contains("PostgreSQL is not running"))
             });
             start_postgres(dir, &Guard::none(), OBEDIENT);
             // This can fail, because init may have found and stopped the postmaster already.

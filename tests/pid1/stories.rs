@@ -164,7 +164,7 @@ fn giving_up_stops_postgres(kind: Kind) {
         5
     );
     stage.await_log("giving up");
-    stage.await_log("stopping it fast");
+    stage.await_log("stopping it with a fast shutdown");
     assert!(!stage.postgres_runs());
 }
 
@@ -181,7 +181,7 @@ fn postgres_left_over_at_a_normal_end(kind: Kind) {
         // In a paused cluster the agent leaves PostgreSQL running. Init stops it only as PID 1, and then with a fast shutdown.
         assert_eq!(stage.postgres_runs(), kind == Kind::Subreaper);
         assert_eq!(
-            stage.log().contains("stopping it fast"),
+            stage.log().contains("stopping it with a fast shutdown"),
             kind == Kind::Namespace
         );
         assert!(!stage.log().contains("starting it again"));

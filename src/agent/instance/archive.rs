@@ -96,7 +96,9 @@ impl Agent {
         let backlog = match self.with_wal(timeline, looking).await {
             Some(Ok(backlog)) => backlog,
             Some(Err(error)) => {
-                return tracing::warn!("cannot tell which WAL waits for the archive: {error}");
+                return tracing::warn!(
+                    "cannot determine which WAL is waiting to be archived: {error}"
+                );
             }
             None => return,
         };

@@ -136,7 +136,7 @@ fn probe_disks(data_dir: &Path) {
         }
     }
     let took = clock::now().since(began).as_millis();
-    tracing::debug!("the disk took {took} ms for a trial");
+    tracing::debug!("a test write to the disk took {took} ms");
 }
 
 fn probe_directory(place: &Path) -> io::Result<()> {

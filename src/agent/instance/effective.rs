@@ -211,7 +211,7 @@ impl SectionReader<'_> {
         let lines = value::lines(given);
         if lines.is_none() {
             self.warnings.push(format!(
-                "postgresql.{key} is neither a list nor a text and is ignored"
+                "postgresql.{key} is neither a list nor a string and is ignored"
             ));
         }
         lines

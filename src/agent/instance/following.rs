@@ -87,7 +87,7 @@ impl Agent {
             Ok(Ok(RequiredAction::Nothing)) => {}
             Ok(Ok(RequiredAction::Reload | RequiredAction::Restart)) => {
                 tracing::warn!(
-                    "the recovery settings of this standby (primary_conninfo and the like) are not those that it was given: setting them again"
+                    "the recovery settings of this standby (such as primary_conninfo) differ from the expected ones: applying them again"
                 );
                 self.replication.settings_restored = Some(now);
                 self.instance.follows = None;

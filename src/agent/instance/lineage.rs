@@ -162,7 +162,7 @@ impl Agent {
         match written.map_err(anyhow::Error::from).and_then(|it| Ok(it?)) {
             Ok(()) => self.instance.files.opener = Some((timeline, self.me.clone())),
             Err(error) => tracing::warn!(
-                "who opened timeline {timeline} is not kept with the data, which matters if this member gets another name: {error}"
+                "cannot record in the data directory which member started timeline {timeline}; this matters if the member is renamed: {error}"
             ),
         }
     }

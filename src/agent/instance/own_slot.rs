@@ -18,7 +18,7 @@ impl Agent {
             return;
         };
         tracing::warn!(
-            "another member's replication slot is {present}, as this one's would be by its name: this member uses {other}"
+            "the replication slot name {present} is taken by another member: this member uses {other}"
         );
         self.instance.set_slot(other);
     }

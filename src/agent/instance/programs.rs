@@ -22,7 +22,7 @@ pub(in crate::agent) async fn of_data(settings: &Settings) -> Option<PathBuf> {
     }
     let programs = majors::of(settings, made_by).await?;
     tracing::info!(
-        "the data are of PostgreSQL {}, which {} has",
+        "the data directory is from PostgreSQL {}: using the binaries in {}",
         made_by.major(),
         programs.display()
     );
@@ -43,7 +43,7 @@ impl Agent {
         let found = tokio::time::timeout(limit, majors::of(&settings, major)).await;
         let Ok(Some(programs)) = found else {
             let line = format!(
-                "the data are of PostgreSQL {}, and no programs of that version are found here",
+                "the data directory is from PostgreSQL {}, and no binaries of that version were found",
                 major.major()
             );
             if self.logged.problems.programs.is_new_line(&line) {
@@ -91,13 +91,13 @@ impl Agent {
         match done.and_then(|done| Ok(done?)) {
             Ok(()) => {
                 tracing::warn!(
-                    "the upgrade here did not become the cluster's: the data are the old ones again"
+                    "the cluster did not adopt this member's upgrade: reverted to the old data directory"
                 );
                 true
             }
             Err(error) => {
                 tracing::error!(
-                    "the upgrade here did not become the cluster's, and stays: {error}"
+                    "the cluster did not adopt this member's upgrade, and reverting it failed: {error}"
                 );
                 false
             }

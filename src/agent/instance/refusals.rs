@@ -30,7 +30,7 @@ pub(in crate::agent) fn without_refused(
         {
             usable.remove(name);
             problems.push(format!(
-                "PostgreSQL does not take {name} = '{value}', which counts as not set: {}",
+                "PostgreSQL rejects {name} = '{value}', so it is treated as not set: {}",
                 refusal.why
             ));
         }

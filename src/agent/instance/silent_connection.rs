@@ -45,7 +45,7 @@ impl ReceiverSide<'_> {
         match self.receives().await {
             Ok(false) => {}
             Ok(true) => return,
-            Err(error) => return tracing::debug!("nobody knows whether WAL arrives: {error}"),
+            Err(error) => return tracing::debug!("cannot check whether WAL is arriving: {error}"),
         }
         let leader = &forgotten.leader.name;
         tracing::info!(

@@ -111,7 +111,7 @@ impl Agent {
                         }
                     }
                     Err(error) => {
-                        tracing::warn!("cannot ask whether PostgreSQL takes the settings: {error}")
+                        tracing::warn!("cannot validate the settings with PostgreSQL: {error}")
                     }
                 }
                 seen.push(settings);
@@ -135,11 +135,11 @@ impl super::Instance {
                 self.validated = Some(settings);
             }
             Ok(Err(error)) => {
-                tracing::warn!("cannot ask whether PostgreSQL takes the settings: {error}");
+                tracing::warn!("cannot validate the settings with PostgreSQL: {error}");
                 self.validated = Some(settings);
             }
             Err(_) => tracing::warn!(
-                "whether PostgreSQL takes the settings was not found out within {} ms; it is asked again before it is started",
+                "validating the settings with PostgreSQL timed out after {} ms; they are validated again before it starts",
                 limit.as_millis()
             ),
         }

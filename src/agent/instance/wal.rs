@@ -134,12 +134,12 @@ impl Agent {
         match self.with_wal(timeline, watching).await.flatten() {
             Some(Ok(())) if obs.postgres.unusable.is_none() => {
                 tracing::error!(
-                    "the upstream has sent other WAL than this standby had replayed before: its data is not the cluster's"
+                    "the upstream sent WAL that differs from what this standby has replayed: its data has diverged from the cluster"
                 );
                 self.wake_by(clock::now());
             }
             Some(Err(error)) => tracing::error!(
-                "this standby's data is not the cluster's, and cannot be marked: {error}"
+                "this standby's data has diverged from the cluster, and recording that failed: {error}"
             ),
             Some(Ok(())) | None => {}
         }

@@ -58,7 +58,9 @@ impl JobContext {
             Ok(waiting) if waiting.is_empty() => return,
             Ok(waiting) => waiting.len(),
             Err(error) => {
-                return tracing::warn!("cannot tell what WAL waits for the archive: {error}");
+                return tracing::warn!(
+                    "cannot determine which WAL is waiting to be archived: {error}"
+                );
             }
         };
         let Some(command) = self.archive_command().await else {
@@ -70,10 +72,10 @@ impl JobContext {
         let late = tokio::time::sleep(limit);
         match archive::archive_ready(self.settings(), self.version, &command, late).await {
             Ok(failed) if failed.is_empty() => {
-                tracing::info!("archived {waiting} WAL segments that had waited for it");
+                tracing::info!("archived {waiting} pending WAL segments");
             }
             Ok(failed) => tracing::warn!(segments = failed.len(), "WAL could not be archived"),
-            Err(error) => tracing::warn!("cannot archive the WAL that waits: {error}"),
+            Err(error) => tracing::warn!("cannot archive the pending WAL: {error}"),
         }
     }
 }

@@ -140,7 +140,7 @@ impl JobContext {
             let coordinator = coordinator.map(|(host, port)| (host.as_str(), *port));
             postgres::citus::set_up(settings, &citus.database, coordinator)
                 .await
-                .with_context(|| format!("set Citus up in database {:?}", citus.database))?;
+                .with_context(|| format!("set up Citus in database {:?}", citus.database))?;
         }
         directory::mark_complete(&settings.data_dir)?;
         Ok(raised)
@@ -206,7 +206,7 @@ impl JobContext {
         // Tools wait for exactly this line on standard output.
         let done = "\nPostgreSQL init process complete; ready for start up.\n";
         if let Err(error) = writeln!(std::io::stdout(), "{done}") {
-            tracing::debug!(%error, "nobody reads the standard output");
+            tracing::debug!(%error, "the standard output is not being read");
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl JobContext {
             let there = "SELECT FROM pg_catalog.pg_roles WHERE rolname = $1::text";
             if !session.query(there, &[user]).await?.is_empty() {
                 tracing::info!(
-                    "the role {user} was made by a script and stays as it is; for further members, give its password in PATRONI_REPLICATION_PASSWORD"
+                    "the role {user} was created by a script and is left unchanged; to add members, set its password in PATRONI_REPLICATION_PASSWORD"
                 );
                 return Ok(());
             }
@@ -339,7 +339,7 @@ impl JobContext {
             || !layout.raised.is_empty();
         let postmaster = self
             .postmaster()
-            .ok_or_else(|| anyhow!("PostgreSQL has ended after its recovery"))?;
+            .ok_or_else(|| anyhow!("PostgreSQL exited after recovery"))?;
         let raised = if restart {
             stop::stop(settings, &postmaster, Mode::Fast, None, &mut ()).await?;
             let limit = settings.pg_ctl_timeout.max(Duration::from_secs(60));
@@ -359,9 +359,7 @@ impl JobContext {
         tracing::info!("waiting for end of recovery after bootstrap");
         loop {
             if self.postmaster().is_none() {
-                bail!(
-                    "PostgreSQL ended during its recovery; its reason is in its log output above"
-                );
+                bail!("PostgreSQL exited during recovery; see its log output above");
             }
             let target = Target::local(self.settings())
                 .named("Patroni")

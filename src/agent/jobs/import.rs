@@ -155,7 +155,7 @@ impl Importer<'_> {
         let version = rows(self.outside("psql", &self.first), "SHOW server_version_num").await?;
         let version = version.first().and_then(|row| row.first()?.parse().ok());
         Ok(PgVersion(
-            version.context("the source does not tell its version")?,
+            version.context("the source did not report its version")?,
         ))
     }
 
@@ -164,7 +164,7 @@ impl Importer<'_> {
         let theirs = self.probe_source().await?;
         if theirs.0 / 10_000 > self.version.0 / 10_000 {
             bail!(
-                "it runs PostgreSQL {}, and this member has {}, whose tools cannot read that: take an image or programs of the later version",
+                "it runs PostgreSQL {}, which this member's tools (version {}) cannot read: use an image or binaries of the newer version",
                 theirs.major(),
                 self.version.major()
             );
@@ -192,7 +192,7 @@ impl Importer<'_> {
         for database in databases {
             if let Some(locale) = database.locales.iter().find(|locale| !there.have(locale)) {
                 bail!(
-                    "its database {} has the locale {locale:?}, which this system lacks: add it to the image (`locale -a` lists those there are)",
+                    "its database {} has the locale {locale:?}, which this system lacks: add it to the image (`locale -a` lists the available ones)",
                     database.name
                 );
             }
@@ -237,7 +237,7 @@ impl Importer<'_> {
         dump.args(["--globals-only", "--no-tablespaces"]);
         if !may_read {
             tracing::warn!(
-                "the roles come without their passwords, which only a superuser of {} may read",
+                "the roles are imported without their passwords, which only a superuser of {} can read",
                 self.from
             );
             dump.arg("--no-role-passwords");

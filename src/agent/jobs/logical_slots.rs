@@ -40,7 +40,7 @@ impl JobContext {
             .with_context(|| {
                 let limit = COPY_TIMEOUT.as_secs();
                 format!(
-                    "within {limit} s the WAL was not here, or not replayed up to what the slots' consumers have; the next try goes on"
+                    "the WAL was not received, or not replayed up to the position of the slots' consumers, within {limit} s; will retry"
                 )
             })
             .and_then(|copies| Ok(copies?))

@@ -58,7 +58,7 @@ pub(super) struct Recovered<'a> {
 
 /// The recovery has to be repeated with this target.
 #[derive(Debug, thiserror::Error)]
-#[error("the recovery has ended within DROP DATABASE")]
+#[error("recovery ended in the middle of DROP DATABASE")]
 struct Repeat(Restore);
 
 impl JobContext {
@@ -144,7 +144,7 @@ impl JobContext {
             // Replace pgBackRest's hint, because following it would overwrite existing files.
             bail!(match reason.split_once("HINT: try using --delta") {
                 Some((reason, _)) => format!(
-                    "{}; its tablespaces come back to the paths that they had, or below PGBACKREST_TABLESPACE_MAP_ALL=/another/directory",
+                    "{}; its tablespaces are restored to their original paths, or under PGBACKREST_TABLESPACE_MAP_ALL=/another/directory",
                     reason.trim_end()
                 ),
                 None => reason,
@@ -172,7 +172,7 @@ impl JobContext {
             Ok(raised) => {
                 memory.forget();
                 if let Err(error) = program::forget_source(data_dir) {
-                    tracing::warn!("the configuration of the restore stays behind: {error}");
+                    tracing::warn!("cannot remove the restore configuration: {error}");
                 }
                 Ok(Ended {
                     raised: Some(raised),
@@ -200,7 +200,7 @@ impl JobContext {
                     | Target::Backup(_) => "",
                 };
                 let reason = format!(
-                    "{}; {} was not reached: what can be had is {range}{advice}",
+                    "{}; {} was not reached: the restorable range is {range}{advice}",
                     causes::line(&error),
                     restore.target
                 );
@@ -329,13 +329,13 @@ impl JobContext {
 async fn check_room(data_dir: &Path, source: &Address, backup: &BackupInfo) -> anyhow::Result<()> {
     let place = data_dir.to_owned();
     let free = spawn_blocking(move || directory::free_space(&place)).await;
-    let free = free?.with_context(|| format!("look for room for {}", data_dir.display()))?;
+    let free = free?.with_context(|| format!("check the free space for {}", data_dir.display()))?;
     if free >= backup.size || program::has_tablespaces(source, backup).await? {
         return Ok(());
     }
     let (free, needed) = (free >> 20, backup.size.div_ceil(1 << 20));
     bail!(
-        "there is no room for the backup {}: {free} MB are free at {}, and it takes {needed} MB",
+        "there is no room for the backup {}: {free} MB are free at {}, and it needs {needed} MB",
         backup.label,
         data_dir.display()
     )

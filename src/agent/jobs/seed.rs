@@ -42,7 +42,7 @@ impl JobContext {
                 position: identity.position,
             },
             Err(error) => {
-                tracing::debug!("the leader does not say where it is: {error}");
+                tracing::debug!("cannot get the leader's WAL position: {error}");
                 return None;
             }
         };
@@ -50,7 +50,7 @@ impl JobContext {
         let inventory = match program::info(&own).await {
             Ok(inventory) => inventory,
             Err(error) => {
-                tracing::warn!("this replica does not begin with a backup: {error}");
+                tracing::warn!("this replica is not created from a backup: {error}");
                 return None;
             }
         };

@@ -48,7 +48,7 @@ impl JobContext {
     ) -> anyhow::Result<JobContext> {
         let programs = majors::of(self.settings(), version).await.ok_or_else(|| {
             anyhow!(
-                "{whose} has PostgreSQL {}, and this member has no programs of that version: take an image or packages that have them",
+                "{whose} has PostgreSQL {}, and this member has no binaries of that version: use an image or packages that include them",
                 version.major()
             )
         })?;

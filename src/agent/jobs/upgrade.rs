@@ -42,7 +42,7 @@ fn staging_obstacle(replacement: Replacement, data_dir: &Path) -> Option<String>
     }
     let (needed, free) = (needed >> 20, free >> 20);
     Some(format!(
-        "a second copy takes {needed} MB, and {free} MB are free"
+        "a second copy needs {needed} MB, and {free} MB are free"
     ))
 }
 
@@ -82,7 +82,7 @@ impl JobContext {
         let archives = self.archive_everything().await?;
         let _reversible = RollbackGuard(self);
         for gone in prepared.link(settings).await? {
-            tracing::warn!("not known any more, and left out: {gone}");
+            tracing::warn!("left out because it no longer exists: {gone}");
         }
         let staged = prepared.staged(settings);
         if self.has_other_members()
@@ -98,20 +98,18 @@ impl JobContext {
         prepared
             .create_slots(settings, &slots, archives)
             .await
-            .context("make the logical slots again")?;
+            .context("recreate the logical slots")?;
         // Without the lease, another leader continues with the old data, so this member must keep it too.
         if self.leased && !self.authority.holds(clock::now()) {
-            bail!("the leader key is not ours any more; the data stay as they were");
+            bail!("the leader key is not ours any more; the data is unchanged");
         }
         if self.gate.is_shut() {
-            bail!("cancelled; the data stay as they were");
+            bail!("cancelled; the data is unchanged");
         }
         marks::write(&staged.data_dir, &before.system_id)?;
         Replacement::Upgrade.exchange(data_dir)?;
         if let Err(error) = prepared.reindex_collations(settings, archives).await {
-            tracing::error!(
-                "not all indexes on text are rebuilt, patronictl reindex does it: {error}"
-            );
+            tracing::error!("not all text indexes were rebuilt; run patronictl reindex: {error}");
         }
         Ok(())
     }
@@ -133,7 +131,7 @@ impl JobContext {
                 0 => return Ok(true),
                 now if now < left => left = now,
                 now => bail!(
-                    "the archive does not take the last WAL, and {now} segments wait for it: patronictl backup list"
+                    "the last WAL could not be archived, and {now} segments are pending: see patronictl backup list"
                 ),
             }
         }
@@ -177,7 +175,7 @@ impl JobContext {
                     "this standby cannot be upgraded in place, and is cloned: {error:#}"
                 );
                 if let Some(reason) = staging_obstacle(Replacement::Upgrade, data_dir) {
-                    tracing::warn!("the data from before the upgrade are given up first: {reason}");
+                    tracing::warn!("discarding the data from before the upgrade first: {reason}");
                     return self.replace(from, because, reporter).await;
                 }
                 self.clone_beside(from, reporter).await?
@@ -201,7 +199,7 @@ impl JobContext {
         let copied = self.clone_beside(from, reporter).await?;
         let kept = Replacement::Undo.exchange(data_dir)?;
         tracing::warn!(
-            "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until somebody removes it",
+            "the upgrade was undone; the upgraded data, with the writes since the upgrade, is in {} until you remove it",
             kept.display()
         );
         Ok(copied)
@@ -235,7 +233,7 @@ impl JobContext {
         let new = self
             .with_binaries_of(from)
             .await?
-            .context("the leader does not tell its version")?
+            .context("the leader did not report its version")?
             .beside();
         let address = address_of(from).ok_or_else(|| anyhow!("the leader has no address"))?;
         let target = Target::remote(

@@ -212,7 +212,7 @@ impl Agent {
                     && (self.lead.is_held() || !other.has_data) =>
             {
                 tracing::error!(
-                    "another node named '{}' runs at {api_url}, and ends; give it another PATRONI_NAME",
+                    "another node named '{}' runs at {api_url} and will exit; give it another PATRONI_NAME",
                     self.me
                 );
                 // This write alerts the other process, before it mistakes a leader key with this name for its own.

@@ -151,7 +151,9 @@ pub(in crate::agent) fn spawn_responder(
                         let (answer, first) =
                             answer(ping, &view, &heard, &promise_lock, clock::now());
                         if reply.send(answer).is_err() {
-                            tracing::debug!("nobody waits for the failsafe answer any more");
+                            tracing::debug!(
+                                "the requester is no longer waiting for the failsafe answer"
+                            );
                         }
                         if first {
                             forward(&sender, Command::Wake);
@@ -164,13 +166,17 @@ pub(in crate::agent) fn spawn_responder(
                 Command::FailsafeRelease { release, reply } => {
                     let released = promise_lock.release(&release);
                     if reply.send(released).is_err() {
-                        tracing::debug!("nobody waits for the answer to a release any more");
+                        tracing::debug!(
+                            "the requester is no longer waiting for the answer to a release"
+                        );
                     }
                     if !released {
                         continue;
                     }
                     let name = &release.name;
-                    tracing::info!("failsafe mode: {name} has stopped and needs no word any more");
+                    tracing::info!(
+                        "failsafe mode: {name} has stopped and no longer needs this member's promise"
+                    );
                     Command::Wake
                 }
                 other => other,
@@ -188,7 +194,7 @@ fn forward(sender: &mpsc::Sender<Command>, command: Command) -> bool {
     match sender.try_send(command) {
         Ok(()) | Err(mpsc::error::TrySendError::Full(Command::Wake)) => true,
         Err(mpsc::error::TrySendError::Full(_)) => {
-            tracing::warn!("too many requests wait for the agent; one is dropped");
+            tracing::warn!("too many requests are waiting for the agent; dropping one");
             true
         }
         Err(mpsc::error::TrySendError::Closed(_)) => false,
@@ -280,7 +286,7 @@ fn answer(
         return (FailsafeOutcome::RunningAsLeader, false);
     };
     if first {
-        tracing::info!("failsafe mode: {name} goes on as the leader without the store");
+        tracing::info!("failsafe mode: {name} continues as the leader without the store");
     }
     let lsn = view.postgres.as_ref().and_then(|status| match status.xlog {
         Xlog::Standby {
@@ -445,7 +451,7 @@ impl Agent {
         let (sent, expires) = (held.sent.max(sent), held.expires.max(until));
         if self.failsafe.agreement.until.is_none() {
             tracing::warn!(
-                "failsafe mode: all members agree that this leader goes on without the store"
+                "failsafe mode: all members agree that this leader continues without the store"
             );
         }
         self.lead.extend_lease(sent, expires);

@@ -94,7 +94,7 @@ impl Agent {
         match (wanted, &state.task) {
             (Some(postmaster), None) => {
                 tracing::warn!(
-                    "this leader hears nobody and may have been replaced: freezing the sessions whose commits wait"
+                    "this leader is isolated and may have been replaced: freezing the sessions with pending commits"
                 );
                 let settings = self.instance.plan().effective.settings.clone();
                 state.task = Some(tokio::task::spawn_local(keep_frozen(

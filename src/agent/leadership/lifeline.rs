@@ -151,7 +151,7 @@ async fn await_container_exit(
         let trouble = match client.lifeline(&leader.api_url, &leader.session).await {
             Ok(line) => {
                 tracing::debug!(
-                    "if the container of {name} ends, this member learns of it at once"
+                    "if the container of {name} exits, this member detects it immediately"
                 );
                 pause = INITIAL_RETRY_DELAY;
                 findings.send_modify(|findings| findings.watched = Some(leader.clone()));

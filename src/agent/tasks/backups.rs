@@ -77,7 +77,7 @@ pub(in crate::agent) fn configure(config: &Config) {
     if config.backup.as_ref().is_none_or(makes_none)
         && let Err(error) = tls_identity::forget(data_dir)
     {
-        tracing::warn!("the key for backups by replicas is not removed: {error}");
+        tracing::warn!("cannot remove the key for backups by replicas: {error}");
     }
     if let Err(error) = written {
         let path = options::WorkDirectory::of(data_dir).configuration();
@@ -250,8 +250,7 @@ enum BackupError {
     #[error("cannot ask PostgreSQL about its archive: {0}")]
     Sql(#[from] SqlError),
     #[error(
-        "{stanza} in {repository} belongs to another cluster (system identifier {theirs}, here it is {ours}): nothing of this one is archived or \
-         backed up; give it a name of its own with PATRONI_BACKUP_STANZA, or another repository"
+        "{stanza} in {repository} belongs to another cluster (system identifier {theirs}, here it is {ours}): this cluster is not archived or backed up; give it its own name with PATRONI_BACKUP_STANZA, or use another repository"
     )]
     Foreign {
         stanza: String,
@@ -260,11 +259,11 @@ enum BackupError {
         ours: SystemId,
     },
     #[error(
-        "archive_mode is off, so there can be no backup: it takes a restart of PostgreSQL (patronictl restart), unless the configuration itself says off"
+        "archive_mode is off, so backups are not possible: restart PostgreSQL (patronictl restart), unless the configuration itself sets it to off"
     )]
     NotArchiving,
     #[error(
-        "PostgreSQL has an archive_command of its own, so the repository gets no WAL and there can be no backup: take one of the two out of the configuration"
+        "PostgreSQL has an archive_command of its own, so the repository gets no WAL and backups are not possible: remove either the command or the repository from the configuration"
     )]
     OwnCommand,
 }
@@ -409,9 +408,9 @@ impl BackupWorker {
                 let full = archive.full_at(now);
                 let line = match full {
                     Some(_) => {
-                        "WAL waits for the archive, and at this rate the disk will be full within two days"
+                        "WAL is waiting to be archived, and at this rate the disk will be full within two days"
                     }
-                    None => "WAL waits for the archive",
+                    None => "WAL is waiting to be archived",
                 };
                 if self.waits.is_new_line(line) {
                     let (segments, free) = (archive.waiting, archive.free >> 20);
@@ -432,7 +431,7 @@ impl BackupWorker {
         if let (Some(backup), false) = (backup_config, is_fresh) {
             let settings = self.context.settings();
             if let Err(error) = self.read(&backup, &settings).await {
-                tracing::debug!("no news of the backups: {error}");
+                tracing::debug!("cannot refresh the backup status: {error}");
             }
         }
         let _gone = reply.send(()).is_err();
@@ -544,7 +543,7 @@ impl BackupWorker {
         let done = tokio::select! {
             done = leading => done.map(|restored| (true, restored)),
             () = duty => {
-                tracing::info!("backups: this member does not lead any more; whoever does goes on");
+                tracing::info!("backups: this member is no longer the leader; the next leader takes over");
                 Ok((false, None))
             }
         };
@@ -556,7 +555,7 @@ impl BackupWorker {
                 self.swap_in_restored_files(backup, settings, restored)
                     .await
             }
-            None => self.no_restore("this member does not lead any more"),
+            None => self.no_restore("this member is no longer the leader"),
         }
         Ok(on_duty)
     }
@@ -571,13 +570,13 @@ impl BackupWorker {
         };
         tracing::info!(backup = last.label, "backups: trying a restore");
         let mut changed = std::pin::pin!(leadership_changed(self.context.view.clone()));
-        let busy = "a restore is being tried here; ask again when it is over";
+        let busy = "a trial restore is running on this member; try again when it has finished";
         let busy = RequestOutcome::Trouble(busy.to_owned());
         let trying = self.run_while_answering(try_restore(backup, settings, last), &busy);
         let done = tokio::select! {
             done = trying => done,
             () = &mut changed => {
-                tracing::info!("backups: the trial is given up, this member has another part now");
+                tracing::info!("backups: the trial restore is cancelled because this member's role changed");
                 return;
             }
         };
@@ -586,16 +585,16 @@ impl BackupWorker {
             Ok(()) => {
                 tracing::info!(
                     backup = last.label,
-                    "backups: it was restored, and everything in it could be read"
+                    "backups: the trial restore succeeded, and all data could be read"
                 );
             }
             Err(error) => tracing::error!(
                 backup = last.label,
-                "backups: the restore that was tried has failed: {error}"
+                "backups: the trial restore failed: {error}"
             ),
         }
         if let Err(error) = self.read(backup, settings).await {
-            tracing::debug!("no news of the backups: {error}");
+            tracing::debug!("cannot refresh the backup status: {error}");
         }
     }
 
@@ -623,7 +622,7 @@ impl BackupWorker {
         let address = Address::of(backup, &settings.data_dir);
         if let Err(error) = program::annotate(&address, made, name, &text).await {
             tracing::warn!(
-                "backups: only this member knows of the restore that was tried: {error}"
+                "backups: cannot share the result of the trial restore with the other members: {error}"
             );
         }
         self.tried = Some(TrialResult {
@@ -793,7 +792,7 @@ impl BackupWorker {
         if is_older {
             program::upgrade(&address, settings).await?;
             tracing::info!(
-                "backups: {} goes on with another major version",
+                "backups: {} continues with another major version",
                 backup.stanza.as_str()
             );
         }
@@ -895,7 +894,7 @@ impl BackupWorker {
                     BackupRequest::Make(_, reply) | BackupRequest::Keep(_, _, reply) => { let _gone = reply.send(RequestOutcome::Busy(kind)).is_err();
                     }
                     BackupRequest::Restore(restore_spec, reply) => {
-                        tracing::warn!("backups: the {} one is given up for a restore", kind.word());
+                        tracing::warn!("backups: the {} backup is cancelled for a restore", kind.word());
                         return Ok(Some((restore_spec, reply)));
                     }
                 },
@@ -963,7 +962,7 @@ async fn keep_wal(backup: &Backup, settings: &Settings, archive: options::Archiv
     match writing.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::error!("cannot write pgBackRest's configuration: {error}"),
-        Err(error) => tracing::error!("pgBackRest's configuration is not written: {error}"),
+        Err(error) => tracing::error!("cannot write pgBackRest's configuration: {error}"),
     }
 }
 

@@ -131,7 +131,7 @@ impl Citus {
             }
         };
         if coordinator_task.try_send((event, ticket)).is_err() {
-            tracing::warn!("citus: too many events wait for the coordinator; one is dropped");
+            tracing::warn!("citus: too many events are waiting for the coordinator; dropping one");
         }
     }
 }
@@ -213,10 +213,10 @@ impl CoordinatorNotifier {
                 Err(_) => Err(format!("no answer within {} s", time_limit.as_secs())),
             };
         match notified {
-            Ok(()) => tracing::info!("citus: told the coordinator {}", phase.name()),
+            Ok(()) => tracing::info!("citus: notified the coordinator {}", phase.name()),
             Err(error) => {
                 tracing::warn!(
-                    "citus: cannot tell the coordinator {}: {error}; going on",
+                    "citus: cannot notify the coordinator {}: {error}; continuing",
                     phase.name()
                 );
             }
@@ -351,7 +351,7 @@ impl CoordinatorTask {
     async fn roll_back(&mut self) {
         if let Some(group) = self.event_queue.open() {
             tracing::warn!(
-                "citus: group {group} has no new primary in time; its traffic goes on to the old one"
+                "citus: group {group} got no new primary in time; its traffic resumes to the old one"
             );
         }
         self.event_queue.closed();

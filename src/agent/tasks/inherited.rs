@@ -66,7 +66,7 @@ pub(in crate::agent) async fn archive(
             Err(error) => {
                 let line = causes::line(&error);
                 if heir.logged.is_new_line(&line) {
-                    tracing::warn!("WAL of the last leader waits for the archive: {line}");
+                    tracing::warn!("WAL of the last leader is waiting to be archived: {line}");
                 }
             }
         }
@@ -144,11 +144,11 @@ impl Heir {
             if is_there || *refusals >= REFUSALS {
                 if copy == Copy::Different {
                     tracing::error!(
-                        "the archive has another {name} than this server, which may be incomplete: take a new backup"
+                        "{name} in the archive differs from this server's and may be incomplete: take a new backup"
                     );
                 } else if !is_there {
                     tracing::warn!(
-                        "the archive takes other files and refuses {name}, so it is taken to have it from the last leader"
+                        "the archive accepts other files but refuses {name}; assuming that the last leader archived it"
                     );
                 }
                 beside(&wal, &name, inherited::mark_archived).await?;

@@ -143,14 +143,16 @@ impl UpgradeWorker {
             });
         });
         tracing::warn!(
-            "the cluster is upgraded to PostgreSQL {}: nobody can write for a moment",
+            "upgrading the cluster to PostgreSQL {}: writes are briefly unavailable",
             to.major()
         );
         let (view, settings_now) = (self.context.view.clone(), self.context.settings.clone());
         let commands = self.context.commands.clone();
         let upgrading = async {
             if backup {
-                backup::make(&view).await.map_err(|reason| format!("the backup before the upgrade has failed, and --no-backup does without it: {reason}"))?;
+                backup::make(&view).await.map_err(|reason| {
+                    format!("the backup before the upgrade failed (--no-backup skips it): {reason}")
+                })?;
             }
             let without = upgrade_now(view, settings_now.clone(), commands, to).await?;
             let settings = settings_now.borrow().clone();
@@ -165,7 +167,7 @@ impl UpgradeWorker {
         };
         match &end {
             Ok(without) => tracing::warn!(
-                "the cluster runs PostgreSQL {}; nobody could write for {} ms",
+                "the cluster runs PostgreSQL {}; no client could write for {} ms",
                 to.major(),
                 without.as_millis()
             ),
@@ -190,7 +192,7 @@ impl UpgradeWorker {
         let data_dir = settings.data_dir.clone();
         let abandoning = beside(async move || upgrade::abandon(&data_dir).await);
         if let Err(error) = abandoning.await.and_then(|done| Ok(done?)) {
-            tracing::warn!("what is left of an upgrade stays: {error}");
+            tracing::warn!("cannot remove the leftovers of an upgrade: {error}");
         }
     }
 
@@ -220,7 +222,7 @@ impl UpgradeWorker {
         let data_dir = self.context.settings().data_dir;
         let tidying = beside(async move || upgrade::tidy(&data_dir));
         if let Err(error) = tidying.await.and_then(|done| Ok(done?)) {
-            tracing::warn!("what an upgrade has replaced stays: {error}");
+            tracing::warn!("cannot remove the data that an upgrade replaced: {error}");
         }
     }
 }
@@ -261,7 +263,7 @@ async fn upgrade_now(
     let data_dir = settings.data_dir.clone();
     // Rebuild stale indexes first, because the new version would not know that they were built with other collation rules.
     rebuild_indexes(&settings).await.map_err(|reason| {
-        format!("what sorts text by other rules is rebuilt first, and that has failed: {reason}")
+        format!("indexes with a changed collation must be rebuilt first, and that failed: {reason}")
     })?;
     // WAL that is not yet archived would be lost with the old data directory.
     let archived = async {
@@ -276,7 +278,7 @@ async fn upgrade_now(
         data: Data::Upgraded,
         reply,
     };
-    let gone = || "this member is about to end".to_owned();
+    let gone = || "this member is shutting down".to_owned();
     commands.send(command).await.map_err(|_| gone())?;
     let mut outcome = std::pin::pin!(outcome);
     let mut since: Option<Moment> = None;
@@ -301,7 +303,7 @@ async fn upgrade_now(
             (Some(reason), _) => reason,
             (None, RestartOutcome::Busy(job)) => format!("{job} is in progress"),
             (None, _) => {
-                "this member does not lead any more, or its PostgreSQL could not be stopped"
+                "this member is no longer the leader, or its PostgreSQL could not be stopped"
                     .to_owned()
             }
         });
@@ -323,7 +325,7 @@ async fn upgrade_now(
     };
     let late = || {
         format!(
-            "the data are upgraded, and PostgreSQL {} is not ready with them: its log says why",
+            "the data is upgraded, but PostgreSQL {} is not ready: see its log",
             to.major()
         )
     };

@@ -237,7 +237,7 @@ async fn who_waits_for_a_silent_store_keeps_nobody_from_health_checks_and_member
     // The oldest request was evicted with a 503, and the newest is still waiting.
     let (head, body) = next_answer(&mut crowd[0]).await;
     assert!(
-        head.starts_with("HTTP/1.1 503 ") && body.contains("ask again later"),
+        head.starts_with("HTTP/1.1 503 ") && body.contains("try again later"),
         "{head}{body}"
     );
     let last = crowd.last_mut().unwrap();

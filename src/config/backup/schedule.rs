@@ -73,7 +73,7 @@ impl FromStr for Schedule {
             .build();
         let wrong = |reason: &dyn fmt::Display| {
             format!(
-                "{text:?} is no schedule of minute, hour, day of the month, month and day of the week, as in \"0 1 * * *\": {reason}"
+                "{text:?} is not a cron schedule (minute, hour, day of the month, month, day of the week) such as \"0 1 * * *\": {reason}"
             )
         };
         let schedule = Schedule(parser.parse(text).map_err(|error| wrong(&error))?);

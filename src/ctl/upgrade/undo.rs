@@ -96,7 +96,7 @@ async fn switch(
                 return error(format!("the store refuses the change: {why}"));
             }
             Write::Refused(Refusal::Precondition) => {
-                return error("the cluster has changed meanwhile: look at it and try again");
+                return error("the cluster changed in the meantime: check its state and try again");
             }
             Write::Unknown(unknown) => return error(unknown.to_string()),
         }
@@ -123,12 +123,12 @@ impl Session<'_> {
         }
         if let Some(leader) = &cluster.leader {
             return error(format!(
-                "{} leads with the upgraded data: stop it first, if its PostgreSQL is of no use",
+                "{} leads with the upgraded data: if its PostgreSQL is unusable, stop it first",
                 leader.name
             ));
         }
         let question = format!(
-            "Everything that was committed since the upgrade will be gone. Go on with the data of {} from before it?",
+            "Everything that was committed since the upgrade will be lost. Continue with the data of {} from before it?",
             target.name
         );
         if !arguments.force && !self.screen.confirm(&question)? {
@@ -142,7 +142,7 @@ impl Session<'_> {
         history.entries.pop();
         switch(&target, cluster, &before, &history, false).await?;
         self.screen.line(&format!(
-            "{} goes on with the data from before the upgrade",
+            "{} continues with the data from before the upgrade",
             target.name
         ))
     }
@@ -167,11 +167,11 @@ impl Session<'_> {
             .map(|data| &data.member);
         if let Some(name) = older.or(cluster.leader.as_ref().map(|leader| &leader.name)) {
             return error(format!(
-                "{name} has the data from before the upgrade, and the cluster can go on with that"
+                "{name} has the data from before the upgrade, and the cluster can continue with that"
             ));
         }
         let question = format!(
-            "Everything that was committed since the undo will be gone. Go on with the upgraded data of {}?",
+            "Everything that was committed since the undo will be lost. Continue with the upgraded data of {}?",
             upgraded.member
         );
         if !arguments.force && !self.screen.confirm(&question)? {
@@ -190,6 +190,6 @@ impl Session<'_> {
             .after_upgrade(entry);
         switch(&target, cluster, &upgraded.system_id, &history, true).await?;
         self.screen
-            .line(&format!("{} goes on with the upgraded data", target.name))
+            .line(&format!("{} continues with the upgraded data", target.name))
     }
 }

@@ -14,7 +14,7 @@ pub(super) async fn run(agent: Arc<Agent>, copy: Arc<KeyCache>, keys: Keys) {
     loop {
         if let Err(failure) = follow(&agent, &copy, &keys, restarted).await {
             let error = agent.error(failure);
-            tracing::debug!(%error, "the watch cannot be kept up, starting it again");
+            tracing::debug!(%error, "the watch was interrupted, restarting it");
         }
         copy.set_alive(false);
         restarted = true;

@@ -263,7 +263,7 @@ impl Pool {
         let mut stale = 0_usize;
         let mut logins = 0;
         let mut pause = Duration::from_millis(100);
-        let mut last = error(&self.current().url, "no time left to ask");
+        let mut last = error(&self.current().url, "no time left for the request");
         if self.known_nodes() == 0 {
             self.look_up(deadline).await;
             if self.known_nodes() == 0 {
@@ -350,7 +350,7 @@ impl Pool {
         let ready = tokio::time::timeout(share, self.connected(node));
         let client = ready.await.unwrap_or_else(|_| {
             node.disconnect();
-            Err(AttemptFailure::NotApplied("no login in time".to_owned()))
+            Err(AttemptFailure::NotApplied("the login timed out".to_owned()))
         })?;
         let left = clock::now().until(deadline);
         match tokio::time::timeout(left, request(client)).await {
@@ -594,7 +594,7 @@ impl Pool {
         if start_over || seen.cluster != stamp.cluster {
             if seen.cluster != 0 {
                 tracing::warn!(
-                    "the etcd cluster has been replaced or restored: its history starts anew"
+                    "the etcd cluster has been replaced or restored: its revision history starts over"
                 );
             }
             *seen = stamp;

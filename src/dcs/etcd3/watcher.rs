@@ -132,7 +132,7 @@ async fn keep_following(pool: &Pool, copy: &KeyCache, keys: &Keys) {
         let forbidden = matches!(end, Err(Failure::Forbidden(_)));
         match end.map_err(Failure::into_error) {
             Ok(reason) => tracing::debug!(reason, "the watch has ended, starting it again"),
-            Err(error) => tracing::debug!(%error, "the watch cannot be kept up, starting it again"),
+            Err(error) => tracing::debug!(%error, "the watch was interrupted, restarting it"),
         }
         restarted = true;
         tokio::time::sleep(if forbidden {
@@ -183,7 +183,7 @@ async fn follow(
         message = tokio::select! {
             message = stream.message() => message.map_err(|e| failed(e.to_string()))?,
             _ = departure.changed() => return Ok("requests go to another node"),
-            () = copy.watch_stalled() => return Ok("it does not tell what has happened"),
+            () = copy.watch_stalled() => return Ok("it does not deliver events"),
         };
     }
 }

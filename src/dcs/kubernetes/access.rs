@@ -117,7 +117,7 @@ impl Access {
             (Some(files), _) => files.split(':').map(PathBuf::from).collect(),
             (None, Some(home)) => vec![Path::new(home).join(".kube/config")],
             (None, None) => bail!(
-                "kubernetes: this is no pod (KUBERNETES_SERVICE_HOST is not set), and there is no KUBECONFIG"
+                "kubernetes: not running in a pod (KUBERNETES_SERVICE_HOST is not set), and there is no KUBECONFIG"
             ),
         };
         let config = merged(environment, &files)?;
@@ -253,7 +253,7 @@ fn merged(environment: &dyn Environment, files: &[PathBuf]) -> anyhow::Result<Va
 
 fn unreadable(file: &Path, error: std::io::Error) -> anyhow::Error {
     anyhow::Error::from(error).context(format!(
-        "kubernetes: this is no pod (KUBERNETES_SERVICE_HOST is not set), and {} cannot be read",
+        "kubernetes: not running in a pod (KUBERNETES_SERVICE_HOST is not set), and {} cannot be read",
         file.display()
     ))
 }

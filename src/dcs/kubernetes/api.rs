@@ -128,8 +128,8 @@ impl Api {
                 self.describe(&detail).refusing()
             }
             Failure::Conflict => self.describe("conflict"),
-            Failure::Absent => self.describe("no such object; is the namespace there?"),
-            Failure::Gone => self.describe("the version to watch from is forgotten"),
+            Failure::Absent => self.describe("no such object; does the namespace exist?"),
+            Failure::Gone => self.describe("the resource version to watch from has expired"),
         }
     }
 

@@ -60,7 +60,7 @@ pub(super) async fn run(api: Arc<Api>, cache: Arc<Cache>, source: Source) {
             Err(failure) => {
                 announced = false;
                 let error = api.error(failure);
-                tracing::debug!(%error, path = source.path, "the watch cannot be kept up, starting it again");
+                tracing::debug!(%error, path = source.path, "the watch was interrupted, restarting it");
                 soon
             }
         };

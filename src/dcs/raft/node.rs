@@ -334,7 +334,7 @@ impl Node {
             if outdated && metrics.borrow_and_update().state != ServerState::Leader {
                 let now = self.time_limit();
                 tracing::info!(
-                    "raft: the disk has changed its pace: elections begin after {} to {} ms of silence from now on",
+                    "raft: the disk latency has changed: elections now begin after {} to {} ms of silence",
                     now.min.as_millis(),
                     now.max.as_millis()
                 );
@@ -511,7 +511,7 @@ impl Node {
         let _ = timeout(TRANSFER_STEP_TIMEOUT, peer.call(&Request::Stand { term })).await;
         let followed = metrics.wait_for(|m| m.current_leader.is_some_and(|leader| leader != me));
         if !matches!(timeout(TRANSFER_STEP_TIMEOUT, followed).await, Ok(Ok(_))) {
-            tracing::info!("raft: {address} does not lead yet; stopping all the same");
+            tracing::info!("raft: {address} does not lead yet; stopping anyway");
         }
     }
 

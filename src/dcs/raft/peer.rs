@@ -124,7 +124,7 @@ impl ProblemLog {
     pub(crate) fn met(&self, peer: &Introduction) {
         if self.is_new(peer) {
             tracing::warn!(
-                "raft: {} is of an older version: until it is updated, whoever records what it says here can guess at a weak raft.password",
+                "raft: {} is of an older version: until it is updated, anyone who records its traffic can try to guess a weak raft.password",
                 peer.address
             );
         }

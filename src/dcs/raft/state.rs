@@ -78,13 +78,13 @@ impl Command {
         if size(&names) > MAX_KEY_BYTES {
             let size = size(&names);
             return Some(format!(
-                "the names of the keys have {size} bytes; the embedded store takes up to {MAX_KEY_BYTES}"
+                "the names of the keys have {size} bytes; the embedded store accepts up to {MAX_KEY_BYTES}"
             ));
         }
         if size(&values) > MAX_VALUE_BYTES {
             let (key, size) = (names.last().map_or("", |key| key.as_str()), size(&values));
             return Some(format!(
-                "{key} has {size} bytes; the embedded store takes up to {MAX_VALUE_BYTES}"
+                "{key} has {size} bytes; the embedded store accepts up to {MAX_VALUE_BYTES}"
             ));
         }
         None

@@ -738,7 +738,7 @@ async fn a_node_refuses_at_once_what_its_members_would() {
         let refusal = stranger.put(key, value).await.unwrap_err();
         let took = crate::clock::now().since(began);
         assert!(
-            refusal.contains("the embedded store takes up to"),
+            refusal.contains("the embedded store accepts up to"),
             "{refusal:.200}"
         );
         assert!(took < Duration::from_secs(10), "asked again for {took:?}");

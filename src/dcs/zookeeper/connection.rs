@@ -288,7 +288,7 @@ impl Connection {
                 self.fired = true;
                 Ok(())
             }
-            _ => Err(ConnectionLost("an answer to no question".to_owned())),
+            _ => Err(ConnectionLost("a response without a request".to_owned())),
         }
     }
 

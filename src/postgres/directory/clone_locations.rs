@@ -33,14 +33,14 @@ pub(in crate::postgres) enum LocationError {
     #[error("{} is in use by another server; give this member a place of its own (options waldir and tablespace-mapping in postgresql.basebackup)", .0.display())]
     InUse(PathBuf),
     /// The owner of the files in the location cannot be determined.
-    #[error("{} is not empty, and the source does not say whether these are its own files: {why}; move them away", place.display())]
+    #[error("{} is not empty, and the source cannot confirm whether these are its own files: {why}; move them away", place.display())]
     Unknown {
         place: PathBuf,
         /// The error from asking the source server.
         why: String,
     },
     /// A lost data directory's files are in the way, and there is not enough space to keep them beside the copy.
-    #[error("{} has files of a data directory that is gone, and no room for a copy beside them; reinitialize this member to give them up", .0.display())]
+    #[error("{} has files of a removed data directory, and no room for a copy beside them; reinitialize this member to discard them", .0.display())]
     NoRoom(PathBuf),
     /// An operation of the file system failed.
     #[error(transparent)]
@@ -206,7 +206,7 @@ impl Destination {
     fn clear_leftovers(&self, left: &[PathBuf], may_delete: bool) -> Result<(), LocationError> {
         let place = self.path.display();
         if may_delete {
-            tracing::warn!("removing what a data directory that is gone has left in {place}");
+            tracing::warn!("removing the leftovers of a removed data directory in {place}");
             return Ok(left
                 .iter()
                 .try_for_each(|path| remove(path, Removal::OrphanedAndReinitialised))?);
@@ -225,7 +225,7 @@ impl Destination {
             fs::rename(path, to).map_err(FileError::wrap("rename", path))?;
         }
         tracing::warn!(
-            "what a data directory that is gone has left in {place} is kept in {}",
+            "the leftovers of a removed data directory in {place} are kept in {}",
             remains.display()
         );
         Ok(())
@@ -245,7 +245,7 @@ async fn tablespaces(source: &Result<Session, String>) -> Vec<(String, String)> 
     };
     let rows = asked.unwrap_or_else(|error| {
         tracing::warn!(
-            "the source does not tell its tablespaces, whose places must be empty then: {error}"
+            "the source did not report its tablespaces, so their locations must be empty: {error}"
         );
         Vec::new()
     });

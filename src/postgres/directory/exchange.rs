@@ -63,7 +63,7 @@ impl Replacement {
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// The directory that an earlier exchange kept still exists.
-    #[error("{} is still there from an earlier {word}: remove it, or move it away", path.display())]
+    #[error("{} is left over from an earlier {word}: remove it, or move it away", path.display())]
     StillKept {
         path: PathBuf,
         /// The earlier operation: "restore" or "upgrade".
@@ -80,7 +80,7 @@ pub enum ExchangeError {
         instead: &'static str,
     },
     /// WAL or a tablespace is outside the data directory.
-    #[error("{} belongs to the data and lies elsewhere: {instead}", path.display())]
+    #[error("{} belongs to the data but is outside the data directory: {instead}", path.display())]
     Outside {
         path: PathBuf,
         /// What the user can do instead.
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 2);
         let refused = RESTORE.begin(&data).unwrap_err().to_string();
         assert!(
-            refused.contains("data.before-restore is still there"),
+            refused.contains("data.before-restore is left over"),
             "{refused}"
         );
         assert_eq!(which(&kept), "present");

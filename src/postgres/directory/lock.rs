@@ -64,7 +64,10 @@ impl DirectoryLock {
                 Holder::Remains => return Ok(()),
                 Holder::Tool(tool) => {
                     let pid = tool.pid();
-                    tracing::warn!(pid, "ending what a killed agent has left at work in {dir}");
+                    tracing::warn!(
+                        pid,
+                        "terminating processes that a killed agent left running in {dir}"
+                    );
                     process::kill_tree(&tool).await;
                     continue;
                 }

@@ -97,14 +97,14 @@ pub(super) fn without(
     }
     let custom = custom_conf.filter(|path| !path.is_empty());
     if let Some(custom) = custom {
-        tracing::warn!("what was written into {conf} is not used: the server reads {custom}");
+        tracing::warn!("the edits to {conf} are not used: the server reads {custom}");
     } else {
         let text = match is_replaced {
             true => found.to_string(),
             false => appended(&read(&files.base_conf), &lines),
         };
         place_bytes(settings, &files.base_conf, text.as_bytes())?;
-        tracing::info!("the settings that were written into {conf} are in {base} from here on");
+        tracing::info!("the settings that were written into {conf} have been moved to {base}");
     }
     if is_replaced {
         return Ok(Some(before));

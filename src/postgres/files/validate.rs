@@ -97,7 +97,7 @@ fn reason(printed: &str) -> String {
         .filter_map(|line| Some(line.split_once("LOG:  ")?.1));
     let message = messages
         .rfind(|message| !message.starts_with("skipping missing configuration file"))
-        .unwrap_or("the program does not say why");
+        .unwrap_or("the program gave no reason");
     let end = message.find(" in file \"/proc/").unwrap_or(message.len());
     message[..end].to_owned()
 }

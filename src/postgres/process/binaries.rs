@@ -83,7 +83,7 @@ pub enum ToolError {
         stderr: String,
     },
     /// The program's output is too large to keep in memory.
-    #[error("{program} wrote {} MB too much to be understood", left_out >> 20)]
+    #[error("{program} wrote {} MB more output than can be parsed", left_out >> 20)]
     TooLong {
         /// The program's path or name.
         program: String,
@@ -345,7 +345,7 @@ mod tests {
         assert!(output.stdout.len() < 20_000_000 && output.left_out > 40_000_000);
         let unusable = run_checked(script("1", 0)).await.unwrap_err().to_string();
         assert!(
-            unusable.ends_with("MB too much to be understood"),
+            unusable.ends_with("MB more output than can be parsed"),
             "{unusable}"
         );
         let failed = run_checked(script("2", 1)).await.unwrap_err().to_string();

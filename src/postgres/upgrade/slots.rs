@@ -138,7 +138,7 @@ pub fn settled(
     control: &ControlData,
 ) -> anyhow::Result<Vec<Slot>> {
     let text = fs::read(record(&settings.data_dir))
-        .context("it is not known how far the consumers of logical slots have got")?;
+        .context("the positions of the logical slots' consumers are unknown")?;
     let slots: Vec<Slot> = serde_json::from_slice(&text)?;
     let wal = LocalWal::of(settings, version, control, control.timeline);
     if let Some(slot) = slots

@@ -97,7 +97,7 @@ impl CollationReindex {
         archives: bool,
     ) -> Result<(), UpgradeError> {
         tracing::warn!(
-            "rebuilding {} indexes in {}, which sorts text otherwise from here on",
+            "rebuilding {} indexes in {}, whose collation has changed",
             self.rebuild.len(),
             self.database
         );

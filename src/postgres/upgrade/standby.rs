@@ -124,7 +124,7 @@ fn walk(
         }
         found.insert(
             path.to_str()
-                .with_context(|| format!("{} is not named in UTF-8", path.display()))?
+                .with_context(|| format!("the name of {} is not valid UTF-8", path.display()))?
                 .to_owned(),
             metadata,
         );

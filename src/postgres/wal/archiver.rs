@@ -17,7 +17,7 @@ pub enum CatchUpError {
     #[error(transparent)]
     Sql(#[from] SqlError),
     /// The archive accepts no WAL.
-    #[error("{waiting} WAL segments wait for the archive, which has taken none for {} s: patronictl backup list, or the log of PostgreSQL, says why", .limit.as_secs())]
+    #[error("{waiting} WAL segments are waiting to be archived, and none has been archived for {} s: see patronictl backup list or PostgreSQL's log", .limit.as_secs())]
     Stalled {
         /// The number of unarchived segments.
         waiting: i64,

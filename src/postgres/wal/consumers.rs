@@ -43,7 +43,7 @@ impl Consumers {
         let senders = match asked.unwrap_or(Err(SqlError::Timeout("ask for consumers"))) {
             Ok(senders) => senders,
             Err(error) => {
-                tracing::debug!("nobody knows who consumes logical slots: {error}");
+                tracing::debug!("cannot list the consumers of logical slots: {error}");
                 Vec::new()
             }
         };
@@ -73,7 +73,7 @@ impl Consumers {
                 sender.slot
             );
             if let Err(error) = sender.process.signal(Signal::TERM) {
-                tracing::warn!("cannot end its sender: {error}");
+                tracing::warn!("cannot terminate its WAL sender: {error}");
             }
         }
         pending().await

@@ -130,7 +130,7 @@ pub enum WalError {
         limit: u64,
     },
     /// The leader has removed the WAL.
-    #[error("the leader has no WAL from {from} on any more")]
+    #[error("the leader no longer has the WAL starting at {from}")]
     Gone {
         /// Where the slot decodes from.
         from: Lsn,
@@ -166,7 +166,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
         return Ok(());
     }
     let free =
-        directory::free_space(&wal).map_err(FileError::wrap("ask for free space of", &wal))?;
+        directory::free_space(&wal).map_err(FileError::wrap("check the free space of", &wal))?;
     span.check_size(&missing, free)?;
     let list = "SELECT pg_catalog.pg_ls_dir('pg_wal', false, false)";
     let rows = session.simple(list).await?;
@@ -179,7 +179,7 @@ pub async fn fetch(session: &Session, data_dir: &Path, span: Span) -> Result<(),
     }
     tracing::info!(
         segments = missing.len(),
-        "fetched the WAL from {} on from the leader, for a logical slot that is older than this server",
+        "fetched the WAL starting at {} from the leader, for a logical slot that is older than this server",
         span.from
     );
     Ok(())

@@ -35,7 +35,7 @@ pub async fn give_up(postmaster: &Postmaster, is_ours: impl Fn(&str) -> bool) ->
             (Some(found), Some((known, since))) if known.pid() == found.pid() => {
                 if now.since(since) >= time_limit {
                     tracing::warn!(
-                        "the WAL archive does not answer; the promotion goes on without it"
+                        "the WAL archive does not answer; the promotion continues without it"
                     );
                     // The process may have just exited by itself.
                     let _ = found.signal(Signal::TERM);

@@ -39,17 +39,17 @@ impl UserSlots {
                 continue;
             }
             let when = match action {
-                SlotAction::Busy { .. } => "as soon as nobody uses it",
+                SlotAction::Busy { .. } => "as soon as it is inactive",
                 _ => "now",
             };
             let remedy = match is_leader {
                 true => {
-                    "patronictl edit-config -s keep_user_slots=true keeps all slots that users make, ignore_slots single ones"
+                    "patronictl edit-config -s keep_user_slots=true keeps all user-created slots, and ignore_slots keeps individual ones"
                 }
                 false => "ignore_slots in the dynamic configuration keeps it",
             };
             tracing::warn!(
-                "the replication slot {name} belongs to no member and is no permanent one, so it is removed {when}: {remedy}"
+                "the replication slot {name} belongs to no member and is not permanent, so it is removed {when}: {remedy}"
             );
         }
         self.announced = going;
@@ -106,7 +106,7 @@ impl Agent {
         for slot in of_users.iter().filter(|slot| slot.physical) {
             if had.insert(slot.name.clone()) {
                 tracing::info!(
-                    "the replication slot {} was made by a user and stays, on this server alone; it keeps WAL until somebody drops it",
+                    "the replication slot {} was created by a user and is kept on this server only; it retains WAL until it is dropped",
                     slot.name
                 );
             }
@@ -135,17 +135,17 @@ impl Agent {
         let had = &mut self.slots.users.had;
         for name in lasting.keys().filter(|name| !known.contains(name)) {
             tracing::info!(
-                "the logical replication slot {name} was made by a user and is a permanent one of the cluster from here on: it survives a failover, and goes when somebody drops it on the primary"
+                "the logical replication slot {name} was created by a user and is now a permanent slot: it survives failovers until it is dropped on the primary"
             );
         }
         for name in known {
             match lasting.contains_key(name) {
                 true => {}
                 false if had.remove(name) => tracing::info!(
-                    "the logical replication slot {name} was dropped on the primary and is no permanent one any more"
+                    "the logical replication slot {name} was dropped on the primary and is no longer permanent"
                 ),
                 false => tracing::warn!(
-                    "the logical replication slot {name}, which a user has made, is not on this primary: its consumer has to begin anew"
+                    "the user-created logical replication slot {name} is missing on this primary: its consumer has to start over"
                 ),
             }
         }

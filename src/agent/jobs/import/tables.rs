@@ -115,7 +115,7 @@ fn shares<'a>(
             Some(object) => {
                 let owner = owners.get(&object);
                 let owner = owner.with_context(|| {
-                    format!("a table was made and dropped while it was copied ({line}): try again")
+                    format!("a table was created and dropped during the copy ({line}): try again")
                 })?;
                 Some(owner.as_str()).filter(|owner| !superusers.contains(*owner))
             }

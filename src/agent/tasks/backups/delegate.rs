@@ -67,13 +67,13 @@ impl Delegate {
         };
         for replica in self.replicas() {
             let name = &replica.name;
-            tracing::info!("backups: {name} is to make it");
+            tracing::info!("backups: {name} will take the backup");
             match self.request_backup(&replica, spec, &tls_identity).await {
                 Ok(()) => return true,
                 Err(reason) => tracing::warn!("backups: {name} cannot make it: {reason}"),
             }
         }
-        tracing::info!("backups: there is no replica that can make it, so the leader does");
+        tracing::info!("backups: no replica can take the backup, so the leader takes it");
         false
     }
 
@@ -115,7 +115,7 @@ impl Delegate {
         // Leaving the `select!` ends the pgBackRest server, and with it whatever the replica is still doing.
         tokio::select! {
             failure = serving => return Err(format!(
-                "it cannot be let in at {listen}, port {} (PATRONI_BACKUP_PORT): {failure}",
+                "cannot accept its connection at {listen}, port {} (PATRONI_BACKUP_PORT): {failure}",
                 backup.port
             )),
             made = follow(replica, task) => made?,
@@ -206,7 +206,7 @@ async fn await_new(address: &Address, before: &Repository) -> Result<(), String>
         }
         if clock::now() > until {
             return Err(
-                "it has made one that this member does not see: do both have the same repository?"
+                "it took a backup that this member cannot see: check that both use the same repository"
                     .to_owned(),
             );
         }

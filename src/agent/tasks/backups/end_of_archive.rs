@@ -19,8 +19,7 @@ pub(in crate::agent) async fn check(
     // Skip the timeline part of the names, because the newest WAL may be on an earlier timeline.
     if last.get(8..) < newest.segment.get(8..) {
         bail!(
-            "the archive goes on to {}, and the recovery has ended at {} on timeline {}: what comes next in the archive is missing or damaged; \
-             restore to a time before that to do without it",
+            "the archive continues to {}, but recovery ended at {} on timeline {}: the next WAL in the archive is missing or damaged; restore to an earlier time to do without it",
             newest.segment,
             left.switch_point,
             left.timeline
@@ -70,6 +69,6 @@ async fn end(settings: &Settings) -> anyhow::Result<(HistoryEntry, u32)> {
     let history =
         crate::postgres::wal::history::newest_history(settings, version).unwrap_or_default();
     let left = history.into_iter().next_back();
-    let left = left.context("the recovery has begun no timeline")?;
+    let left = left.context("recovery did not start a new timeline")?;
     Ok((left, segment_size))
 }

@@ -51,7 +51,7 @@ pub(super) async fn serve(
         let Some(backup) = backup else {
             refuse(
                 request,
-                "only the leader does this, and only while its PostgreSQL takes writes",
+                "only the leader can do this, and only while its PostgreSQL accepts writes",
             );
             continue;
         };
@@ -76,7 +76,7 @@ pub(super) async fn serve(
             while let Some(request) = requests.recv().await {
                 refuse(
                     request,
-                    "the leader is reading its backups for another request: ask again when that is over",
+                    "the leader is reading its backups for another request: try again when that has finished",
                 );
             }
         };
@@ -84,7 +84,7 @@ pub(super) async fn serve(
             biased;
             () = working => {}
             () = refusing => {}
-            () = responsibility_ended(context.view.clone()) => end(&report, Err("this member does not lead any more".to_owned())),
+            () = responsibility_ended(context.view.clone()) => end(&report, Err("this member is no longer the leader".to_owned())),
         }
         clear(&settings).await;
     }
@@ -142,7 +142,7 @@ async fn extract(
     });
     let done = match reply.send(Ok(())) {
         Ok(()) => task.run().await,
-        Err(_) => Err(anyhow!("the request ended before its check did")),
+        Err(_) => Err(anyhow!("the request ended before its check finished")),
     };
     clear(settings).await;
     end(report, done.map_err(|error| causes::line(&error)));
@@ -213,7 +213,7 @@ impl<'a> Task<'a> {
                 .is_empty()
             {
                 bail!(
-                    "there is a {what} {name} already, and nothing is overwritten: choose another name with --as"
+                    "a {what} {name} already exists and will not be overwritten: choose another name with --as"
                 );
             }
         }
@@ -267,7 +267,7 @@ impl<'a> Task<'a> {
         let (name, target) = (&self.name, &moment.target);
         let done = match destination {
             Destination::Dump => format!(
-                "The dump of {target} is in {} on the leader, until somebody removes it",
+                "The dump of {target} is in {} on the leader, until you remove it",
                 self.hand_out(&dump)?.display()
             ),
             Destination::Cluster(_) if tables.is_empty() => {
@@ -365,7 +365,7 @@ impl<'a> Task<'a> {
             .arg(dump);
         binaries::run_checked(command)
             .await
-            .context("the cluster does not take the copy; --dump makes a file of it")?;
+            .context("cannot load the copy into the cluster; use --dump to write it to a file")?;
         Ok(())
     }
 

@@ -35,7 +35,7 @@ pub(in crate::agent) async fn watch(followed: Restore, context: Context, view: V
                 .filter_map(Repository::present);
             outdated = presents.find(|part| part.owner.as_ref().is_some_and(|owner| *owner != ours)).map(|part| {
                 format!(
-                    "{} goes on with other data, on PostgreSQL {}, so this standby cluster gets no more changes: create it anew from the archive",
+                    "{} continues with different data, on PostgreSQL {}, so this standby cluster gets no more changes: recreate it from the archive",
                     followed.stanza.as_str(),
                     part.major.map(PgVersion::major).unwrap_or_default()
                 )

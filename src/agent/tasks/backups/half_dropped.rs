@@ -52,7 +52,7 @@ pub(in crate::agent) async fn before_the_drop(
     let history = newest_history(restored, version).unwrap_or_default();
     let (left, ancestors) = history
         .split_last()
-        .context("the recovery has begun no timeline")?;
+        .context("recovery did not start a new timeline")?;
     let wal = |directory| {
         LocalWal::fetched(
             directory,
@@ -68,7 +68,7 @@ pub(in crate::agent) async fn before_the_drop(
         return Ok(None);
     }
     tracing::warn!(
-        "the recovery has ended within DROP DATABASE, and is repeated up to the commit before it, at {end}"
+        "recovery ended in the middle of DROP DATABASE, and is repeated up to the preceding commit, at {end}"
     );
     Ok(Some(Restore {
         target: Target::Position(end),

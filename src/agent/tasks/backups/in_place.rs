@@ -55,7 +55,7 @@ impl BackupWorker {
         let paused = self.context.view.borrow().settings.pause;
         let examined = match paused {
             true => Err(anyhow!(
-                "the cluster is paused, and its replicas would not follow: patronictl resume"
+                "the cluster is paused, and its replicas would not follow: run patronictl resume"
             )),
             false => examine(backup, settings, restore_spec).await,
         };
@@ -64,7 +64,7 @@ impl BackupWorker {
             Err(obstacle) => {
                 clear(settings).await;
                 let reason = causes::line(&obstacle);
-                tracing::error!("no restore to {}: {reason}", restore_spec.target);
+                tracing::error!("cannot restore to {}: {reason}", restore_spec.target);
                 let _gone = reply.send(RequestOutcome::Trouble(reason)).is_err();
                 return None;
             }
@@ -73,7 +73,7 @@ impl BackupWorker {
         if reply.send(RequestOutcome::Restoring).is_err() {
             clear(settings).await;
             tracing::warn!(
-                "no restore to {}: the request ended before its check did; ask again",
+                "cannot restore to {}: the request ended before its check finished; try again",
                 restore_spec.target
             );
             return None;
@@ -81,7 +81,7 @@ impl BackupWorker {
         let target = restore_spec.target.to_string();
         tracing::warn!(
             backup = task.found.backup.label,
-            "the cluster is to go back to {target}: restoring beside the data, clients go on meanwhile"
+            "restoring the cluster to {target} in a separate directory; clients are still served meanwhile"
         );
         update_report(&self.report, |report| {
             report.restore = Some(Restoration {
@@ -145,7 +145,7 @@ impl BackupWorker {
             clear(settings).await;
             return self.no_restore(&match outcome {
                 Some(RestartOutcome::Busy(job)) => format!("{job} is in progress"),
-                _ => "this member does not lead any more, or its PostgreSQL could not be stopped"
+                _ => "this member is no longer the leader, or its PostgreSQL could not be stopped"
                     .to_owned(),
             });
         }
@@ -161,13 +161,15 @@ impl BackupWorker {
                 );
             }
             if let Err(error) = self.read(backup, settings).await {
-                tracing::debug!("no news of the backups: {error}");
+                tracing::debug!("cannot refresh the backup status: {error}");
             }
-            tracing::warn!("the cluster has gone back; what this member had is in {kept_as}");
+            tracing::warn!(
+                "the cluster has been restored; this member's previous data is in {kept_as}"
+            );
             return self.end_restore(Ok(kept));
         }
         let reason = format!(
-            "the restored files are in place, and PostgreSQL is not ready with them yet: its log says why; what this member had is in {kept_as}"
+            "the restored files are in place, but PostgreSQL is not ready yet: see its log; this member's previous data is in {kept_as}"
         );
         tracing::error!("{reason}");
         self.end_restore(Err(reason));
@@ -177,7 +179,7 @@ impl BackupWorker {
     pub(super) fn no_restore(&self, reason: &str) {
         let restore = self.report.borrow().restore.clone();
         if restore.is_some_and(|restore| restore.end.is_none()) {
-            let reason = format!("the cluster stays where it is: {reason}");
+            let reason = format!("the cluster was not restored: {reason}");
             tracing::error!("{reason}");
             self.end_restore(Err(reason));
         }
@@ -219,7 +221,7 @@ async fn await_history(settings: &Settings) {
         }
         tokio::time::sleep(ARCHIVE_POLL_INTERVAL).await;
     }
-    tracing::warn!("the archive does not know of the restore yet: patronictl backup list");
+    tracing::warn!("the restore is not recorded in the archive yet: see patronictl backup list");
 }
 
 /// Archives the last WAL of the old data directory `kept`. Everything written until the exchange can then be restored, so the restore can be undone.
@@ -257,7 +259,7 @@ pub(super) async fn clear(settings: &Settings) {
     match clearing.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!("{error}"),
-        Err(error) => tracing::warn!("what was restored is not removed: {error}"),
+        Err(error) => tracing::warn!("cannot remove the restored files: {error}"),
     }
 }
 
@@ -280,7 +282,7 @@ async fn examine(
     let version = session.version().await?;
     if !version.at_least(12) {
         bail!(
-            "PostgreSQL {} cannot be restored in place, 12 and later can: restore into a new cluster",
+            "PostgreSQL {} cannot be restored in place (this needs 12 or later): restore into a new cluster",
             version.major()
         );
     }

@@ -32,9 +32,7 @@ use super::histories::{self, Histories};
 #[derive(Debug, thiserror::Error)]
 pub(in crate::agent) enum ProgramError {
     /// pgBackRest is not installed.
-    #[error(
-        "this member has no {PROGRAM}, which makes the backups: install the package pgbackrest"
-    )]
+    #[error("this member has no {PROGRAM}, which backups need: install the package pgbackrest")]
     Missing,
     /// pgBackRest could not be started.
     #[error(transparent)]
@@ -749,7 +747,9 @@ fn error_summary(said: &str) -> String {
     let text = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>();
     let mut text = text.join("; ");
     if text.contains("'sftp' is not allowed") {
-        text.push_str(": that takes pgBackRest 2.46 or later, and this member has an older one");
+        text.push_str(
+            ": that needs pgBackRest 2.46 or later, and this member has an older version",
+        );
     }
     in_message(&text)
 }
@@ -815,6 +815,6 @@ mod tests {
             "[056]: unable to find primary cluster - cannot proceed; HINT: are all available clusters in recovery?"
         );
         let old = error_summary("ERROR: [032]: 'sftp' is not allowed for 'repo1-type' option\n");
-        assert!(old.contains("option: that takes pgBackRest 2.46"), "{old}");
+        assert!(old.contains("option: that needs pgBackRest 2.46"), "{old}");
     }
 }

@@ -58,7 +58,7 @@ pub(super) async fn archive_everything(session: &Session) -> anyhow::Result<()> 
     while session.query_one(WAITING, &[&last]).await?.get(0) {
         if clock::now() > until {
             bail!(
-                "the archive has not taken the last WAL within {} s: patronictl backup list",
+                "the last WAL was not archived within {} s: see patronictl backup list",
                 ARCHIVE_WAIT_TIMEOUT.as_secs()
             );
         }
@@ -74,7 +74,7 @@ pub(super) async fn check_room(place: &Path, needed: u64) -> anyhow::Result<()> 
     let needed = needed + needed / 10 + (64 << 20);
     if free < needed {
         bail!(
-            "there is no room for a second copy beside the data: {} MB are free, and it takes {} MB",
+            "there is no room for a second copy beside the data: {} MB are free, and it needs {} MB",
             free >> 20,
             needed >> 20
         );

@@ -81,7 +81,7 @@ pub(super) async fn search(
         }
         if clock::now() > until || found.len() >= MAX_COMMITS {
             warnings.push(format!(
-                "The search has stopped at {}: ask again from that time on",
+                "The search stopped at {}: search again from that time",
                 iso_utc(reached)
             ));
             break;

@@ -144,7 +144,7 @@ pub(super) fn exit_reason(output: &ToolOutput) -> String {
     let mut lines = output.stderr.lines().rev();
     let last = lines.find(|line| line.contains("FATAL") || line.contains("PANIC"));
     let last = last.map(|line| line.split_once("FATAL:").map_or(line, |(_, reason)| reason));
-    let last = last.unwrap_or("it ended by itself").trim();
+    let last = last.unwrap_or("it exited unexpectedly").trim();
     // PostgreSQL does not report why the archive failed to supply a file, so add pgBackRest's error.
     let printed = output.stderr.rsplit_once("ERROR: [");
     match printed.and_then(|(_, reason)| reason.lines().next()) {

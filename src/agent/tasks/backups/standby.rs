@@ -40,13 +40,15 @@ pub(super) struct ReplicaBackupWorker {
 /// Why this replica did not make the backup.
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
-    #[error("PATRONI_BACKUP_FROM is not replica there, or its pgBackRest cannot do it")]
+    #[error(
+        "PATRONI_BACKUP_FROM is not replica on that member, or its pgBackRest does not support it"
+    )]
     Unwilling,
-    #[error("the store does not tell it that {0} leads, and has this certificate")]
+    #[error("the store does not confirm that {0} is the leader and has this certificate")]
     Stranger(String),
     #[error("it applies WAL with a delay, or has paused")]
     Lags,
-    #[error("it cannot ask its PostgreSQL: {0}")]
+    #[error("it cannot query its PostgreSQL: {0}")]
     Sql(#[from] SqlError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -64,7 +66,7 @@ impl ReplicaBackupWorker {
             let progress = match known {
                 Some((_, progress)) => progress.clone(),
                 None if task.is_new => Progress::Running,
-                None => Progress::Failed("its agent was started again".to_owned()),
+                None => Progress::Failed("its agent was restarted".to_owned()),
             };
             let begins = progress == Progress::Running;
             let _gone = reply.send(progress).is_err();
@@ -86,9 +88,9 @@ impl ReplicaBackupWorker {
         requests: &mut mpsc::Receiver<Request>,
     ) -> (Progress, Option<Request>) {
         let kind = task.kind.word();
-        tracing::info!("backups: making one for {}, {kind}", task.leader);
+        tracing::info!("backups: taking a backup for {}, {kind}", task.leader);
         let abandon = |reason: &str| {
-            tracing::warn!("backups: the {kind} one is given up: {reason}");
+            tracing::warn!("backups: the {kind} backup is cancelled: {reason}");
             Progress::Failed(reason.to_owned())
         };
         let mut view = self.view.clone();
@@ -98,7 +100,7 @@ impl ReplicaBackupWorker {
             tokio::select! {
                 made = &mut making => return match made {
                     Ok(()) => {
-                        tracing::info!("backups: made one for {}, {kind}", task.leader);
+                        tracing::info!("backups: took a backup for {}, {kind}", task.leader);
                         (Progress::Done, None)
                     }
                     Err(refusal) => (abandon(&causes::line(&refusal.into())), None),
@@ -108,10 +110,10 @@ impl ReplicaBackupWorker {
                         silence = clock::beat(LEADER_POLL_TIMEOUT);
                         let _gone = reply.send(Progress::Running).is_err();
                     }
-                    other => return (abandon("there is another one to make"), other),
+                    other => return (abandon("another backup was requested"), other),
                 },
                 () = tokio::time::sleep_until(silence) => {
-                    return (abandon("the leader does not ask for it any more"), None);
+                    return (abandon("the leader no longer requests it"), None);
                 }
                 changed = view.changed() => {
                     if changed.is_err() || view.borrow_and_update().is_leader(clock::now()) {

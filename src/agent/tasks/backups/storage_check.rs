@@ -80,15 +80,14 @@ async fn directory_problems(
         .any(|(name, _)| *name == *IN_CONTAINER);
     if in_container && is_on_root(directory.clone()).await {
         return vec![format!(
-            "{shown} is on the container's own file system, and the backups go with the container: mount a volume there that all members share"
+            "{shown} is on the container's own file system, so the backups are lost with the container: mount a volume there that all members share"
         )];
     }
     let view = view.borrow().clone();
     let others = members_with_other_repository(&view, report, client).await;
     let others = others.into_iter().map(|name| {
         format!(
-            "{name} sees another directory at {shown} than this member, so that neither can restore what the other has backed up: mount one there \
-             that all members share"
+            "{name} and this member see different directories at {shown}, so neither can restore the other's backups: mount a volume there that all members share"
         )
     });
     others.collect()

@@ -78,12 +78,12 @@ async fn has_server() -> bool {
         Ok(Ok(())) => true,
         Ok(Err(version)) => {
             tracing::warn!(
-                "backups: PATRONI_BACKUP_FROM=replica needs {PROGRAM} 2.37 or later on every member, and {version} is here: the leader makes them"
+                "backups: PATRONI_BACKUP_FROM=replica needs {PROGRAM} 2.37 or later on every member, and this one has {version}: the leader takes the backups"
             );
             false
         }
         Err(error) => {
-            tracing::warn!("backups: this member has no part in those of replicas: {error}");
+            tracing::warn!("backups: this member cannot take part in backups by replicas: {error}");
             false
         }
     }

@@ -25,7 +25,7 @@ const DISABLE_EVENT_TRIGGERS: &str = "UPDATE pg_catalog.pg_event_trigger SET evt
 pub(in crate::agent) enum TrialError {
     /// There is too little free space, so nothing was tried.
     #[error(
-        "there is no room for a second copy beside the data: {free} MB are free, and it takes {needed} MB"
+        "there is no room for a second copy beside the data: {free} MB are free, and it needs {needed} MB"
     )]
     NoRoom {
         /// The free space, in megabytes.
@@ -40,10 +40,10 @@ pub(in crate::agent) enum TrialError {
     #[error(transparent)]
     Program(#[from] ProgramError),
     /// PostgreSQL does not start on the restored files.
-    #[error("PostgreSQL does not run with what was restored: {0}")]
+    #[error("PostgreSQL does not run on the restored data: {0}")]
     Server(String),
     /// Some of the restored data cannot be read.
-    #[error("what was restored is damaged: {0}")]
+    #[error("the restored data is damaged: {0}")]
     Damaged(String),
     /// A program could not be run.
     #[error(transparent)]

@@ -94,7 +94,7 @@ impl MissingRepositories {
             if waited < MISSING_DIRECTORY_TIMEOUT {
                 let left = (MISSING_DIRECTORY_TIMEOUT - waited).as_secs().div_ceil(60);
                 there.trouble = Some(format!(
-                    "{} is not the directory that has the backups: is it mounted? Without it this member begins anew there in {left} min",
+                    "{} is not the directory that has the backups: is it mounted? Otherwise this member starts a new repository there in {left} min",
                     path.display()
                 ));
             }

@@ -55,7 +55,7 @@ pub(super) async fn keep(
         .flat_map(|part| &part.backups)
         .find(|made| made.label == label)
     else {
-        bail!("there is no backup {label:?}: patronictl backup list");
+        bail!("there is no backup {label:?}: see patronictl backup list");
     };
     if made.kind != Kind::Full {
         bail!(

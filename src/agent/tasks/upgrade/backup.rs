@@ -17,7 +17,7 @@ pub(super) async fn make(view: &ViewReceiver) -> Result<(), String> {
     let Some(mut backups) = task(&view.borrow()) else {
         return Ok(());
     };
-    let gone = || "this member does not lead any more".to_owned();
+    let gone = || "this member is no longer the leader".to_owned();
     let (reply, outcome) = oneshot::channel();
     backups
         .requests

@@ -122,13 +122,13 @@ async fn check_binaries(members: &Members, member: &Member, to: PgVersion) -> Op
     let reported: Value = serde_json::from_str(&answer.body).unwrap_or_default();
     let Some(majors) = reported["majors"].as_array() else {
         return Some(blocks(format!(
-            "{name} runs another program, which could not follow: give it the same one as this member"
+            "{name} runs a different program and could not follow the upgrade: run the same one as on this member"
         )));
     };
     let has_it = majors.iter().any(|major| *major == to.major());
     (!has_it).then(|| {
         blocks(format!(
-            "{name} has no programs of PostgreSQL {}: give it an image or packages that have them",
+            "{name} has no binaries of PostgreSQL {}: use an image or packages that include them",
             to.major()
         ))
     })
@@ -138,26 +138,26 @@ async fn check_binaries(members: &Members, member: &Member, to: PgVersion) -> Op
 fn trouble(member: &Member, cluster: &Cluster, limit: u64) -> Option<String> {
     let name = &member.name;
     if member.state != Some(PgState::Running) {
-        return Some(format!("{name} does not run: patronictl explain says why"));
+        return Some(format!("{name} is not running: see patronictl explain"));
     }
     let streams =
         member.replication_state == Some(ReplicationState::Streaming) || member.tags.nostream;
     let location = member.xlog_location;
     let lag = location.map(|location| lag::behind_optime(cluster, location));
     let is_near = streams && lag.is_some_and(|lag| lag <= limit);
-    (!is_near).then(|| format!("{name} does not follow closely: wait until it does"))
+    (!is_near).then(|| format!("{name} is lagging: wait until it has caught up"))
 }
 
 /// Checks that this member's role and the cluster's state allow an upgrade.
 fn check_cluster(view: &NodeView) -> Vec<Finding> {
     let reason = if !view.takes_writes(clock::now()) {
-        "only the leader can upgrade, and only while its PostgreSQL takes writes"
+        "only the leader can upgrade, and only while its PostgreSQL accepts writes"
     } else if view.settings.pause {
-        "the cluster is paused, and its replicas would not follow: patronictl resume"
+        "the cluster is paused, and its replicas would not follow: run patronictl resume"
     } else if view.settings.standby_cluster {
-        "this is a standby cluster, and its data come from elsewhere: upgrade that one"
+        "this is a standby cluster: upgrade the cluster that it follows"
     } else if view.group.is_some() {
-        "this is a part of a Citus cluster, whose parts cannot change by themselves: import into a new one"
+        "this is part of a Citus cluster, whose groups cannot be upgraded separately: import into a new cluster"
     } else {
         return Vec::new();
     };
@@ -173,7 +173,7 @@ fn check_backups(view: &NodeView, wanted: bool) -> Option<Finding> {
     };
     let trouble = backups.report.borrow().trouble.clone().filter(|_| wanted)?;
     Some(note(format!(
-        "the upgrade begins only after a backup, unless you pass --no-backup, and the last one has failed: {trouble}"
+        "the upgrade needs a backup first, unless you pass --no-backup, and the last backup failed: {trouble}"
     )))
 }
 
@@ -198,7 +198,7 @@ async fn check_server(
     let Some((old_programs, new_programs)) = old.zip(new) else {
         let there: Vec<String> = all.keys().map(|major| major.major()).collect();
         return Ok(vec![blocks(format!(
-            "this member has programs of PostgreSQL {}, and none of {}: give it an image or packages that have them",
+            "this member has binaries of PostgreSQL {}, but not of {}: use an image or packages that include them",
             there.join(" and "),
             to.major()
         ))]);
@@ -211,7 +211,7 @@ async fn check_server(
     let free = tokio::task::spawn_blocking(move || directory::free_space(&data_dir)).await??;
     if free < needed {
         findings.push(blocks(format!(
-            "there is no room beside the data: {} MB are free, and it takes {} MB",
+            "there is no room beside the data: {} MB are free, and it needs {} MB",
             free >> 20,
             needed >> 20
         )));
@@ -219,8 +219,7 @@ async fn check_server(
     let slots = crate::postgres::upgrade::slots::abandoned(settings, &session).await?;
     if !slots.is_empty() {
         findings.push(blocks(format!(
-            "nobody reads these logical replication slots, and their consumers would miss changes: {}. Start the consumers, or drop the slots and \
-             remove them from the configuration",
+            "these logical replication slots are inactive, and their consumers would miss changes: {}. Start the consumers, or drop the slots and remove them from the configuration",
             slots.join(", ")
         )));
     }
@@ -238,15 +237,14 @@ async fn check_server(
     let waiting = archiver::waiting(&session).await?;
     if waiting > 0 {
         findings.push(note(format!(
-            "{waiting} WAL segments wait for the archive, and the upgrade begins when it has them"
+            "{waiting} WAL segments are waiting to be archived, and the upgrade starts after that"
         )));
     }
     let stale = collations::survey(settings).await?;
     if !stale.is_empty() {
         let stale: Vec<String> = stale.iter().map(StaleObjects::names).collect();
         findings.push(note(format!(
-            "this system may sort text otherwise than the one on which these were made, and the upgrade begins with rebuilding them, while clients go \
-             on. To do it before, use patronictl reindex: {}",
+            "these indexes may have been built with a different collation version, so the upgrade first rebuilds them while clients are still served. To do that in advance, run patronictl reindex: {}",
             stale.join("; ")
         )));
     }
@@ -264,7 +262,7 @@ async fn check_server(
     let foreseen = beside(async move || preparation.prepare().await).await??;
     if !foreseen.gone.is_empty() {
         findings.push(note(format!(
-            "PostgreSQL {} does not know these settings any more, and they will be left out: {}",
+            "PostgreSQL {} no longer has these settings, and they will be left out: {}",
             to.major(),
             foreseen.gone.join(", ")
         )));
@@ -272,21 +270,20 @@ async fn check_server(
     if !foreseen.resorted.is_empty() {
         let resorted: Vec<String> = foreseen.resorted.iter().map(StaleObjects::names).collect();
         findings.push(note(format!(
-            "PostgreSQL {} comes with another release of ICU, which may sort text otherwise, and nobody can write until these are rebuilt: {}",
+            "PostgreSQL {} comes with another release of ICU, which may sort text differently, so writes are unavailable until these are rebuilt: {}",
             to.major(),
             resorted.join("; ")
         )));
     }
     if !foreseen.stuck_extensions.is_empty() {
         findings.push(note(format!(
-            "these extensions have no update to their new version: {}. One that has no data and no dependants is installed anew, and any other \
-             stays as it is",
+            "these extensions have no update path to their new version: {}. Those without data or dependent objects are reinstalled, and the others are left unchanged",
             foreseen.stuck_extensions.join(", ")
         )));
     }
     if !foreseen.refused.is_empty() {
         findings.push(blocks(format!(
-            "PostgreSQL {} does not take all of the schema: {}. Change or drop those objects; what is not known may need its latest release",
+            "PostgreSQL {} rejects part of the schema: {}. Change or drop those objects; unknown ones may need its latest minor release",
             to.major(),
             foreseen.refused.join("; ")
         )));

@@ -50,13 +50,13 @@ pub(super) async fn watch(
         let found = match collations::survey(&present).await {
             Ok(found) => found,
             Err(error) => {
-                tracing::debug!("how text is sorted cannot be looked at: {error}");
+                tracing::debug!("cannot check the collation versions: {error}");
                 continue;
             }
         };
         let (_, takes_writes) = now;
         if takes_writes && let Err(error) = collations::refresh_unused(&present, &found).await {
-            tracing::warn!("the version of how text is sorted stays the old one: {error}");
+            tracing::warn!("cannot refresh the collation version: {error}");
         }
         let sentences: Vec<String> = found.iter().map(sentence).collect();
         for line in sentences.iter().filter(|line| !known.contains(line)) {
@@ -78,8 +78,7 @@ pub(super) async fn watch(
 fn sentence(stale: &StaleObjects) -> String {
     let [made, present] = &stale.versions;
     format!(
-        "text may sort otherwise on this system (version {present}) than where these were made ({made}), and queries may miss rows: {}. Once all \
-         members have the same image, patronictl reindex rebuilds them while clients go on",
+        "the collation version of this system ({present}) differs from the one these were built with ({made}), and queries may miss rows: {}. Once all members have the same image, run patronictl reindex to rebuild them online",
         stale.names()
     )
 }

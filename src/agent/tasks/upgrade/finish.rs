@@ -118,7 +118,7 @@ async fn update(session: &Session, extension: &str) -> Result<Option<String>, Sq
         && session.execute(&anew).await.is_ok()
     {
         return Ok(Some(
-            "had no update and no data, and is installed anew: repeat your grants on its objects"
+            "had no update path and no data, and was reinstalled: repeat your grants on its objects"
                 .to_owned(),
         ));
     }

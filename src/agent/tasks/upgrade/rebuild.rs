@@ -17,7 +17,10 @@ impl UpgradeWorker {
             true => collations::survey(&settings)
                 .await
                 .map_err(|it| it.to_string()),
-            false => Err("only the leader can, and only while its PostgreSQL takes writes".into()),
+            false => Err(
+                "only the leader can rebuild indexes, and only while its PostgreSQL accepts writes"
+                    .into(),
+            ),
         };
         let remedies = found.map(|found| found.iter().flat_map(StaleObjects::remedies).collect());
         let begins = (remedies.as_ref()).is_ok_and(|remedies: &Vec<String>| !remedies.is_empty());
@@ -35,7 +38,7 @@ impl UpgradeWorker {
             .await;
         let end = end.map_err(|error| error.to_string());
         match &end {
-            Ok(()) => tracing::info!("text is sorted by the rules of this system everywhere"),
+            Ok(()) => tracing::info!("all indexes match this system's collation versions"),
             Err(reason) => tracing::error!("not all indexes are rebuilt: {reason}"),
         }
         update_report(&self.report, |report| {

@@ -283,13 +283,13 @@ impl Node {
             let change = raft.change_membership(ChangeMembers::ReplaceAllVoters(stay), false);
             match timeout(ATTEMPT_TIMEOUT, change).await {
                 Ok(Ok(_)) => tracing::info!(
-                    "raft: {addresses:?} have been silent for long and are in no list of nodes: they have no vote any more"
+                    "raft: {addresses:?} have long been silent and are in no list of nodes: they are no longer voters"
                 ),
                 Ok(Err(error)) => {
-                    tracing::warn!("raft: cannot take the vote of {addresses:?}: {error}")
+                    tracing::warn!("raft: cannot remove {addresses:?} from the voters: {error}")
                 }
                 Err(_) => tracing::warn!(
-                    "raft: cannot take the vote of {addresses:?}: a majority does not answer"
+                    "raft: cannot remove {addresses:?} from the voters: a majority does not answer"
                 ),
             }
         }

@@ -15,8 +15,11 @@ use super::observation::{Malfunction, Received, Request, Source, StandbyNames, U
 /// and the configuration on disk.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Memory {
-    /// The members in the last snapshot that had a leader. An election needs them if member keys have expired.
+    /// The members in the last snapshot that had a leader, and standbys whose keys expired shortly before. An election needs them if member keys have
+    /// expired.
     pub(super) members_under_last_leader: BTreeMap<MemberName, crate::cluster::Member>,
+    /// Since when each of those that are standbys has been without a key. They are kept for one `ttl`.
+    pub(super) keyless_since: BTreeMap<MemberName, Moment>,
     /// The leader in the last snapshot that had one.
     pub(super) last_leader: Option<MemberName>,
     pub(super) retry: RetryMemory,

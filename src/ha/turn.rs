@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cluster::{Cluster, Initialize};
-use crate::types::{Lsn, MemberName, Moment, Role, SystemId, Timeline};
+use crate::types::{Lsn, MemberName, Moment, PgState, Role, SystemId, Timeline};
 
 use super::decision::{Decision, Job, Step, StopMode, StopPurpose, Why};
 use super::memory::{
@@ -61,11 +61,7 @@ impl<'a> Turn<'a> {
     /// Records in the memory what later turns need to know about this one.
     pub(super) fn remember(&mut self, cluster: &Cluster) {
         if let Some(leader) = &cluster.leader {
-            if self.memory.members_under_last_leader != cluster.members {
-                self.memory
-                    .members_under_last_leader
-                    .clone_from(&cluster.members);
-            }
+            self.remember_members(cluster);
             if self.memory.last_leader.as_ref() != Some(&leader.name) {
                 self.memory.last_leader = Some(leader.name.clone());
             }
@@ -143,6 +139,30 @@ impl<'a> Turn<'a> {
             self.memory.history.opened_by = Some(opened(self.obs, control.timeline));
         }
         self.recall();
+    }
+
+    /// A fault that takes the leader can also cut a standby off from the store. Whichever of their keys expires first, that standby may have the most
+    /// WAL, so it is not forgotten at once.
+    fn remember_members(&mut self, cluster: &Cluster) {
+        let (now, ttl) = (self.obs.now, self.obs.settings.ttl);
+        let (known, keyless) = (
+            &mut self.memory.members_under_last_leader,
+            &mut self.memory.keyless_since,
+        );
+        let before = std::mem::take(keyless);
+        if *known == cluster.members {
+            return;
+        }
+        known.retain(|name, member| {
+            let since = before.get(name).copied().unwrap_or(now);
+            let was_running =
+                member.role == Some(Role::Replica) && member.state == Some(PgState::Running);
+            let stays =
+                was_running && !cluster.members.contains_key(name) && now.since(since) < ttl;
+            keyless.extend(stays.then(|| (name.clone(), since)));
+            stays
+        });
+        known.extend(cluster.members.clone());
     }
 
     /// Whether a restart job is running or the server is still starting.

@@ -153,6 +153,7 @@ const ALLOWED: Allowed = Allowed {
     hold: false,
     watchdog: Watchdog::Off,
     start: START,
+    answer: Duration::from_secs(120),
     reloads: true,
     restore: false,
     fast: false,

@@ -4,6 +4,7 @@ mod alone;
 mod disk;
 mod impairment;
 mod lost_data;
+mod malfunction;
 mod resume;
 mod room;
 mod upgrade;
@@ -16,7 +17,7 @@ use howdah::types::WallTime;
 
 use crate::rng::Rng;
 use crate::store::Dynamic;
-use crate::world::{TTL, World};
+use crate::world::{Stall, TTL, World};
 
 /// When faults begin, in milliseconds. The cluster has normally been created by then.
 const BEGIN: u64 = 8_000;
@@ -41,6 +42,10 @@ pub(crate) enum Fault {
     Freeze { node: Pick, millis: u64 },
     /// The postmaster dies.
     CrashPostgres { node: Pick },
+    /// One backend dies, so the server goes through crash recovery. For `millis`, that happens again after each recovery.
+    CrashBackend { node: Pick, millis: u64 },
+    /// A part of the server stops working until the server is restarted.
+    Stall { node: Pick, what: Stall },
     /// The container is stopped gracefully and started again.
     Stop { node: Pick },
     /// The node cannot reach the store.
@@ -392,6 +397,8 @@ impl Fault {
                 world.planned = None;
                 world.crash_postgres(node);
             }
+            Fault::CrashBackend { node, millis } => world.crash_backend(node.of(world), millis),
+            Fault::Stall { node, what } => world.stall(node.of(world), what),
             Fault::Stop { node } => {
                 let node = node.of(world);
                 world.ask_to_stop(node);

@@ -12,6 +12,7 @@
     reason = "tests"
 )]
 
+mod availability;
 mod catalogue;
 mod clock;
 mod death;
@@ -180,6 +181,12 @@ fn all_seeds_keep_the_rules() {
         "DiskHangs",
         "UpgradeTakesEffect",
         "AwaitingUpgradedLeader",
+        "NotServing",
+        "CannotKeepLeading",
+        "RestartingToRecover",
+        "JobStalled",
+        "FetchingWal",
+        "StandbyStalls",
     ] {
         assert!(
             seeds < 1000 || seen.reasons.contains(needed),

@@ -98,7 +98,7 @@ fn settings(dynamic: Dynamic, allowed: Allowed) -> Settings {
         maximum_lag_on_syncnode: allowed.lag,
         primary_start_timeout: allowed.start,
         primary_stop_timeout: Duration::ZERO,
-        primary_answer_timeout: Duration::from_secs(120),
+        primary_answer_timeout: allowed.answer,
         disk_timeout: Some(DISK_TIMEOUT),
         primary_race_backoff: Duration::ZERO,
         check_timeline: false,

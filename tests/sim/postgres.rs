@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use howdah::ha::observation::{Control, ControlState, Directory, Position, Process, Upstream};
 use howdah::types::{Lsn, Moment, ReplicationState, SystemId, Timeline};
 
+use crate::world::Stall;
+
 /// One timeline of a history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Segment {
@@ -69,6 +71,8 @@ pub(crate) struct Pg {
     pub(crate) replayed: u64,
     /// Replay has paused at `replayed` because `max_connections` is too low.
     pub(crate) replay_paused: bool,
+    /// What has stopped working in the running server, and since when.
+    pub(crate) stall: Option<(Stall, Moment)>,
     /// Identifies the upgrade that produced the data. Each edition has its own system identifier.
     pub(crate) edition: u64,
     /// The edition that the data were upgraded from.
@@ -112,6 +116,7 @@ impl Pg {
             asked: Pg::ROOM,
             replayed: 0,
             replay_paused: false,
+            stall: None,
             edition: 0,
             succeeds: None,
             before: None,
@@ -204,6 +209,10 @@ impl Pg {
         self.history.last().map_or(0, |segment| segment.timeline)
     }
 
+    pub(crate) fn cannot_replay(&self) -> bool {
+        matches!(self.stall, Some((Stall::Replay | Stall::Promotion, _)))
+    }
+
     pub(crate) fn accepts_writes(&self) -> bool {
         self.server == Server::Up && !self.recovery && self.open
     }
@@ -222,6 +231,7 @@ impl Pg {
         self.streaming = false;
         self.promoting = false;
         self.open = false;
+        self.stall = None;
     }
 
     /// The process ends after its shutdown checkpoint.
@@ -237,6 +247,7 @@ impl Pg {
         self.streaming = false;
         self.promoting = false;
         self.open = false;
+        self.stall = None;
     }
 
     pub(crate) fn begin_start(&mut self, now: Moment) {

@@ -8,6 +8,7 @@ mod job;
 mod leader_monitor;
 mod lifeline;
 mod logical;
+mod malfunction;
 mod members_lease;
 mod network;
 mod node;
@@ -42,6 +43,7 @@ use crate::rng::Rng;
 use crate::store::{Dynamic, Op, Store};
 use agent::AgentEvent;
 pub(crate) use logical::Consumed;
+pub(crate) use malfunction::Stall;
 use network::Network;
 pub(crate) use node::Node;
 use room::Room;
@@ -113,6 +115,8 @@ pub(crate) struct Allowed {
     pub(crate) watchdog: Watchdog,
     /// `primary_start_timeout`.
     pub(crate) start: Duration,
+    /// `primary_answer_timeout`.
+    pub(crate) answer: Duration,
     /// A running standby can change its upstream without a restart (PostgreSQL 13 and later).
     pub(crate) reloads: bool,
     /// A member can be restored from a backup while the cluster has no leader.
@@ -125,6 +129,9 @@ pub(crate) struct Allowed {
 
 /// The default `primary_start_timeout` of a run.
 pub(crate) const START: Duration = Duration::from_secs(6);
+
+/// The `primary_answer_timeout` of a run.
+pub(crate) const ANSWER: Duration = Duration::from_secs(8);
 
 pub(crate) struct World {
     pub(crate) now: Moment,
@@ -195,6 +202,7 @@ impl World {
             hold: true,
             watchdog: Watchdog::Off,
             start: START,
+            answer: ANSWER,
             reloads: true,
             restore: false,
             fast: false,
@@ -210,6 +218,10 @@ impl World {
         plan.lost_data(&mut Rng::new(seed ^ (5 * STREAM)), count);
         plan.hung_disks(&mut Rng::new(seed ^ (11 * STREAM)), count);
         plan.room(&mut Rng::new(seed ^ (9 * STREAM)), count);
+        if !plan.malfunctions(&mut Rng::new(seed ^ (21 * STREAM)), count) {
+            // The default, which is longer than a run.
+            allowed.answer = Duration::from_secs(120);
+        }
         let upgrades = plan.upgrade(&mut Rng::new(seed ^ (12 * STREAM)));
         allowed.fast = Rng::new(seed ^ (10 * STREAM)).per_mille(800);
         let has_lease = Rng::new(seed ^ (13 * STREAM)).per_mille(500);
@@ -249,6 +261,7 @@ impl World {
             hold: true,
             watchdog: Watchdog::Off,
             start: START,
+            answer: ANSWER,
             reloads: true,
             restore: false,
             fast: false,

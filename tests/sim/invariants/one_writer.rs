@@ -20,6 +20,17 @@ pub(super) fn committed(world: &mut World, node: usize) {
     if world.store.dynamic.pause || world.nodes[node].cached.pause {
         return;
     }
+    // Until the stop that follows the end of the pause is over, the store lists it, and no other member is elected.
+    if world.is_stopping(node)
+        && world
+            .store
+            .cluster
+            .primaries
+            .unleased
+            .contains_key(&world.nodes[node].name)
+    {
+        return;
+    }
     let covered = world.nodes[node]
         .leads_until
         .is_some_and(|until| world.now < until);

@@ -15,6 +15,8 @@ pub(crate) fn begun_in_pause(world: &mut World, node: usize, job: &Job) {
             // A primary keeps to its lease until it knows that the store lists it as running without one.
             matches!(purpose, StopPurpose::Switchover | StopPurpose::Maintenance)
                 || (*purpose == StopPurpose::StoreSilent && !world.knows_itself_unleased(node))
+// The candidate of a manual failover asks a primary without the key to stop.
+|| (*purpose == StopPurpose::LostLease && world.store.cluster.failover.as_ref().is_some_and(|it| it.candidate.is_some()))
         }
         // If an earlier agent began the promotion, this job only waits for it.
         Job::Promote => named || world.nodes[node].pg.promoting,

@@ -3,7 +3,7 @@
 use howdah::ha::observation::{Synchronous, Upstream};
 
 use crate::postgres::Server;
-use crate::world::World;
+use crate::world::{Stall, World};
 
 /// How many bytes of recent WAL may still be in flight. A larger backlog means that something is stuck.
 const IN_FLIGHT: u64 = 50_000;
@@ -67,6 +67,13 @@ fn everybody_follows(world: &mut World, leader: usize) {
         if world.nodes[node].pg.replay_paused {
             let detail = format!("n{node} replays nothing at the end, for want of room");
             world.fail("S6 progress", detail);
+            return;
+        }
+        if let Some((what @ (Stall::Logins | Stall::Replay), _)) = world.nodes[node].pg.stall {
+            world.fail(
+                "S6 progress",
+                format!("n{node} is still stalled at the end: {what:?}"),
+            );
             return;
         }
         if node == leader || streams(world, node) || restores(world, node, leader) {

@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Whether the running job is a stop. A stop only sends signals, so a hung disk does not block it.
-    pub(super) fn is_stopping(&mut self, node: usize) -> bool {
+    pub(crate) fn is_stopping(&mut self, node: usize) -> bool {
         let job = self.running(node).map(|running| &running.job);
         matches!(job, Some(Job::Stop { .. }))
     }

@@ -55,6 +55,8 @@ pub(crate) struct Node {
     pub(crate) lags_until: Moment,
     /// The server may be brought back even in a paused cluster. A switchover stopped it or an operator asked for it, and it has not run since.
     pub(crate) comes_back: bool,
+    /// When the server last crashed, by the node's clock.
+    pub(crate) crashed_at: Option<Moment>,
     /// When the standby last received new WAL.
     pub(crate) moved: Moment,
     /// When the node's server, agent or network last changed.
@@ -116,6 +118,7 @@ impl Node {
             slow: rng.per_mille(200),
             cached: Dynamic::default(),
             comes_back: false,
+            crashed_at: None,
             lags_until: Moment(Duration::ZERO),
             moved: Moment(Duration::ZERO),
             stable_since: Moment(Duration::ZERO),
@@ -369,6 +372,7 @@ impl World {
         let n = &mut self.nodes[node];
         if n.pg.present && !matches!(n.pg.server, Server::Down { .. }) {
             n.pg.kill(true);
+            n.crashed_at = Some(n.clock.read(self.now));
             self.postgres_changed(node);
         }
     }

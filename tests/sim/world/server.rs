@@ -15,6 +15,8 @@ use crate::postgres::Server;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum PgEvent {
     Ready,
+    /// A postmaster that has survived a crash is ready again. No agent has started it.
+    Recovered,
     StartFailed,
     Checkpointed,
     Exited,
@@ -178,12 +180,14 @@ impl World {
                 }
                 invariants::opened(self, node);
             }
+            PgEvent::Recovered => self.nodes[node].pg.ready(),
             PgEvent::NamesTaken => {
                 let until = self.now + Duration::from_millis(self.rng.below(95));
                 self.nodes[node].pg.take_up_names(until);
                 return;
             }
             PgEvent::StartFailed => self.nodes[node].pg.kill(false),
+            PgEvent::Opened if self.nodes[node].pg.cannot_replay() => return,
             // The promotion fails if the server is already dead, or exits because its `max_connections` is too low.
             PgEvent::Opened if !self.replays_all(node) => {}
             PgEvent::Opened => {

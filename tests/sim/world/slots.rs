@@ -27,7 +27,7 @@ fn members(cluster: &Cluster, mine: Option<Timeline>) -> Vec<SlotMember> {
     let member = |member: &Member| SlotMember {
         name: member.name.clone(),
         slot: member.slot_name(),
-        replicatefrom: cluster.named_upstream(&member.tags).cloned(),
+        replicatefrom: cluster.named_upstream(&member.name, &member.tags).cloned(),
         nostream: false,
         position: member
             .xlog_location

@@ -29,6 +29,7 @@ impl World {
             silence: agent.leader_monitor.silence(),
             watchdog: self.watchdog_view(node),
             agent_since: agent.since,
+            job_stalled_since: self.job_stalled_since(node, agent),
             disk_hangs_since: n.disk_hangs_since(self.now),
             serving_problem: n
                 .ails
@@ -72,6 +73,8 @@ impl World {
             replication: self.replication(node),
             missing_slots: agent.missing_slots.clone(),
             missing_wal: None,
+            malfunction: self.malfunction(node, agent),
+            crashed_at: self.nodes[node].crashed_at.filter(|at| *at >= agent.since),
             lacks: self.lacked_waypoint(node, agent),
             cut: self.cut_of(node),
             received_at: Some(self.nodes[node].clock.read(self.nodes[node].moved)),

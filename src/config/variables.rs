@@ -827,7 +827,7 @@ fn build() -> Vec<Variable> {
             "primary_start_timeout",
             Integer,
             Is("300"),
-            "Seconds a failed primary may take to recover before a failover.",
+            "Seconds that clients may lose to crashes of the primary before a failover.",
         ),
         (
             "primary_stop_timeout",
@@ -845,7 +845,7 @@ fn build() -> Vec<Variable> {
             "primary_answer_timeout",
             Integer,
             Is("120"),
-            "Seconds that a running primary may be unresponsive before it counts as failed; 0: no limit.",
+            "Seconds that a running server may fail its clients before it is replaced or restarted; 0: no limit.",
         ),
         (
             "disk_timeout",

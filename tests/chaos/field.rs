@@ -15,6 +15,9 @@ use crate::plan::Mode;
 use crate::recorder::Addresses;
 
 const MEMBERS: usize = 3;
+
+/// The number of inodes of a member's disk.
+pub(crate) const INODES: usize = 10_000;
 /// If the cluster is not healthy after this time, members whose logs ask for a reinitialization get one.
 const ASSIST_AFTER: Duration = Duration::from_secs(10);
 /// How long a switchover may leave the cluster without a leader.
@@ -57,6 +60,9 @@ impl Field {
             settings.extend(
                 [
                     "PATRONI_POSTGRESQL_USE_PG_REWIND=true",
+                    // Both are much shorter than by default, so that a false failover is more likely to show.
+                    "PATRONI_PRIMARY_ANSWER_TIMEOUT=8",
+                    "PATRONI_PRIMARY_START_TIMEOUT=12",
                     "PATRONI_POSTGRESQL_PARAMETERS_MIN_WAL_SIZE=48MB",
                     "PATRONI_POSTGRESQL_PARAMETERS_MAX_WAL_SIZE=128MB",
                     "PATRONI_POSTGRESQL_PARAMETERS_WAL_KEEP_SIZE=16MB",
@@ -133,6 +139,12 @@ impl Field {
             if status["replication_state"] != "streaming" {
                 return Some(format!("{name} does not stream: {status}"));
             }
+            if self
+                .get(member, "/replica")
+                .is_none_or(|(status, _)| status != 200)
+            {
+                return Some(format!("{name} does not serve: {status}"));
+            }
         }
         let (_, view) = self.get(leader, "/cluster")?;
         let on_duty = |role: &str| {
@@ -205,6 +217,18 @@ impl Field {
         }
     }
 
+    /// Asks a leader for a switchover to any member. The answer is ignored, because another fault may leave no candidate.
+    pub(crate) fn request_switchover(&self, leader: &str) {
+        let member = self
+            .cluster
+            .nodes
+            .iter()
+            .position(|node| node.name() == leader);
+        let address = self.addresses.lock().unwrap()[member.expect("a member")];
+        let body = json!({"leader": leader}).to_string();
+        std::thread::spawn(move || client::http(address, "POST", "/switchover", &body));
+    }
+
     pub(crate) fn rows(&self, node: &Node) -> Result<Rows, String> {
         let answer = node.sql(Rows::QUERY);
         Ok(Rows::read(
@@ -236,7 +260,7 @@ fn memory_volume(lab: &Lab, number: usize, megabytes: usize) -> String {
         "--opt",
         "device=tmpfs",
         "--opt",
-        &format!("o=size={megabytes}m,mode=1777"),
+        &format!("o=size={megabytes}m,nr_inodes={INODES},mode=1777"),
         &format!("{}-disk{number}", lab.network()),
     ])
 }

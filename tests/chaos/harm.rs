@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use crate::docker::{Container, docker, try_docker};
-use crate::field::Field;
+use crate::field::{Field, INODES};
 use crate::plan::{Fault, Harm, Target};
+
+/// A crash loop continues while this file exists in the container.
+const CRASHING: &str = "/tmp/crashing";
 
 /// A fault and the containers that it affects.
 #[derive(Clone)]
@@ -75,6 +78,31 @@ impl InjectedFault {
                 Harm::StoreCut => cut(field, victim, &Cut::From(&field.cluster.servers))?,
                 Harm::PeersCut => cut(field, victim, &Cut::From(&members(field)))?,
                 Harm::DiskFull => fill(field, victim, self.hits_leader)?,
+                Harm::InodesUsedUp => {
+                    let path = filler(victim);
+                    field.disks.shell(&format!(
+                        "mkdir {path} && cd {path} && seq {INODES} | xargs touch 2>/dev/null; true"
+                    ))?;
+                }
+                Harm::SharedMemoryRemoved => drop(victim.shell("rm -f /dev/shm/PostgreSQL.*")?),
+                Harm::BackendKilled => drop(victim.shell(&signal_titled("checkpointer", "KILL"))?),
+                Harm::CrashLoop => {
+                    let kill = signal_titled("walwriter", "KILL");
+                    victim.shell(&format!("touch {CRASHING}; (while [ -e {CRASHING} ]; do {kill}; sleep 1; done) >/dev/null 2>&1 &"))?;
+                }
+                Harm::ReplayFrozen => drop(victim.shell(&signal_titled("startup", "STOP"))?),
+                Harm::ReceiverFrozen => drop(victim.shell(&signal_titled("walreceiver", "STOP"))?),
+                Harm::HelperFrozen => {
+                    victim.shell(&signal_titled("logical replication launcher", "STOP"))?;
+                    field.request_switchover(&victim.name);
+                }
+                Harm::PowerCut => {
+                    victim.kill();
+                    let files = format!("find /disks/{} -name postmaster.pid", victim.name);
+                    field
+                        .disks
+                        .shell(&format!("{files} -exec truncate -s 0 {{}} +"))?;
+                }
                 Harm::StoreRestarted => (),
             }
         }
@@ -89,11 +117,20 @@ impl InjectedFault {
     pub(crate) fn end(&self, field: &Field) -> Result<(), String> {
         for victim in &self.victims {
             match self.fault.harm {
-                Harm::AgentKilled | Harm::PostmasterKilled | Harm::StoreRestarted => (),
+                Harm::AgentKilled
+                | Harm::PostmasterKilled
+                | Harm::StoreRestarted
+                | Harm::SharedMemoryRemoved
+                | Harm::BackendKilled
+                | Harm::ReplayFrozen
+                | Harm::HelperFrozen => (),
+                Harm::CrashLoop => drop(victim.shell(&format!("rm {CRASHING}"))?),
+                Harm::ReceiverFrozen => drop(victim.shell(&signal_titled("walreceiver", "CONT"))?),
                 Harm::AgentFrozen => signal_agent(victim, "CONT")?,
                 // The postmaster may have been stopped meanwhile, and its pid file removed.
                 Harm::PostmasterFrozen => drop(signal_postmaster(victim, "CONT")),
                 Harm::ContainerKilled
+                | Harm::PowerCut
                 | Harm::ContainerStopped
                 | Harm::StoreServerKilled
                 | Harm::StoreMajorityKilled => victim.start(),
@@ -103,7 +140,9 @@ impl InjectedFault {
                 Harm::NodeCut | Harm::NodeCutAndUnseen | Harm::StoreCut | Harm::PeersCut => {
                     victim.in_its_network("iptables -F INPUT; iptables -F OUTPUT")?;
                 }
-                Harm::DiskFull => drop(field.disks.shell(&format!("rm -f {}", filler(victim)))?),
+                Harm::DiskFull | Harm::InodesUsedUp => {
+                    drop(field.disks.shell(&format!("rm -rf {}", filler(victim)))?)
+                }
             }
         }
         field.find_addresses();
@@ -130,6 +169,13 @@ fn signal_postmaster(victim: &Container, signal: &str) -> Result<(), String> {
             "kill -{signal} $(head -n 1 \"$PGDATA/postmaster.pid\")"
         ))
         .map(drop)
+}
+
+/// The script that signals the server's process with this title, if there is one.
+fn signal_titled(title: &str, signal: &str) -> String {
+    format!(
+        "for file in $(grep -las '^postgres: demo: {title}' /proc/[0-9]*/cmdline); do pid=${{file#/proc/}}; kill -{signal} ${{pid%/*}}; done; true"
+    )
 }
 
 fn members(field: &Field) -> Vec<Container> {

@@ -45,6 +45,20 @@ pub(crate) enum Harm {
     StoreCut,
     PeersCut,
     DiskFull,
+    InodesUsedUp,
+    /// The server's shared memory segments are deleted, so every new connection fails.
+    SharedMemoryRemoved,
+    /// One process of the server is killed, once. The server recovers in place.
+    BackendKilled,
+    /// A process of the server is killed after each recovery.
+    CrashLoop,
+    /// A standby's startup process is frozen and never thawed.
+    ReplayFrozen,
+    ReceiverFrozen,
+    /// A helper process of the leader is frozen and never thawed, and a switchover is requested.
+    HelperFrozen,
+    /// The container is killed, and `postmaster.pid` is left empty.
+    PowerCut,
     StoreServerKilled,
     StoreServerPaused,
     StoreMajorityKilled,
@@ -53,9 +67,11 @@ pub(crate) enum Harm {
 }
 
 use Harm::{
-    AgentFrozen, AgentKilled, ContainerKilled, ContainerPaused, ContainerStopped, DiskFull,
-    NodeCut, NodeCutAndUnseen, PeersCut, PostmasterFrozen, PostmasterKilled, StoreCut,
-    StoreMajorityKilled, StorePaused, StoreRestarted, StoreServerKilled, StoreServerPaused,
+    AgentFrozen, AgentKilled, BackendKilled, ContainerKilled, ContainerPaused, ContainerStopped,
+    CrashLoop, DiskFull, HelperFrozen, InodesUsedUp, NodeCut, NodeCutAndUnseen, PeersCut,
+    PostmasterFrozen, PostmasterKilled, PowerCut, ReceiverFrozen, ReplayFrozen,
+    SharedMemoryRemoved, StoreCut, StoreMajorityKilled, StorePaused, StoreRestarted,
+    StoreServerKilled, StoreServerPaused,
 };
 
 /// The faults that every run begins with, so that a short run covers each class of failure.
@@ -70,7 +86,15 @@ const FIRST: [Harm; 9] = [
     StoreRestarted,
     DiskFull,
 ];
-const THEN: [Harm; 8] = [
+const THEN: [Harm; 16] = [
+    InodesUsedUp,
+    SharedMemoryRemoved,
+    BackendKilled,
+    CrashLoop,
+    ReplayFrozen,
+    ReceiverFrozen,
+    HelperFrozen,
+    PowerCut,
     PostmasterFrozen,
     ContainerStopped,
     NodeCutAndUnseen,
@@ -96,6 +120,14 @@ impl Harm {
             StoreCut => "node cut off from the store",
             PeersCut => "node cut off from the members",
             DiskFull => "disk full",
+            InodesUsedUp => "inodes used up",
+            SharedMemoryRemoved => "shared memory removed",
+            BackendKilled => "backend killed",
+            CrashLoop => "backends killed again and again",
+            ReplayFrozen => "replay stopped (SIGSTOP)",
+            ReceiverFrozen => "WAL receiver stopped (SIGSTOP)",
+            HelperFrozen => "helper stopped (SIGSTOP), then a switchover",
+            PowerCut => "container killed, lock file empty",
             StoreServerKilled => "store: one of three killed",
             StoreServerPaused => "store: one of three paused",
             StoreMajorityKilled => "store: two of three killed",
@@ -128,7 +160,10 @@ impl Harm {
 
     /// Whether the fault needs no repair, because the killed processes must come back by themselves.
     fn is_over_at_once(self) -> bool {
-        matches!(self, AgentKilled | PostmasterKilled | StoreRestarted)
+        matches!(
+            self,
+            AgentKilled | PostmasterKilled | BackendKilled | StoreRestarted
+        )
     }
 }
 
@@ -213,13 +248,16 @@ impl Plan {
         let harm = self.draw();
         let target = if !harm.strikes_a_member() {
             Target::Store(self.rng.below(3) as usize)
-        } else if self.rng.per_mille(650) {
+        } else if matches!(harm, ReplayFrozen | ReceiverFrozen) {
+            Target::Standby(self.rng.below(2) as usize)
+        } else if harm == HelperFrozen || self.rng.per_mille(650) {
             Target::Leader
         } else {
             Target::Standby(self.rng.below(2) as usize)
         };
         let lasts = match harm.is_over_at_once() {
             true => 3000,
+            false if harm == CrashLoop => self.rng.between(10_000, 25_000),
             false => self.rng.between(6000, 12_000),
         };
         Fault {

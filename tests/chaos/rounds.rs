@@ -1,6 +1,6 @@
 //! Runs the rounds. Each injects faults, repairs them, waits for a healthy cluster and checks the results.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::docker::{docker_output, setting, wait_until};
 use crate::field::Field;
 use crate::harm::InjectedFault;
 use crate::judge::{Ack, Rows, WritePeriod, missing, outage, overlap, write_periods};
-use crate::plan::{Mode, Plan, Round};
+use crate::plan::{Harm, Mode, Plan, Round};
 use crate::recorder::Recorder;
 use crate::summary::{Entry, Summary};
 
@@ -24,6 +24,9 @@ const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 const THAW: Duration = Duration::from_secs(3);
 /// An isolated leader acknowledges no commits after this time (docs/guarantees.md).
 const HELD_WITHIN: Duration = Duration::from_secs(3);
+
+/// A leader may step down this long after a fault of its own has ended, because it judges itself over a window.
+const AFTERMATH: Duration = Duration::from_secs(20);
 
 pub(crate) struct Run<'a> {
     field: &'a Field,
@@ -36,6 +39,8 @@ pub(crate) struct Run<'a> {
     promises: Vec<(Moment, bool)>,
     /// The ids of rows that were lost where the guarantees allow it.
     written_off: HashSet<u64>,
+    /// When the last fault of each container ended.
+    harmed: HashMap<String, Moment>,
     summary: Summary,
     history: String,
 }
@@ -60,6 +65,7 @@ impl<'a> Run<'a> {
             acks: Vec::new(),
             promises: Vec::new(),
             written_off: HashSet::new(),
+            harmed: HashMap::new(),
             summary: Summary::default(),
             history: String::new(),
         }
@@ -91,6 +97,7 @@ impl<'a> Run<'a> {
             self.mode.setting(),
             names.join(" and ")
         );
+        let leader = self.field.present_leader()?.name().to_owned();
         let before = self.acks.len();
         let begin = clock::now();
         let course = self
@@ -107,6 +114,8 @@ impl<'a> Run<'a> {
         self.collect();
         let outage = outage(&self.acks, begin, well);
         let (lost, late) = self.judge(&strikes, &course).map_err(failed)?;
+        self.judge_failover(&strikes, &leader, begin, healed)
+            .map_err(failed)?;
         let rows = self.acks.len() - before;
         self.say(&format!(
             "{:>5.0} s {name}: {:.2} s without a write, well {:.1} s after {:.1} s of harm, {rows} rows, {lost} lost",
@@ -212,6 +221,32 @@ impl<'a> Run<'a> {
         let late = self.judge_writers(strikes, course.thawed)?;
         let lost = self.judge_rows(strikes, course.isolated)?;
         Ok((lost, late))
+    }
+
+    /// Checks that `leader` still leads, unless a fault gave it a reason not to.
+    fn judge_failover(
+        &mut self,
+        strikes: &[InjectedFault],
+        leader: &str,
+        begin: Moment,
+        healed: Moment,
+    ) -> Result<(), String> {
+        let is_reason = |strike: &InjectedFault| {
+            let harm = strike.fault.harm;
+            (strike.hits_leader && harm != Harm::BackendKilled) || !harm.strikes_a_member()
+        };
+        let was_harmed = self
+            .harmed
+            .get(leader)
+            .is_some_and(|at| begin.since(*at) < AFTERMATH);
+        for victim in strikes.iter().flat_map(|strike| &strike.victims) {
+            self.harmed.insert(victim.name.clone(), healed);
+        }
+        let now = self.field.present_leader()?.name();
+        match now == leader || was_harmed || strikes.iter().any(is_reason) {
+            true => Ok(()),
+            false => Err(format!("a false failover: {now} has replaced {leader}")),
+        }
     }
 
     fn judge_writers(

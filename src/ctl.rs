@@ -118,7 +118,7 @@ enum Command {
     List(List),
     /// Print the members as a tree.
     Topology(Topology),
-    /// Say of each member why it is or is not the leader, and what it waits for.
+    /// Explain why each member is or is not the leader, and what it is waiting for.
     Explain(explain::Explain),
     /// Run SQL on a member.
     Query(query::Query),
@@ -130,7 +130,7 @@ enum Command {
     Reload(actions::Reload),
     /// Restart members.
     Restart(actions::Restart),
-    /// Rebuild members from another.
+    /// Rebuild members from another member.
     Reinit(actions::Reinit),
     /// Switch over to another member, now or later.
     Switchover(leader::Switchover),
@@ -138,15 +138,15 @@ enum Command {
     Failover(leader::Failover),
     /// Discard scheduled events.
     Flush(actions::Flush),
-    /// Show the backups, or make one.
+    /// List, take and manage backups.
     Backup(backups::Backup),
-    /// Take the cluster back to an earlier moment.
+    /// Restore the cluster to an earlier point in time.
     Restore(restore::Restore),
-    /// Get tables or one database back from an earlier moment, under a new name.
+    /// Restore tables or one database from an earlier point in time, under a new name.
     Extract(restore::Extract),
-    /// Go on with another major version of PostgreSQL.
+    /// Upgrade to a newer major version of PostgreSQL.
     Upgrade(upgrade::Upgrade),
-    /// Rebuild the indexes whose text sorts otherwise on this system.
+    /// Rebuild indexes that were built with a different collation version.
     Reindex(ClusterArgument),
     /// Disable automatic failover.
     Pause(dynamic::Pause),
@@ -164,7 +164,7 @@ enum Command {
     DemoteCluster(dynamic::DemoteCluster),
     /// Turn a standby cluster into a regular one.
     PromoteCluster(dynamic::PromoteCluster),
-    /// Print what makes a shell complete this command line.
+    /// Print a shell completion script.
     Completions(shell::Completions),
     /// Print the manual page, in roff.
     Man(shell::Man),
@@ -236,13 +236,13 @@ impl Watch {
 pub(super) enum RoleChoice {
     /// Holder of the lock.
     Leader,
-    /// Holder of the lock that is no standby leader.
+    /// Holder of the lock, unless it is a standby leader.
     Primary,
-    /// Holder of the lock that is no primary.
+    /// Holder of the lock, unless it is a primary.
     StandbyLeader,
     /// Everyone else.
     Replica,
-    /// As replica.
+    /// Same as replica.
     Standby,
     /// All.
     Any,

@@ -237,7 +237,7 @@ impl Agent {
         let leader = obs.cluster().and_then(|cluster| cluster.leader.clone());
         if !self.failsafe.promise_lock.may_try(sent) {
             tracing::warn!(
-                "not trying to get the leader key: another leader has this member's word"
+                "not trying to get the leader key: another leader has this member's promise"
             );
             obs.tried.acquire = Some(Outcome::Refused);
             return;
@@ -399,7 +399,7 @@ impl Agent {
                 if let Some(replaced) = replaced.filter(|_| reply == Outcome::Done) {
                     // This log line is the only remaining copy of what the user wrote.
                     tracing::warn!(
-                        "the config key could not be understood and has the last known configuration again; it was: {}",
+                        "the config key could not be understood and was reset to the last known configuration; it was: {}",
                         replaced.text
                     );
                 }

@@ -227,9 +227,7 @@ impl Instance {
                 self.crashed = true;
                 self.crashed_at = Some(crate::clock::now());
                 self.is_crash_pending = true;
-                tracing::warn!(
-                    "Postgresql is not running. It has ended without having been asked to."
-                );
+                tracing::warn!("Postgresql is not running. It exited unexpectedly.");
             }
             self.starting_since = None;
             self.has_leftovers = true;
@@ -905,7 +903,9 @@ impl Instance {
                 pending.extend(self.plan.layout(self.version(), &way, limits).raised);
                 self.set_pending(pending);
             }
-            Ok(Err(error)) => tracing::warn!("cannot ask what waits for a restart: {error}"),
+            Ok(Err(error)) => {
+                tracing::warn!("cannot check which settings are pending a restart: {error}")
+            }
             Err(_) => self.observer.forget(),
         }
         self.pending_restart_refresh_at = None;

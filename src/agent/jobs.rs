@@ -206,7 +206,7 @@ impl JobContext {
         };
         let value = asked.unwrap_or_else(|error| {
             tracing::warn!(
-                "the server's files do not tell its {name}, taking the configured one: {error:#}"
+                "cannot read {name} from the server's files, using the configured value: {error:#}"
             );
             let configured = layout.wanted.parameters.get(name);
             configured.unwrap_or_default().to_owned()

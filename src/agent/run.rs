@@ -368,7 +368,7 @@ impl Agent {
             tracing::debug!(step = ?decision.step, why = %why, "step");
             obs.tried.steps += 1;
             if obs.tried.steps > STEPS_MAX {
-                tracing::error!(step = ?decision.step, why = %why, "the turn does not come to rest; starting over");
+                tracing::error!(step = ?decision.step, why = %why, "the cycle did not settle; starting over");
                 self.wake_by(clock::now() + Duration::from_millis(500));
                 break;
             }

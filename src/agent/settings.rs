@@ -188,11 +188,11 @@ impl Agent {
         self.tags = config.tags.clone();
         let router = crate::router::fingerprint(config);
         if let Err(error) = self.lead.guard().router(router.as_deref()) {
-            tracing::error!("the router stays as it is: {error}");
+            tracing::error!("the router settings are unchanged: {error}");
         }
         let log = crate::telemetry::Settings::from_config(&config.log);
         if let Err(error) = crate::telemetry::apply(&log) {
-            tracing::error!("the log stays as it is: {error:#}");
+            tracing::error!("the log settings are unchanged: {error:#}");
         }
     }
 
@@ -213,14 +213,16 @@ impl Agent {
             Ok(Ok(found)) if found != *known => {
                 *known = found;
                 tracing::info!(
-                    "the superuser of these data is {:?}",
+                    "the superuser of this data directory is {:?}",
                     known.superuser.username
                 );
                 self.apply_configuration();
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::warn!("{error}"),
-            Err(error) => tracing::warn!("cannot see who the superuser of the data is: {error}"),
+            Err(error) => {
+                tracing::warn!("cannot determine the superuser of the data directory: {error}")
+            }
         }
     }
 

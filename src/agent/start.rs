@@ -213,7 +213,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
     let instance = tokio::select! {
         instance = Instance::open(plan, lock) => instance?,
         () = signals.stop() => {
-            tracing::info!("asked to stop before PostgreSQL could be looked at");
+            tracing::info!("asked to stop before PostgreSQL could be checked");
             return Ok(End::Clean);
         }
     };
@@ -378,7 +378,7 @@ async fn alone(lock: &DirectoryLock, settings: &Settings) -> std::io::Result<()>
         contents::resume(&settings.data_dir).map_err(std::io::Error::other)?;
     }
     if let Err(error) = upgrade::abandon(&settings.data_dir).await {
-        tracing::error!("what is left of an upgrade stays: {error}");
+        tracing::error!("cannot remove the leftovers of an upgrade: {error}");
     }
     Ok(())
 }

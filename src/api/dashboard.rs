@@ -96,7 +96,7 @@ pub(super) async fn post(
     if !live.rules.asks_password() && !live.rules.asks_certificate() {
         return Err(api.text(
             403,
-            "This node knows nobody: set restapi.authentication to act from here",
+            "This node has no credentials configured: set restapi.authentication to act from here",
         ));
     }
     let body = read_object(request, BodyRequirement::Optional).await?;
@@ -111,7 +111,7 @@ pub(super) async fn post(
     else {
         return Err(api.text(
             404,
-            &format!("{name} is no member with a REST address of this cluster"),
+            &format!("{name} is not a member of this cluster with a REST address"),
         ));
     };
     let _long = api.long_call(&context)?;

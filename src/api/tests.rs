@@ -738,7 +738,7 @@ async fn a_node_explains_itself_and_the_others_as_it_sees_them() {
     let sentence = other["sentence"].as_str().unwrap();
     assert!(
         sentence.starts_with("b is not the leader (a is): ")
-            && sentence.ends_with("; it does not answer here"),
+            && sentence.contains("; it does not answer here; 127.0.0.1:1: Connection refused"),
         "{sentence}"
     );
     let body = server.ask("GET", "/explain?only=self", None).await.1;

@@ -34,7 +34,7 @@ pub(super) struct Selection {
     /// Citus group.
     #[arg(long)]
     group: Option<u32>,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     force: bool,
 }
@@ -58,13 +58,13 @@ pub(super) struct Restart {
     /// One member of those selected, chosen at random.
     #[arg(long)]
     any: bool,
-    /// When; ISO 8601, or now.
+    /// Time to schedule it for, in ISO 8601, or now.
     #[arg(long)]
     scheduled: Option<String>,
     /// Only members with an older PostgreSQL.
     #[arg(long)]
     pg_version: Option<String>,
-    /// Only members that wait for a restart.
+    /// Only members with a pending restart.
     #[arg(long)]
     pending: bool,
     /// Seconds to wait for the start.

@@ -144,12 +144,11 @@ fn is_among<'a>(rows: impl IntoIterator<Item = &'a Map<String, Value>>, name: &s
     rows.any(|row| row.get("member").and_then(Value::as_str) == Some(name))
 }
 
-/// Returns `None` if the member answers with something else, as Patroni does.
+/// Returns `None` if the member has no REST API, or answers with something else, as Patroni does.
 async fn ask(peers: &Members, member: &Member, what: &str) -> Result<Option<Report>, String> {
-    let api_url = member
-        .api_url
-        .as_deref()
-        .ok_or("its member document has no REST address")?;
+    let Some(api_url) = member.api_url.as_deref() else {
+        return Ok(None);
+    };
     let client = peers.member(&member.name);
     let call = client.call(Method::GET, api_url, what, None, REQUEST_TIMEOUT);
     let answer = call.await.map_err(|error| error.to_string())?;

@@ -631,7 +631,7 @@ async fn members_are_selected_and_confirmed() {
     }
     let ran = run_with(&store, "reload demo pg-b nobody --force", "").await;
     assert!(
-        ran.code == 0 && ran.out.contains("\nFailed: reload for member pg-b, "),
+        ran.code == 1 && ran.out.contains("\nFailed: reload for member pg-b, "),
         "{}",
         ran.out
     );
@@ -1363,5 +1363,19 @@ async fn an_editor_that_empties_the_file_or_leaves_it_changes_nothing() {
         std::fs::read_dir(folder).unwrap().count(),
         0,
         "no file is left behind"
+    );
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_be_asked_is_shown_with_the_cause() {
+    let mut data = plain();
+    let refusal = &[("GET /explain?only=self", 403, "client certificate required")];
+    data.members.get_mut(&name("pg-b")).unwrap().api_url = Some(stub(refusal).await);
+    let ran = run_with(&FixedStore::new(data), "explain -f tsv", "").await;
+    assert!(
+        ran.out
+            .contains("; patronictl cannot ask it: status 403: client certificate required\t"),
+        "{}",
+        ran.out
     );
 }

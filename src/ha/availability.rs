@@ -175,7 +175,11 @@ pub(super) fn restart_standby(turn: &Turn<'_>, cluster: &Cluster) -> Choice {
 pub(super) fn qualify(turn: &Turn<'_>, why: Why) -> Why {
     if !matches!(
         why,
-        Why::Leading { .. } | Why::Following { .. } | Why::LeadingStandbyCluster { .. }
+        Why::Leading { .. }
+            | Why::Following { .. }
+            | Why::LeadingStandbyCluster { .. }
+            | Why::LeadingPaused { .. }
+            | Why::Paused
     ) {
         return why;
     }

@@ -180,7 +180,8 @@ pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, wh
     let job = Job::Stop {
         mode: StopMode::Fast,
         bound: turn.stop_bound(),
-        checkpoint: true,
+        // It would spare the clients of such a server nothing, and may hang as they do.
+        checkpoint: turn.obs.postgres.malfunction.is_none(),
         purpose: StopPurpose::Switchover,
     };
     Some((Step::Start(job), why))

@@ -838,7 +838,7 @@ impl Why {
             .waits_for("the store to accept this member's credentials")
             .until(*until),
             Why::StoreSilent => says("DCS is not accessible")
-                .that_is("the store is silent, and nobody leads without it")
+                .that_is("the store is silent, and no member can lead without it")
                 .waits_for(STORE_RESPONSE),
             Why::StoreSilentPaused => says("PAUSE: DCS is not accessible")
                 .that_is("the store is silent and the cluster is paused")
@@ -852,7 +852,7 @@ impl Why {
 
             Why::WritingFailsafe => says("publishing the members for failsafe mode"),
             Why::AskingFailsafe => {
-                says("DCS is not accessible; asking all members whether I may go on as the leader").waits_for(MEMBER_RESPONSES)
+                says("DCS is not accessible; asking all members whether I may continue as the leader").waits_for(MEMBER_RESPONSES)
             }
             Why::FailsafeLeading { until } => {
                 says("continue to run as a leader because failsafe mode is enabled and all members are accessible")
@@ -865,7 +865,7 @@ impl Why {
             .waits_for("the store, or all members, to answer")
             .until(*until),
             Why::RenewalRejected => {
-                says("the store rejects the renewal of the lock; reading it to see whether it lets me in at all").waits_for(STORE_RESPONSE)
+                says("the store rejects the renewal of the lock; reading it to see whether it accepts my credentials").waits_for(STORE_RESPONSE)
             }
             Why::ReleasingPromises => says("PostgreSQL is down: the members need not wait for me any more"),
             Why::FailsafeTakesKeyBack => {
@@ -873,7 +873,7 @@ impl Why {
             }
             Why::BoundByFailsafe { leader } => {
                 says(format!("following {leader}, which leads in failsafe mode, although nobody holds the leader lock"))
-                    .waits_for(format!("{leader} to take the key, or this member's word to run out"))
+                    .waits_for(format!("{leader} to take the key, or this member's promise to expire"))
             }
             Why::WithdrawingFailsafe => says("failsafe mode is off: withdrawing the published members"),
             Why::NotInFailsafe { silent } => says(format!(
@@ -892,7 +892,7 @@ impl Why {
             .waits_for(format!("{peer} to lead"))
             .until(*until),
             Why::SwitchoverWaits => says("a switchover waits: the members are still bound to me by failsafe mode")
-                .waits_for("their word to run out"),
+                .waits_for("their promise to expire"),
 
             Why::HoldingCommits => {
                 says("neither the store nor any member answers: commits wait until they do, or until I am demoted")
@@ -900,11 +900,11 @@ impl Why {
             }
             Why::CommitsHeld => says("neither the store nor any member answers; commits wait")
                 .waits_for("the store or a member to answer"),
-            Why::ReleasingCommits => says("the lock is confirmed: commits that were held go on"),
+            Why::ReleasingCommits => says("the lock is confirmed: releasing the held commits"),
             Why::ForgettingHeldCommits => says("commits that were held have ended with PostgreSQL"),
 
             Why::BusyLeading { job } => says(format!("lock updated during {job}"))
-                .that_is(format!("it is at work: {job}"))
+                .that_is(format!("it is busy: {job}"))
                 .waits_for(format!("the end of: {job}")),
             Why::Busy { job } => says(format!("{job} in progress")).waits_for(format!("the end of: {job}")),
             Why::LostBeforePromote => says("lost leader before promote"),
@@ -922,7 +922,7 @@ impl Why {
             Why::RecordingRestore => says("recording that the cluster was restored from its backups")
                 .waits_for(STORE_RESPONSE),
             Why::ClaimingBootstrap => says("trying to acquire the initialize lock")
-                .that_is("nobody has created the cluster, and it tries to"),
+                .that_is("the cluster does not exist yet, and it is trying to create it"),
             Why::MayNotBootstrap => says(
                 "waiting for leader to bootstrap: the configuration file of this node has no bootstrap section, so it does not create the cluster",
             )
@@ -941,7 +941,7 @@ impl Why {
             Why::WritingInitialize => says("publishing the system identifier"),
             Why::WritingConfig => says("publishing the dynamic configuration"),
             Why::BootstrapClaimAbandoned => {
-                says("removing the initialize key: whoever began to create the cluster is gone")
+                says("removing the initialize key: the member that began to create the cluster is gone")
             }
             Why::InitializedCluster => says("initialized a new cluster"),
             Why::CannotTakeKey => {
@@ -976,17 +976,17 @@ impl Why {
                 "system ID mismatch, node {me} belongs to a different cluster: {theirs} != {mine}; remove or move its data directory"
             ))
             .waits_for("an operator to remove or move the directory"),
-            Why::RecordingUpgrade => says("the data are upgraded; writing down whose successor they are"),
-            Why::UpgradeTakesEffect => says("the cluster goes on with the upgraded data"),
+            Why::RecordingUpgrade => says("the data is upgraded; recording its previous system identifier"),
+            Why::UpgradeTakesEffect => says("the cluster continues with the upgraded data"),
             Why::CancellingUpgrade => says("cancelling the last leader's unfinished upgrade before the promotion").waits_for(STORE_RESPONSE),
             Why::AwaitingUpgradedLeader => says(
-                "the cluster has been upgraded to another major version of PostgreSQL, and its leader is not there to be copied; if it never comes back, \
-                 `patronictl upgrade --undo` goes on with the data from before the upgrade, which this member has",
+                "the cluster has been upgraded to another major version of PostgreSQL, and its leader is not available to clone from; if it never comes back, \
+                 `patronictl upgrade --undo` continues with the data from before the upgrade, which this member has",
             )
             .waits_for("the leader with the upgraded data"),
             Why::UpgradeTakenBack => {
                 says("the upgrade of this member's data was undone, and the data is kept aside once a member with the older data leads; if there is none, \
-                 `patronictl upgrade --redo` goes on with the upgraded data").waits_for("a leader")
+                 `patronictl upgrade --redo` continues with the upgraded data").waits_for("a leader")
             }
 
             Why::RestartingInPlace { crashed: true } => says("starting primary after failure").waits_for(POSTGRES_START),
@@ -1051,10 +1051,10 @@ impl Why {
                 ReplaceReason::Diverged => format!("reinitializing due to diverged timelines, from {from}"),
                 ReplaceReason::RewindFailedOrWalGone => format!("reinitializing after a failed pg_rewind, from {from}"),
                 ReplaceReason::Upgraded => {
-                    format!("reinitializing from {from}, whose data have another major version of PostgreSQL")
+                    format!("reinitializing from {from}, whose data has another major version of PostgreSQL")
                 }
                 ReplaceReason::Irreparable => {
-                    format!("reinitializing from {from}: no pg_rewind can mend this data directory; it is kept aside")
+                    format!("reinitializing from {from}: pg_rewind cannot repair this data directory; it is kept aside")
                 }
             })
             .waits_for(END_OF_COPY),
@@ -1101,7 +1101,7 @@ impl Why {
             ))
             .waits_for(END_OF_PAUSE),
             Why::DivergedPaused { leader, detail } => says(format!(
-                "PAUSE: cannot follow {leader}: {detail}; resume the cluster to have this member mended as configured, or reinitialize it"
+                "PAUSE: cannot follow {leader}: {detail}; resume the cluster to have this member repaired as configured, or reinitialize it"
             ))
             .waits_for("the end of the pause, or a reinitialize of this member"),
             Why::DownPaused => says("PAUSE: postgres is not running").waits_for(END_OF_PAUSE),
@@ -1110,7 +1110,7 @@ impl Why {
                 .that_is("its PostgreSQL runs and does not answer queries")
                 .waits_for("PostgreSQL to answer"),
             Why::LockedOut { detail } => says(format!("PostgreSQL runs and refuses this agent's queries: {detail}"))
-                .waits_for("PostgreSQL to let its agent in"),
+                .waits_for("PostgreSQL to accept its agent's connection"),
             Why::SilentPrimary { after } => says(format!(
                 "PostgreSQL runs and has not answered for {} s: treating it as failed (primary_answer_timeout)",
                 after.as_secs()
@@ -1135,7 +1135,7 @@ impl Why {
             ))
             .waits_for("its disk to answer"),
             Why::DiskHangs { after } => says(format!(
-                "waiting for the disk: the disk of the data or WAL has accepted no writes for {} s",
+                "waiting for the disk: the data or WAL volume has accepted no writes for {} s",
                 after.as_secs()
             ))
             .waits_for("its disk to answer"),
@@ -1257,19 +1257,19 @@ impl Why {
             ))
             .waits_for(format!("an answer, or the lease of {leader} to end")),
             Why::CannotCutOff { leader, able, needed } => says(format!(
-                "{leader} leads and answers nobody; it is replaced when its lease ends, because only {able} of its synchronous standbys can turn away from it and {needed} would have to"
+                "{leader} leads and answers no member; it is replaced when its lease ends, because only {able} of its synchronous standbys can turn away from it and {needed} would have to"
             ))
             .waits_for(format!("the lease of {leader} to end")),
             Why::CuttingOff { leader } => says(format!(
-                "{leader} leads and answers nobody; receiving nothing from it any more"
+                "{leader} leads and answers no member; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
             Why::DisconnectingFromOldLeader { leader } => says(format!(
-                "{leader} leads no more, and nobody has stopped its PostgreSQL; receiving nothing from it any more"
+                "{leader} is no longer the leader, and its PostgreSQL has not been stopped; receiving nothing from it any more"
             ))
             .waits_for("the other synchronous standbys to do the same"),
             Why::TakingOver { leader } => says(format!(
-                "taking the leader lock over from {leader}, which answers nobody and can acknowledge nothing any more"
+                "taking the leader lock over from {leader}, which answers no member and can no longer acknowledge commits"
             )),
             Why::LeaderDied { leader } => says(format!(
                 "taking the leader lock over from {leader}, whose container has ended with every process in it"
@@ -1341,7 +1341,7 @@ impl Why {
             .that_is("it holds the leader key, but commits wait: no synchronous standby is connected")
             .waits_for("a standby that may be synchronous"),
             Why::NamesNotInForce => says("Postponing promotion until synchronous_standby_names is in force")
-                .waits_for("PostgreSQL to take up what its commits shall wait for"),
+                .waits_for("PostgreSQL to apply synchronous_standby_names"),
             Why::NamesOverridden { names } => says(format!(
                 "no standby counts as synchronous: PostgreSQL uses synchronous_standby_names = '{names}' instead of the cluster's value; run ALTER SYSTEM RESET synchronous_standby_names and reload it"
             ))
@@ -1351,7 +1351,7 @@ impl Why {
                     .waits_for("the store to accept the synchronous state")
             }
             Why::NotSynchronous => says("not healthy enough for leader race: not a synchronous standby")
-                .that_is("it is no synchronous standby and may lack acknowledged commits")
+                .that_is("it is not a synchronous standby and may lack acknowledged commits")
                 .waits_for("a synchronous standby to lead"),
             Why::TooFewVotes { votes, needed } => says(format!(
                 "not healthy enough for leader race: {votes} of {needed} voters are known not to be ahead"
@@ -1405,7 +1405,7 @@ impl Why {
             Why::LeaderUnknown { leader } => says(format!("{leader} leads, but its member key is missing; waiting"))
                 .waits_for(format!("the member key of {leader}")),
             Why::RestartingWithPrimaryLimits => says(
-                "replay has paused, because max_connections or a setting like it is lower here than on the primary: restarting PostgreSQL with as much",
+                "replay has paused, because max_connections or a setting like it is lower here than on the primary: restarting PostgreSQL with the primary's value",
             )
             .waits_for(POSTGRES_START),
             Why::SomebodyElseLeads { leader } => says(format!(

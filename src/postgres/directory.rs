@@ -57,7 +57,7 @@ pub enum DirectoryError {
     #[error("{} has permissions {mode:04o}; PostgreSQL demands 0700 or 0750 (chmod it)", path.display())]
     TooOpen { path: PathBuf, mode: u32 },
     /// The directory was created by another major version.
-    #[error("{} was made by PostgreSQL {found}, the programs are {programs}; take an image or packages that have PostgreSQL {found} as well, and then `patronictl upgrade {programs}`",
+    #[error("{} was created by PostgreSQL {found}, the binaries are {programs}; use an image or packages that have PostgreSQL {found} as well, and then `patronictl upgrade {programs}`",
         path.display())]
     OtherMajor {
         path: PathBuf,
@@ -600,7 +600,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains("made by PostgreSQL 15, the programs are 17"),
+            error.contains("created by PostgreSQL 15, the binaries are 17"),
             "{error}"
         );
     }
@@ -659,7 +659,8 @@ mod tests {
         // No clone could ever succeed in a directory with lost+found.
         fs::create_dir(volume.join("lost+found")).unwrap();
         remove(&data, Removal::OwnUnfinished).unwrap();
-        assert!(!data.is_symlink());
+        assert_eq!(fs::read_link(&data).unwrap(), volume.join("data"));
+        assert!(data.is_dir());
     }
 
     #[test]
@@ -676,6 +677,6 @@ mod tests {
         let link = root.path().join("link");
         symlink(&wal, &link).unwrap();
         remove(&link, Removal::Reinitialise).unwrap();
-        assert!(!link.is_symlink() && wal.exists());
+        assert!(link.is_symlink() && wal.exists());
     }
 }

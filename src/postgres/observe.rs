@@ -351,7 +351,7 @@ impl Observer {
             .await?;
         if let Some(error) = session.refused() {
             tracing::warn!(
-                "{error}; going on over the Unix socket. Clients need the password that is in the database: {}",
+                "{error}; continuing over the Unix socket. Clients need the password that is in the database: {}",
                 error.remedy().unwrap_or_default()
             );
         }

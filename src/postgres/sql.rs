@@ -562,7 +562,8 @@ impl Session {
             Some(stream) => stream.await.ok(),
             None => None,
         };
-        stream.ok_or_else(|| SqlError::Unexpected("this is no replication connection".to_owned()))
+        stream
+            .ok_or_else(|| SqlError::Unexpected("this is not a replication connection".to_owned()))
     }
 
     /// The driver's client, for operations that have no method here.

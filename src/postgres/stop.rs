@@ -187,7 +187,7 @@ pub async fn stop(
     let mut how = Stopped::AsAsked;
     if !in_time {
         tracing::warn!(
-            "PostgreSQL did not stop in time ({}), stopping it harder",
+            "PostgreSQL did not stop in time ({}), escalating the shutdown",
             mode.word()
         );
         if mode != Mode::Immediate {

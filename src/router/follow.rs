@@ -177,7 +177,7 @@ async fn end_idle(member: Client, url: String, sessions: Vec<SocketAddr>) {
     );
     match call.await {
         Ok(answer) => tracing::debug!("readers at {url}: {}", answer.body),
-        Err(error) => tracing::debug!("readers stay where they are: {error}"),
+        Err(error) => tracing::debug!("read connections are not moved: {error}"),
     }
 }
 

@@ -171,7 +171,7 @@ fn a_replica_whose_wal_is_gone_and_that_cannot_be_set_aside_keeps_running() {
     // Nothing has asked the server to stop, so its exit counts as a crash.
     let postmaster = node.postmaster().unwrap();
     rustix::process::kill_process(postmaster, rustix::process::Signal::KILL).unwrap();
-    node.await_log("It has ended without having been asked to");
+    node.await_log("It exited unexpectedly");
 }
 
 /// The archive has a history file from another cluster, which the standby cluster must ignore.

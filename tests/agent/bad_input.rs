@@ -90,7 +90,7 @@ fn another_superuser_password_on_existing_data_is_named_and_the_node_leads_on() 
     cluster.await_healthy();
     let node = &cluster.nodes[0];
     node.await_log(
-        "PostgreSQL: password authentication failed for user \"postgres\" (28P01); going on over the Unix socket",
+        "PostgreSQL: password authentication failed for user \"postgres\" (28P01); continuing over the Unix socket",
     );
     node.await_log("or change it there to the configured one (ALTER ROLE");
     node.query("ALTER ROLE postgres PASSWORD 'another'");

@@ -349,6 +349,26 @@ impl Node {
         self.ask("GET", path, "").map(|(status, _)| status)
     }
 
+    /// The value of a metric in `GET /metrics`.
+    pub(crate) fn metric(&self, name: &str) -> Option<f64> {
+        let (_, page) = self.ask("GET", "/metrics", "")?;
+        let line = page
+            .lines()
+            .find(|line| line.starts_with(&format!("{name}{{")))?;
+        line.rsplit(' ').next()?.parse().ok()
+    }
+
+    /// Sends SIGSTOP to PostgreSQL's process of this kind, so that it hangs.
+    #[track_caller]
+    pub(crate) fn freeze(&self, word: &str) -> Pid {
+        wait_until(&format!("{} has a {word}", self.name), TIMEOUT, || {
+            !self.server_processes(word).is_empty()
+        });
+        let pid = self.server_processes(word)[0];
+        kill_process(pid, Signal::STOP).unwrap();
+        pid
+    }
+
     pub(crate) fn is_primary(&self) -> bool {
         self.status_of("/primary") == Some(200)
     }
@@ -565,6 +585,16 @@ impl Cluster {
                         .all(|at| *at == leader || self.nodes[*at].streams())
             })
         });
+    }
+
+    /// Starts two members and returns the cluster with the index of the leader and of the standby. `settings` is applied with `PATCH /config`.
+    pub(crate) fn pair(settings: &str) -> (Cluster, usize, usize) {
+        let cluster = Cluster::start(2);
+        if settings != "{}" {
+            cluster.configure(settings);
+        }
+        let leader = cluster.await_primary();
+        (cluster, leader, 1 - leader)
     }
 
     pub(crate) fn others(&self, than: usize) -> Vec<usize> {

@@ -8,6 +8,7 @@ use crate::backups::{at, repository};
 use crate::bucket::Bucket;
 use crate::cluster::{Cluster, Node, TIMEOUT, wait_until};
 use crate::copies::{archive_everything, copy_of};
+use crate::etcd::Etcd;
 
 /// Kills the members, and empties their volumes.
 fn lose(cluster: &mut Cluster) {
@@ -121,4 +122,42 @@ fn neither_an_empty_cluster_nor_an_older_source_takes_the_place_of_the_backups()
     node.start();
     assert!(!node.ended(TIMEOUT).success());
     node.await_log("has backups of demo");
+}
+
+#[test]
+fn a_member_that_returns_after_the_restore_keeps_its_unarchived_commits() {
+    let (dir, etcd) = (repository(), Etcd::start());
+    let settings = [at(dir.path()), ("PATRONI_BACKUP_RESTORE_IF_LOST", "on")];
+    let (mut cluster, _wires) = Cluster::prepare_over(&etcd, 2);
+    for node in &mut cluster.nodes {
+        node.environment
+            .extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+    let [survivor, restored] = &mut cluster.nodes[..] else {
+        unreachable!()
+    };
+    survivor.start();
+    survivor.await_backups(&["full"]);
+    archive_everything(survivor);
+    survivor.query("CREATE TABLE unarchived AS SELECT 1 AS v");
+    let file = survivor.query("SELECT pg_relation_filepath('unarchived')");
+    survivor.kill();
+    etcd.wipe("/service/demo/");
+    restored.start();
+    wait_until("the cluster is back", TIMEOUT * 4, || {
+        restored.is_primary() && restored.sql("CREATE TABLE since ()").is_ok()
+    });
+    assert!(restored.sql("SELECT v FROM unarchived").is_err());
+
+    survivor.start();
+    wait_until("the survivor follows", TIMEOUT * 2, || survivor.streams());
+    let entries = fs::read_dir(&survivor.dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut kept = entries.filter(|path| *path != survivor.data());
+    assert!(
+        kept.any(|path| fs::metadata(path.join(&file)).is_ok_and(|it| it.len() > 0)),
+        "{}",
+        survivor.log()
+    );
 }

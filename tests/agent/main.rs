@@ -10,6 +10,7 @@
 
 mod addresses;
 mod archive;
+mod availability;
 mod backups;
 mod bad_input;
 mod bucket;
@@ -31,6 +32,7 @@ mod hooks;
 mod identity;
 mod imports;
 mod isolation;
+mod limits;
 mod log_lines;
 mod lost;
 mod maintenance;
@@ -43,6 +45,8 @@ mod pooler;
 mod pools;
 mod port;
 mod read_only;
+mod reasons;
+mod rejoining;
 mod releases;
 mod reload;
 mod replica_backups;

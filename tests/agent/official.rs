@@ -308,7 +308,7 @@ fn data_of_other_images_starts_or_says_what_it_lacks() {
         fs::remove_file(data.join(format!("{name}.backup"))).unwrap();
     }
     node.start();
-    node.await_log("pg_hba.conf: one was written that lets everybody in with a password");
+    node.await_log("pg_hba.conf: wrote one that allows password logins from anywhere");
     wait_until("its data is there", TIMEOUT, || {
         node.is_primary() && node.sql("SELECT FROM kept").is_ok()
     });
@@ -374,7 +374,7 @@ fn a_copy_has_the_superuser_of_its_source_whatever_the_variables_say() {
     let variable = ("POSTGRES_USER".to_owned(), "app".to_owned());
     node.environment.extend([variable]);
     node.start();
-    node.await_log("the superuser of these data is");
+    node.await_log("the superuser of this data directory is");
     wait_until("it streams again", TIMEOUT, || node.streams());
 }
 

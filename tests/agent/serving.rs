@@ -16,7 +16,7 @@ fn explained(node: &Node, member: &str) -> Option<Value> {
     members.iter().find(|row| row["member"] == member).cloned()
 }
 
-fn sentence(node: &Node, member: &str) -> String {
+pub(crate) fn sentence(node: &Node, member: &str) -> String {
     explained(node, member).map_or_else(String::new, |row| {
         row["sentence"].as_str().unwrap().to_owned()
     })

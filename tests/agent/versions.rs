@@ -6,7 +6,8 @@ use rustix::process::Signal;
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 
-fn works_on(version: &str) {
+/// The directory of this version's programs.
+fn fetch(version: &str) -> String {
     let fetch = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/conda.sh"))
         .args([
             format!("postgresql-{version}"),
@@ -15,7 +16,11 @@ fn works_on(version: &str) {
         .output()
         .unwrap();
     assert!(fetch.status.success(), "{fetch:?}");
-    let programs = String::from_utf8(fetch.stdout).unwrap();
+    String::from_utf8(fetch.stdout).unwrap()
+}
+
+fn works_on(version: &str) {
+    let programs = fetch(version);
     let variables = [
         ("PATRONI_POSTGRESQL_BIN_DIR", programs.trim()),
         ("PATRONI_SYNCHRONOUS_MODE", "true"),
@@ -130,4 +135,38 @@ fn postgresql_14() {
 #[test]
 fn postgresql_16() {
     works_on("16");
+}
+
+#[test]
+fn copies_of_slots_outlive_the_idle_timeout_of_postgresql_18() {
+    let programs = fetch("18");
+    let settings = "{ttl: 10, loop_wait: 1, retry_timeout: 3, slots: {cdc: {type: logical, database: postgres, plugin: pgoutput}}, \
+        postgresql: {parameters: {wal_level: logical}}}";
+    let cluster = Cluster::start_with(
+        2,
+        &[
+            ("PATRONI_POSTGRESQL_BIN_DIR", programs.trim()),
+            ("PATRONI_BOOTSTRAP_DCS", settings),
+        ],
+    );
+    let leader = &cluster.nodes[cluster.await_primary()];
+    let standby = &cluster.nodes[1 - cluster.await_primary()];
+    let valid = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' AND invalidation_reason IS NULL";
+    wait_until("the standby has the slot", TIMEOUT, || {
+        standby.sql(valid).as_deref() == Ok("1") && standby.streams()
+    });
+    let postmaster = standby.postmaster();
+    standby.query("ALTER SYSTEM SET idle_replication_slot_timeout = 6");
+    standby.query("SELECT pg_reload_conf()");
+    // PostgreSQL invalidates idle slots at a restartpoint.
+    let began = standby.query("SELECT now()");
+    wait_until("twice the timeout has passed", TIMEOUT, || {
+        leader.query("CHECKPOINT");
+        standby.query("CHECKPOINT");
+        assert_eq!(standby.query(valid), "1");
+        standby.query(&format!(
+            "SELECT now() > '{began}'::timestamptz + interval '12 s'"
+        )) == "t"
+    });
+    assert_eq!(standby.postmaster(), postmaster);
 }

@@ -7,7 +7,6 @@ use async_trait::async_trait;
 use howdah::clock;
 use howdah::postgres::comparison;
 use howdah::postgres::control::{self, ControlData, ControlState};
-use howdah::postgres::drain;
 use howdah::postgres::process::binaries;
 use howdah::postgres::process::pidfile::{self, Found};
 use howdah::postgres::process::start::{self, Output, StartError};
@@ -452,66 +451,6 @@ async fn a_lock_file_that_names_a_stranger() {
     );
     cluster.start().await;
     assert!(stranger.try_wait().unwrap().is_none(), "the stranger lives");
-}
-
-/// Open transactions finish before the stop. Idle sessions are ended at once, and those that hold an advisory lock are ended last.
-#[tokio::test]
-async fn sessions_are_ended_between_transactions() {
-    drop_root();
-    let cluster = Cluster::create();
-    cluster.start().await;
-    cluster.psql("CREATE TABLE t (x int)");
-    let limit = Duration::from_secs(20);
-    let session = async || {
-        let target = Target::local(&cluster.settings).named("client");
-        target.connect().await.unwrap()
-    };
-    let (idle, locked, busy) = (session().await, session().await, session().await);
-    locked.execute("SELECT pg_advisory_lock(1)").await.unwrap();
-    busy.execute("BEGIN; INSERT INTO public.t VALUES (1)")
-        .await
-        .unwrap();
-    let draining = drain::drain(&cluster.settings, limit);
-    let working = async {
-        eventually("the idle one has left", async || idle.is_closed()).await;
-        assert!(!locked.is_closed());
-        busy.execute("INSERT INTO public.t VALUES (2); COMMIT")
-            .await
-            .unwrap();
-    };
-    let (left, ()) = tokio::join!(draining, working);
-    assert_eq!(left.unwrap(), 0);
-    eventually("all have left", async || {
-        busy.is_closed() && locked.is_closed()
-    })
-    .await;
-    assert_eq!(cluster.psql("SELECT count(*) FROM t"), "2");
-
-    let endless = session().await;
-    endless.execute("BEGIN").await.unwrap();
-    let left = drain::drain(&cluster.settings, Duration::from_millis(100)).await;
-    assert_eq!(left.unwrap(), 1);
-    endless.execute("COMMIT").await.unwrap();
-}
-
-/// A pool uses a connection right after it has checked it, and would pass an error on to the application.
-#[tokio::test]
-async fn a_session_that_was_just_checked_is_given_time_to_begin() {
-    drop_root();
-    let cluster = Cluster::create();
-    cluster.start().await;
-    let target = Target::local(&cluster.settings).named("client");
-    for check in ["", ";", "SELECT 1", "-- ping", "/* ping */ SELECT 1"] {
-        let session = target.connect().await.unwrap();
-        session.execute("SELECT 2").await.unwrap();
-        let checked = clock::now();
-        session.execute(check).await.unwrap();
-        let left = drain::drain(&cluster.settings, Duration::from_secs(20)).await;
-        assert_eq!(left.unwrap(), 0);
-        let spared = clock::now().since(checked);
-        assert!(spared >= drain::HEALTH_CHECK_GRACE, "{check:?}: {spared:?}");
-        eventually("it is ended", async || session.is_closed()).await;
-    }
 }
 
 /// Starts a server with a frozen consumer of the slot `cdc`, and inserts a row that the consumer has not received.

@@ -5,6 +5,7 @@
 mod archiver;
 mod cluster;
 mod create;
+mod drain;
 mod failover;
 mod life;
 #[path = "../agent/port.rs"]

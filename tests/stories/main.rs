@@ -18,6 +18,7 @@
     reason = "tests"
 )]
 
+mod availability;
 mod picture;
 mod primaries;
 mod tenure;

@@ -413,6 +413,9 @@ impl Picture {
                     _ => None,
                 }
             }
+            "malfunction" | "crash" | "stalled" => {
+                crate::availability::change(&mut self.obs, &words)?
+            }
             "stopping" => self.obs.stopping = true,
             "failsafe" => self.failsafe(rest)?,
             "heard" => self.heard(rest)?,
@@ -729,6 +732,10 @@ impl Picture {
                     timeout: Duration::from_secs(20),
                     data: Data::Present,
                 },
+                "upgrade" => Job::Restart {
+                    timeout: Duration::from_secs(300),
+                    data: Data::Upgraded,
+                },
                 "start-standby" => Job::StartStandby { of: upstream("b") },
                 "promote" => Job::Promote,
                 "switchover-stop" => stop(StopPurpose::Switchover),
@@ -841,6 +848,7 @@ impl Picture {
             };
             peers.push(Peer {
                 name: name(who),
+                error: None,
                 answer,
                 state: match what {
                     "stopped" => Some(PgState::Stopped),
@@ -924,6 +932,7 @@ impl Picture {
             ["start-timeout", time] => settings.primary_start_timeout = secs(time)?,
             ["stop-timeout", time] => settings.primary_stop_timeout = secs(time)?,
             ["answer-timeout", time] => settings.primary_answer_timeout = secs(time)?,
+            ["restore-if-lost"] => settings.restores_if_lost = true,
             ["no-disk-timeout"] => settings.disk_timeout = None,
             ["no-hand-over"] => settings.hand_over = false,
             ["no-fast-failover"] => {

@@ -221,7 +221,7 @@ fn directory_problem(path: &Path, free_space: u64) -> Option<String> {
         Ok(space) => space,
         Err(error) => {
             return Some(format!(
-                "the file system of {shown} cannot be looked at: {error}"
+                "the file system of {shown} cannot be checked: {error}"
             ));
         }
     };

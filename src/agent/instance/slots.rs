@@ -456,7 +456,9 @@ impl Slots {
                 .await
                 .is_err()
             {
-                tracing::warn!("logical slots are behind their leader's; the next turn goes on");
+                tracing::warn!(
+                    "logical slots are behind their leader's; continuing in the next cycle"
+                );
             }
             found
         }));
@@ -493,7 +495,7 @@ impl Slots {
                     .is_err()
                 {
                     tracing::warn!(
-                        "a logical slot is not created within {} s: it waits for transactions that run; the next turn tries again",
+                        "a logical slot is not created within {} s: it is waiting for running transactions; retrying in the next cycle",
                         LOGICAL_SLOTS_TIMEOUT.as_secs()
                     );
                 }
@@ -512,7 +514,7 @@ impl Slots {
                     .await
                     .unwrap_or_else(|_| {
                         tracing::warn!(
-                            "replication slots are not in order yet; the next turn goes on"
+                            "replication slots are not in order yet; continuing in the next cycle"
                         );
                         None
                     })
@@ -527,7 +529,7 @@ impl CopyWork {
             match logical::advance(&self.settings, name, database, *to).await {
                 Ok(()) => tracing::debug!(slot = name, %to, "moved the logical slot"),
                 Err(error) if logical::is_broken(&error) => {
-                    tracing::warn!(slot = name, "the logical slot is copied anew: {error}");
+                    tracing::warn!(slot = name, "the logical slot is copied again: {error}");
                     found.broken.push(name.clone());
                 }
                 Err(error) => {
@@ -624,7 +626,7 @@ async fn statements(
             match target.connect().await {
                 Ok(session) => session,
                 Err(error) => {
-                    tracing::warn!("cannot look after replication slots: {error}");
+                    tracing::warn!("cannot maintain replication slots: {error}");
                     return None;
                 }
             }
@@ -665,7 +667,7 @@ fn slot_limit_message(slots: &[&str]) -> Option<String> {
         .collect::<Vec<_>>();
     (!slots.is_empty()).then(|| {
         format!(
-            "there is no room for the replication slots {}{more}: raise max_replication_slots in the dynamic configuration, or remove slots that nobody uses",
+            "there is no room for the replication slots {}{more}: raise max_replication_slots in the dynamic configuration, or remove unused slots",
             named.join(", ")
         )
     })

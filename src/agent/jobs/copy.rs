@@ -182,7 +182,7 @@ impl JobContext {
                 address.host
             ),
             Err(error) if must_answer => bail!(
-                "the source, {}, does not let this node in: {error}; the data directory is left as it is",
+                "the source, {}, refuses this node's connection: {error}; the data directory is left as it is",
                 address.host
             ),
             Err(_) => Ok(()),

@@ -116,7 +116,7 @@ impl JobContext {
                 }
             }
             Err(_) => bail!(
-                "PostgreSQL is not ready after {} s; it goes on starting",
+                "PostgreSQL is not ready after {} s; it is still starting",
                 limit.as_secs()
             ),
         }
@@ -160,7 +160,7 @@ impl JobContext {
         if let Some(file) = write::supply_hba(settings, &layout.wanted)? {
             let file = file.display();
             tracing::warn!(
-                "there was no {file}: one was written that lets everybody in with a password"
+                "there was no {file}: wrote one that allows password logins from anywhere"
             );
         }
         write::write(settings, &layout.wanted)?;
@@ -178,7 +178,7 @@ impl JobContext {
             .context("remove an unused history file")?;
         // Copy the generated passwords into the data directory: a rewind removes that copy, and the volume may be all that survives this container.
         if let Err(error) = secrets::keep_with_data(&settings.data_dir) {
-            tracing::warn!("the passwords that were made are not kept with the data: {error}");
+            tracing::warn!("cannot store the generated passwords with the data: {error}");
         }
         marks::mark_started(&settings.data_dir)?;
         let postmaster = match self.begin(layout, tap.as_ref())? {

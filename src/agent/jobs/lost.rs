@@ -36,7 +36,7 @@ impl JobContext {
             .iter()
             .flat_map(|part| &part.backups)
             .max_by_key(|made| made.ended);
-        let anew = "To begin a new cluster instead, give it another PATRONI_BACKUP_STANZA";
+        let anew = "To create a new cluster instead, set a different PATRONI_BACKUP_STANZA";
         match last {
             Some(_) if backup.restore_if_lost => {
                 self.check_nobody_has_data()?;
@@ -113,7 +113,7 @@ impl JobContext {
             it.name != view.name && it.role.is_some_and(|role| role != Role::Uninitialized)
         }) {
             Some(other) => bail!(
-                "{} has data, which may be newer than the backups: nothing is restored; start this member again once that one leads",
+                "{} has data, which may be newer than the backups: nothing is restored; start this member again once that one is the leader",
                 other.name
             ),
             None => Ok(()),

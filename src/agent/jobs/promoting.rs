@@ -162,7 +162,7 @@ impl JobContext {
                 .map_err(std::io::Error::other)
         };
         if !promote::stop_wal_receiver(postmaster, rewrite).await? {
-            tracing::warn!("the WAL receiver is still there; promoting anyway");
+            tracing::warn!("the WAL receiver is still running; promoting anyway");
         }
         Ok(())
     }

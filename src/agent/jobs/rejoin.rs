@@ -102,9 +102,7 @@ impl JobContext {
         match missing_wal::look(self.settings(), self.version, &address).await {
             Ok(missing) => missing,
             Err(error) => {
-                tracing::debug!(
-                    "cannot tell whether the WAL is there that is needed next: {error}"
-                );
+                tracing::debug!("cannot check whether the next required WAL is available: {error}");
                 None
             }
         }
@@ -146,7 +144,7 @@ impl JobContext {
                 )
             }
             Err(error) => bail!(
-                "{} is no source of a rewind now: {error}",
+                "{} cannot be a rewind source now: {error}",
                 self.source_of(from)?
             ),
         }

@@ -325,13 +325,16 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_not_set_aside_unless_a_setting_gives_the_data_up() {
+    fn linked_data_is_set_aside_on_its_own_volume_and_the_link_stays() {
         let (root, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = root.path().join("data");
         symlink(cluster(volume.path()), &data).unwrap();
         let kept = set_aside_diverged(&data, u64::MAX, false);
-        assert!(matches!(kept, SetAside::NotKept { reason } if reason.contains("a link")));
+        assert!(
+            matches!(kept, SetAside::Kept(path) if path.starts_with(volume.path()) && path.join("PG_VERSION").exists())
+        );
         assert!(data.is_symlink());
+        assert_eq!(fs::read_dir(&data).unwrap().count(), 0);
     }
 
     #[test]

@@ -200,7 +200,7 @@ fn is_ours(settings: &Settings, file: &PidFile, process: &Process) -> bool {
         (None, Some(true)) if !same_start => {
             tracing::warn!(
                 pid,
-                "postmaster.pid names a PostgreSQL server whose working directory cannot be read; taking it for ours"
+                "postmaster.pid names a PostgreSQL server whose working directory cannot be read; assuming that it is ours"
             );
             true
         }

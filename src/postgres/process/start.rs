@@ -121,7 +121,7 @@ pub fn start_logging_to(
             Ok(postmaster.collecting())
         }
         None => Err(failed(io::Error::other(
-            "it ended at once; see its log output",
+            "it exited immediately; see its log output",
         ))),
     }
 }

@@ -72,8 +72,12 @@ impl Forwarder {
             (Refusal::TooMany, _) => {
                 format!("sorry, too many clients already: this router takes {connections}")
             }
-            (_, Port::Primary) => format!("there is no primary to connect to, since {wait} s"),
-            (_, Port::Replica) => format!("there is no replica to connect to, since {wait} s"),
+            (_, Port::Primary) => {
+                format!("there is no primary to connect to after waiting {wait} s")
+            }
+            (_, Port::Replica) => {
+                format!("there is no replica to connect to after waiting {wait} s")
+            }
         };
         match protocol::opening(&session.unanswered) {
             // The router can send errors only unencrypted, because only the servers have the certificate. It must not claim that there is no TLS if

@@ -1,0 +1,26 @@
+//! The lines of a story about a server that runs and does not serve.
+
+use howdah::ha::observation::{Malfunction, Observation};
+use howdah::types::{Lsn, Moment};
+
+use crate::picture::secs;
+
+/// Parses "malfunction logins", "malfunction commits", "malfunction replay", "malfunction none", "crash" (at the current time) and "stalled since 100"
+/// (the running job).
+pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String> {
+    match words {
+        ["malfunction", kind] => {
+            obs.postgres.malfunction = match *kind {
+                "logins" => Some(Malfunction::NoLogins("out of shared memory".to_owned())),
+                "commits" => Some(Malfunction::CommitsHang),
+                "replay" => Some(Malfunction::ReplayStuck { at: Lsn(900) }),
+                "none" => None,
+                other => return Err(format!("which malfunction is {other}?")),
+            }
+        }
+        ["crash"] => obs.postgres.crashed_at = Some(obs.now),
+        ["stalled", "since", time] => obs.job_stalled_since = Some(Moment(secs(time)?)),
+        _ => return Err("what is wrong with the server?".to_owned()),
+    }
+    Ok(())
+}

@@ -408,7 +408,7 @@ pub enum Malfunction {
     NoLogins(String),
     /// Sessions wait for the WAL, which does not advance although no process waits for the disk.
     CommitsHang,
-    /// The standby has received more WAL, and its replay does no work.
+    /// The replay of a standby does no work although it has WAL left, or has stopped asking for more.
     ReplayStuck { at: Lsn },
 }
 

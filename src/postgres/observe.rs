@@ -3,6 +3,7 @@
 //! Observing never changes anything and never waits longer than the limits of `sql`.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -74,6 +75,8 @@ pub struct Sample {
     pub streams_by_title: bool,
     /// Replay has WAL left, and waits neither on purpose nor for a session; from 10 on.
     pub is_replay_due: bool,
+    /// How often the startup process looks for more WAL, if there is no WAL receiver and it waits neither on purpose nor for a session; from 10 on.
+    pub seeks_wal_every: Option<Duration>,
     /// The checkpointer's process ID; from 10 on. Under the same postmaster it changes only in a crash.
     pub checkpointer: Option<i32>,
 }
@@ -436,13 +439,18 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
             }
         },
     );
-    let replay_due = match ten {
+    let is_unhindered = format!(
+        "CASE WHEN NOT {paused} THEN \
+         (SELECT COALESCE(wait_event_type NOT IN ('Lock', 'BufferPin') AND wait_event !~ '^(Recovery(Conflict|Apply|Pause)|Restore|BufferCleanup)', true) \
+         FROM pg_stat_activity WHERE backend_type = 'startup') END"
+    );
+    let progress = match ten {
         true => format!(
-            "CASE WHEN in_recovery AND {receive} > {replay} THEN CASE WHEN NOT {paused} THEN \
-             (SELECT COALESCE(wait_event_type NOT IN ('Lock', 'BufferPin') AND wait_event !~ '^(Recovery(Conflict|Apply|Pause)|Restore|BufferCleanup)', true) \
-             FROM pg_stat_activity WHERE backend_type = 'startup') END END"
+            "CASE WHEN in_recovery AND {receive} > {replay} THEN {is_unhindered} END, \
+             CASE WHEN in_recovery AND NOT EXISTS (SELECT FROM pg_stat_wal_receiver) THEN CASE WHEN {is_unhindered} THEN \
+             (extract(epoch FROM current_setting('wal_retrieve_retry_interval')::interval) * 1000)::bigint END END"
         ),
-        false => "NULL".to_owned(),
+        false => "NULL, NULL".to_owned(),
     };
     // A role that may not read pg_stat_activity finds no such row, so the result is null.
     let replaying = match version.at_least(10) {
@@ -494,7 +502,7 @@ fn statement(version: PgVersion, wants: SampleOptions) -> String {
          {limits}, \
          checkpointing, \
          current_setting('archive_mode'), \
-         {replay_due} \
+         {progress} \
          FROM (SELECT pg_is_in_recovery() AS in_recovery, {checkpointing} AS checkpointing OFFSET 0) q"
     )
 }
@@ -557,6 +565,9 @@ fn understand(at: Moment, version: PgVersion, row: &[Option<String>]) -> Option<
         archives: text(18) == Some("on"),
         streams_by_title: false,
         is_replay_due: text(19) == Some("t"),
+        seeks_wal_every: text(20)
+            .and_then(|it| it.parse().ok())
+            .map(Duration::from_millis),
         checkpointer: None,
     })
 }

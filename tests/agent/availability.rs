@@ -102,10 +102,11 @@ fn a_leader_whose_commits_hang_says_so_and_hands_over() {
 
 #[test]
 fn a_crash_recovery_that_does_not_end_costs_the_leader_its_key() {
-    let (cluster, leader, standby) = Cluster::pair(r#"{"primary_start_timeout": 4}"#);
+    let (cluster, leader, standby) = Cluster::pair(r#"{"primary_start_timeout": 2}"#);
     let node = &cluster.nodes[leader];
-    // The rows make the recovery last until its process is frozen.
-    node.query("CREATE TABLE t AS SELECT generate_series(1, 500000) x");
+    // The postmaster waits five seconds for a process that does not exit. After that, the recovery itself is frozen.
+    node.query("CREATE TABLE t AS SELECT generate_series(1, 200000) x");
+    node.freeze("walwriter");
     crash_backend(node);
     wait_until("the standby leads", TIMEOUT, || {
         if node.about()["role"] != "replica" {
@@ -254,6 +255,21 @@ fn a_standby_whose_replay_is_stuck_says_so_and_is_restarted() {
         node.sql("SELECT x FROM t").as_deref() == Ok("1") && node.status_of("/replica") == Some(200)
     });
     assert!(cluster.nodes[leader].is_primary());
+}
+
+#[test]
+fn a_standby_that_never_starts_another_wal_receiver_is_restarted() {
+    let (cluster, leader, standby) = Cluster::pair(
+        r#"{"primary_answer_timeout": 4, "postgresql": {"parameters": {"wal_retrieve_retry_interval": 500}}}"#,
+    );
+    let node = &cluster.nodes[standby];
+    wait_until("the setting applies", TIMEOUT, || {
+        node.query("SHOW wal_retrieve_retry_interval") == "500ms"
+    });
+    node.freeze("startup");
+    cluster.nodes[leader].query("SELECT pg_terminate_backend(pid) FROM pg_stat_replication");
+    await_not_serving(node, "/replica", "WAL replay is stuck");
+    cluster.await_healthy();
 }
 
 #[test]

@@ -53,6 +53,8 @@ fn a_switchover_ends_although_the_archive_command_hangs() {
     request_switchover(&cluster, leader, 1 - leader);
     await_write(&cluster, 1 - leader);
     cluster.nodes[leader].await_log("the shutdown has made no progress");
+    std::fs::remove_file(cluster.nodes[leader].dir.join("hangs")).unwrap();
+    cluster.await_healthy();
 }
 
 /// The answer is not checked, because the request gives up waiting before such a switchover ends.

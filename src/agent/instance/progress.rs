@@ -32,6 +32,8 @@ pub(in crate::agent) struct ReplayWatch {
     /// The startup process, once replay has not moved from that position.
     startup: Option<Activity>,
     is_stuck: bool,
+    /// The startup process, while it has no WAL receiver.
+    seeker: Option<Activity>,
 }
 
 impl ReplayWatch {
@@ -41,6 +43,33 @@ impl ReplayWatch {
         sample: &Sample,
         postmaster: &Postmaster,
     ) -> Option<Malfunction> {
+        let is_stuck =
+            self.leaves_wal_unreplayed(sample, postmaster) | self.seeks_no_wal(sample, postmaster);
+        is_stuck.then_some(Malfunction::ReplayStuck {
+            at: sample.replayed,
+        })
+    }
+
+    /// Whether the startup process has missed two of its attempts to get more WAL. It is the one that starts a WAL receiver, so none would come.
+    fn seeks_no_wal(&mut self, sample: &Sample, postmaster: &Postmaster) -> bool {
+        let startup = sample
+            .seeks_wal_every
+            .map(|interval| (interval, titled(postmaster, "startup")));
+        // A `restore_command` may wait for its archive for any time.
+        let Some((interval, startup)) = startup
+            .filter(|(_, it)| !it.is_empty() && it.iter().all(|it| it.descendants().is_empty()))
+        else {
+            self.seeker = None;
+            return false;
+        };
+        let idle_since = self
+            .seeker
+            .get_or_insert_default()
+            .look(&startup, Work::Waking);
+        clock::now().since(idle_since) >= interval * 2 + REPLAY_STALL_TIMEOUT
+    }
+
+    fn leaves_wal_unreplayed(&mut self, sample: &Sample, postmaster: &Postmaster) -> bool {
         let (at, now) = (sample.replayed, clock::now());
         let has_record = !sample.received.0.is_multiple_of(SMALLEST_PAGE_BYTES)
             || sample.received.ahead_of(at) > LONGEST_USUAL_RECORD;
@@ -49,10 +78,8 @@ impl ReplayWatch {
         let is_due = sample.is_replay_due && (self.is_stuck || (has_record && streams));
         match self.behind_at.filter(|(before, _)| is_due && *before == at) {
             None => {
-                *self = ReplayWatch {
-                    behind_at: is_due.then_some((at, now)),
-                    ..ReplayWatch::default()
-                }
+                (self.behind_at, self.startup, self.is_stuck) =
+                    (is_due.then_some((at, now)), None, false);
             }
             Some((_, since)) if now.since(since) < LOOK_INTERVAL / 2 => {}
             Some(_) => {
@@ -64,7 +91,7 @@ impl ReplayWatch {
                     && !conflicts::is_titled_waiting(postmaster);
             }
         }
-        self.is_stuck.then_some(Malfunction::ReplayStuck { at })
+        self.is_stuck
     }
 
     /// Whether replay may be stuck, so that another look is due soon.

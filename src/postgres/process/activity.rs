@@ -22,6 +22,8 @@ pub enum Work {
     Any,
     /// Only reading and writing, for processes that have no reason to compute.
     Files,
+    /// Like `Any`, and also waking up, for a process that has a timer.
+    Waking,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +32,8 @@ struct Usage {
     processor: Duration,
     /// The bytes read and written, or `None` if the kernel does not count them.
     bytes: Option<u64>,
+    /// How often the process has gone to sleep, or `None` if the kernel does not count that.
+    sleeps: Option<u64>,
 }
 
 impl Usage {
@@ -48,8 +52,17 @@ impl Usage {
             io.lines()
                 .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
         };
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", process.pid())).unwrap_or_default();
+        let sleeps = status.lines().find_map(|line| {
+            line.strip_prefix("voluntary_ctxt_switches:")?
+                .trim()
+                .parse()
+                .ok()
+        });
         process.is_alive().then(|| Usage {
             state,
+            sleeps: sleeps.filter(|count| *count > 0),
             processor: Duration::from_millis(
                 ticks * 1000 / rustix::param::clock_ticks_per_second().max(1),
             ),
@@ -67,9 +80,11 @@ impl Usage {
             .map(|(now, before)| now.saturating_sub(before) >= MIN_BYTES);
         let computed = self.state == 'R'
             || self.processor.saturating_sub(before.processor) * POLLING_SHARE > elapsed;
+        let woke = work == Work::Waking && (self.sleeps.is_none() || self.sleeps != before.sleeps);
         self.state == 'D'
             || moved == Some(true)
-            || (computed && (work == Work::Any || moved.is_none()))
+            || woke
+            || (computed && (work != Work::Files || moved.is_none()))
     }
 }
 
@@ -138,6 +153,7 @@ mod tests {
     fn polling_is_no_work_and_spinning_is_none_on_files() {
         let usage = |state, millis, bytes| Usage {
             state,
+            sleeps: Some(1),
             processor: Duration::from_millis(millis),
             bytes,
         };

@@ -21,6 +21,8 @@ struct Router {
     figures: Arc<LiveCounters>,
     routing: RoutingState,
     revision: u64,
+    /// The primary is about to stop.
+    is_draining: bool,
     requests: tokio::sync::mpsc::UnboundedReceiver<ForwarderRequest>,
 }
 
@@ -41,6 +43,7 @@ impl Router {
             figures,
             routing: RoutingState::default(),
             revision: 0,
+            is_draining: false,
             requests,
         }
     }
@@ -80,7 +83,7 @@ impl Router {
             member: name,
             system_id: None,
             itself,
-            spared_ports: None,
+            spared_ports: self.is_draining.then(Vec::new),
             cluster,
         };
         self.routing.hear("", report);
@@ -515,4 +518,52 @@ fn readers_that_have_to_stay_leave_others_their_turn() {
         }
     }
     assert_eq!(named.len(), readers.len());
+}
+
+/// Sends a query, and answers it with the completion `tag` and the transaction status `status`.
+fn exchange(mut client: &TcpStream, mut server: &TcpStream, tag: &str, status: u8) {
+    const QUERY: &[u8] = b"Q\0\0\0\x05\0";
+    client.write_all(QUERY).unwrap();
+    assert_eq!(hear(server, QUERY.len()), QUERY);
+    let length = u32::try_from(tag.len() + 5).unwrap().to_be_bytes();
+    let answer = [
+        b"C",
+        &length[..],
+        tag.as_bytes(),
+        b"\0Z\0\0\0\x05",
+        &[status],
+    ]
+    .concat();
+    server.write_all(&answer).unwrap();
+    assert_eq!(hear(client, answer.len()), answer);
+}
+
+#[test]
+fn a_draining_servers_sessions_end_only_when_their_work_is_done() {
+    let mut router = Router::start(Limits {
+        connections: 3,
+        ..LIMITS
+    });
+    let primary = server();
+    router.lead_to("a", &primary);
+    let [idle, open, prepared] = [
+        ("INSERT 0 1", b'I'),
+        ("BEGIN", b'T'),
+        ("PREPARE TRANSACTION", b'I'),
+    ]
+    .map(|(tag, status)| {
+        let client = router.client(STARTUP);
+        let mut server = session(&primary, STARTUP);
+        server.write_all(READY).unwrap();
+        assert_eq!(hear(&client, READY.len()), READY);
+        exchange(&client, &server, tag, status);
+        (client, server)
+    });
+    router.is_draining = true;
+    router.lead_to("a", &primary);
+    assert!(rest(&idle.0).contains("C57P01\0"));
+    for ((client, server), tag) in [(open, "COMMIT"), (prepared, "COMMIT PREPARED")] {
+        exchange(&client, &server, tag, b'I');
+        assert!(rest(&client).contains("C57P01\0"));
+    }
 }

@@ -20,6 +20,9 @@ use super::{
 pub(super) struct History {
     #[command(flatten)]
     cluster: ClusterArgument,
+    /// Show why the leader changed, even if the output is not a terminal.
+    #[arg(short, long)]
+    extended: bool,
     /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     format: Format,
@@ -64,8 +67,9 @@ impl Session<'_> {
             row.resize(columns.len(), Value::from(""));
         }
         let causes = topology::history_causes(&cluster);
-        // Scripts split a TSV line into Patroni's five fields.
-        if arguments.format != Format::Tsv && causes.iter().any(Option::is_some) {
+        // Scripts expect exactly Patroni's five columns.
+        let for_a_person = self.screen.is_terminal && arguments.format == Format::Pretty;
+        if arguments.extended || (for_a_person && causes.iter().any(Option::is_some)) {
             columns.push(column("Cause"));
             for (row, cause) in rows.iter_mut().zip(causes) {
                 row.push(cause.unwrap_or_default().into());

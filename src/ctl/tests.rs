@@ -8,7 +8,7 @@ use crate::api::tests::FixedStore;
 use crate::cluster::{ConfigDocument, FailoverRequest, Initialize, Leader, Schedule, wire};
 use crate::config::FakeEnvironment;
 use crate::dcs::Document;
-use crate::types::{Lsn, MemberName, Revision, WallTime};
+use crate::types::{Lsn, MemberName, Revision, Timeline, WallTime};
 
 /// Collects output.
 #[derive(Clone, Default)]
@@ -37,12 +37,13 @@ struct Ran {
     err: String,
 }
 
+const VARIABLES: [(&str, &str); 2] = [
+    ("PATRONI_SCOPE", "demo"),
+    ("PATRONI_ETCD3_HOSTS", "localhost:2379"),
+];
+
 async fn run_with(store: &Arc<FixedStore>, line: &str, input: &str) -> Ran {
-    let variables = [
-        ("PATRONI_SCOPE", "demo"),
-        ("PATRONI_ETCD3_HOSTS", "localhost:2379"),
-    ];
-    run_in(&variables, store, line, input).await
+    run_in(&VARIABLES, store, line, input).await
 }
 
 async fn run_in(
@@ -362,6 +363,27 @@ async fn without_any_cluster_name() {
     );
     let ran = run_in(&variables, &store, "list demo", "").await;
     assert!(ran.code == 0 && ran.out.contains("pg-a"), "{}", ran.err);
+}
+
+#[tokio::test]
+async fn the_history_has_patronis_columns_for_scripts_and_the_cause_for_people() {
+    let mut data = plain();
+    data.history =
+        wire::parse_history(r#"[[1, 25623960, "x", "2026-01-01T00:00:00+00:00", "pg-a"]]"#);
+    data.primaries
+        .record_cause(Timeline(2), name("pg-a"), "a switchover".to_owned());
+    let store = FixedStore::new(data);
+    for (line, on_terminal, has_cause) in [
+        ("history", false, false),
+        ("history", true, true),
+        ("history -f json", true, false),
+        ("history -f tsv -e", false, true),
+    ] {
+        let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
+        run_on(&VARIABLES, &store, line, "", (&out, &err), on_terminal).await;
+        assert!(out.text().contains("pg-a"), "{line}");
+        assert_eq!(out.text().contains("a switchover"), has_cause, "{line}");
+    }
 }
 
 #[tokio::test]
@@ -1244,11 +1266,6 @@ async fn shells_and_readers_are_told_of_every_command() {
         .unwrap();
     assert!(bash.wait().unwrap().success());
 }
-
-const VARIABLES: [(&str, &str); 2] = [
-    ("PATRONI_SCOPE", "demo"),
-    ("PATRONI_ETCD3_HOSTS", "localhost:2379"),
-];
 
 #[tokio::test]
 async fn a_terminal_gets_colours_unless_it_wants_none() {

@@ -54,7 +54,7 @@ fn a_leader_that_refuses_new_connections_says_so_and_hands_over() {
     cluster.await_healthy();
     let cause = format!("{} stepped down: new connections fail", node.name);
     wait_until("the history names the cause", TIMEOUT, || {
-        ctl(node, &["history"])
+        ctl(node, &["history", "--extended"])
             .is_ok_and(|it| it.contains(&cause) && it.contains("no recovery target specified"))
     });
 }

@@ -86,6 +86,8 @@ pub struct Agent {
     failsafe: Failsafe,
     monitors: Monitors,
     reconnection: instance::reconnect::ReceiverMonitor,
+    replay_clearance: Option<instance::candidate::ReplayClearance>,
+    host_addresses: instance::host_addresses::HostAddresses,
     replication: ReplicationTimes,
     started: Moment,
     serving: instance::serving::HealthChecker,

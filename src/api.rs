@@ -30,6 +30,7 @@ mod members_lease;
 mod metrics;
 mod pending;
 mod permits;
+mod prewarm;
 mod replication;
 mod routing;
 pub mod status;
@@ -466,6 +467,7 @@ fn routes(api: &Arc<Api>) -> Router {
         .route("/sigterm", post(actions::sigterm))
         .route("/ui", post(dashboard::post))
         .route("/replication", delete(replication::delete))
+        .route("/prewarm", post(prewarm::post))
         .route("/lease", post(members_lease::post))
         .route("/lifeline", post(lifeline::post))
         .route("/router", post(routing::post).delete(routing::delete))

@@ -247,6 +247,8 @@ pub struct Member {
     pub cannot_serve: Option<String>,
     /// The step that keeps failing on this member (not in Patroni).
     pub last_failure: Option<Failure>,
+    /// How far a clone, a rewind or a recovery has come. Not in Patroni.
+    pub progress: Option<String>,
     /// Why this leader gives up its place (not in Patroni).
     pub resignation: Option<String>,
     /// The members that say that they stream from this one, and have no connection to it (not in Patroni).

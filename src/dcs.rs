@@ -21,15 +21,6 @@ pub mod consul;
     allow(dead_code, reason = "one store alone does not need all of it")
 )]
 mod copy;
-#[cfg(any(
-    feature = "consul",
-    feature = "etcd",
-    feature = "etcd3",
-    feature = "kubernetes",
-    feature = "raft",
-    feature = "zookeeper"
-))]
-mod dial;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 #[cfg(feature = "etcd3")]

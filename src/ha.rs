@@ -13,6 +13,7 @@ mod bootstrap;
 mod catch_up;
 mod causes;
 mod consent;
+mod crash;
 mod deadline;
 mod death;
 pub mod decision;
@@ -178,7 +179,7 @@ fn stopped(turn: &mut Turn<'_>, cluster: &crate::cluster::Cluster, crashed: bool
             Some(leader) => rejoin::as_standby(turn, cluster, &leader.name),
             None => {
                 turn.memory.stepping_down = false;
-                rejoin::start_without_upstream(turn)
+                crash::await_election(turn).unwrap_or_else(|| rejoin::start_without_upstream(turn))
             }
         })
 }

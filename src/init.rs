@@ -57,6 +57,9 @@ use message::{Lines, Message};
 use restart::{Crashes, Ended};
 use router_supervisor::RouterSupervisor;
 
+/// Of orphans that fail in the same way less than this apart, only the first is logged. A killed postmaster leaves one for each of its sessions.
+const ORPHAN_BURST: Duration = Duration::from_secs(1);
+
 /// The exit status of an agent that ended normally, but whose log queue was full because nothing read it (spec/packaging.md §1.1).
 pub const EXIT_LOG_QUEUE_FULL: u8 = 5;
 /// The container's exit status if the guard had to stop PostgreSQL and no agent took charge of it afterwards.
@@ -202,6 +205,8 @@ struct Init {
     freezer: Freezer,
     /// Whether the guard has fired and no agent has sent a promise or a release since.
     fenced: bool,
+    /// The ways in which orphans have just failed, each with its last time.
+    recent_orphans: Vec<(Ended, Moment)>,
     /// SIGTERM, SIGINT or SIGQUIT has arrived, so a child that dies is not started again.
     told_to_stop: bool,
     end: Option<PendingExit>,
@@ -246,6 +251,7 @@ impl Init {
             fencing: None,
             freezer: Freezer::default(),
             fenced: false,
+            recent_orphans: Vec::new(),
             told_to_stop: false,
             end: None,
         })
@@ -450,10 +456,18 @@ impl Init {
             );
             self.postmaster = None;
         } else if ended != Ended::Status(0) {
-            say(
-                "INFO",
-                &format!("orphaned process {pid} {}", describe_exit(ended)),
-            );
+            let now = clock::now();
+            let recent = &mut self.recent_orphans;
+            recent.retain(|(_, at)| now.since(*at) < ORPHAN_BURST);
+            let is_new = recent.iter().all(|(how, _)| *how != ended);
+            recent.retain(|(how, _)| *how != ended);
+            recent.push((ended, now));
+            if is_new {
+                say(
+                    "INFO",
+                    &format!("orphaned process {pid} {}", describe_exit(ended)),
+                );
+            }
         }
     }
 

@@ -74,6 +74,8 @@ pub mod resident;
 #[cfg(feature = "node")]
 pub mod api;
 #[cfg(feature = "node")]
+mod dial;
+#[cfg(feature = "node")]
 pub mod json_text;
 #[cfg(feature = "node")]
 mod listen;
@@ -85,6 +87,8 @@ mod page;
 pub mod peers;
 #[cfg(feature = "node")]
 mod percent;
+#[cfg(feature = "node")]
+pub mod prewarm;
 #[cfg(feature = "node")]
 pub mod restart;
 #[cfg(feature = "node")]

@@ -186,6 +186,8 @@ pub struct NodeView {
     pub commits_wait: bool,
     /// The step that keeps failing.
     pub last_failure: Option<Failure>,
+    /// The data directory, once the loop runs.
+    pub data_dir: Option<std::path::PathBuf>,
     /// Why this standby cluster will never get newer data.
     pub outdated: Option<String>,
     /// Whether this member has cut itself off from the leader's WAL. A failover before the end of the lease depends on this and on `suspects`.
@@ -272,6 +274,8 @@ pub struct ViewSettings {
     pub maximum_lag_on_failover: u64,
     /// The timeout of a restart that does not specify its own.
     pub primary_start_timeout: Duration,
+    /// The disk reads per second with which standbys are kept warm, or zero for none.
+    pub prewarm_rate: u32,
 }
 
 impl Default for ViewSettings {
@@ -286,6 +290,7 @@ impl Default for ViewSettings {
             primary_when_writable: false,
             maximum_lag_on_failover: 1_048_576,
             primary_start_timeout: Duration::from_secs(300),
+            prewarm_rate: 0,
         }
     }
 }
@@ -422,6 +427,7 @@ impl NodeView {
             fails_clients: false,
             commits_wait: false,
             last_failure: None,
+            data_dir: None,
             outdated: None,
             wal_link: WalLink::Unknown,
             suspects: None,

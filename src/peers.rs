@@ -28,6 +28,7 @@ use tokio_rustls::client::TlsStream;
 use crate::clock;
 use crate::cluster::wire;
 use crate::config::{BasicAuth, Config, Secret};
+use crate::dial::{self, Unresolved};
 use crate::ha::observation::{Peer, PeerAnswer, Received};
 use crate::node::{FailsafePing, FailsafeRelease};
 use crate::tls::pem::Fingerprint;
@@ -366,11 +367,9 @@ impl Client {
     }
 
     async fn dial(&self, target: &Target) -> Result<TcpStream, String> {
-        let connecting = TcpStream::connect((target.host.as_str(), target.port));
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
-            .await
-            .map_err(|_| format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()))?
-            .map_err(|error| error.to_string())?;
+        let connecting =
+            dial::connect(&target.host, target.port, CONNECT_TIMEOUT, Unresolved::Fail);
+        let stream = connecting.await.map_err(|error| error.to_string())?;
         let _ = stream.set_nodelay(true);
         if let Err(error) = notice_silence(&stream) {
             tracing::debug!("{}: {error}", target.authority);
@@ -654,6 +653,7 @@ pub fn parse_status(text: &str) -> Option<PeerAnswer> {
         } else {
             position("location")
         },
+        unreplayed: position("received_location").ahead_of(position("replayed_location")),
         timeline: document
             .get("timeline")
             .and_then(Value::as_u64)

@@ -8,6 +8,7 @@
 //! its functions are called by the agent's single job and by its observation.
 
 pub mod bootstrap;
+pub mod buffers;
 pub mod citus;
 mod client;
 pub mod clone;

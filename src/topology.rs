@@ -90,6 +90,8 @@ pub struct Row {
     pub lag: Option<Lag>,
     /// Why the member does not serve or could not lead, if that is known.
     pub problem: Option<String>,
+    /// How far its clone, rewind or recovery has come.
+    pub progress: Option<String>,
 }
 
 /// One explanation as `GET /explain` and `patronictl explain` show it.
@@ -225,6 +227,7 @@ fn row(cluster: &Cluster, member: &Member, standby_cluster: bool, mode: Synchron
         tags: wire::tags_object(&member.tags),
         replicatefrom: cluster.named_upstream(&member.name, &member.tags).cloned(),
         problem,
+        progress: member.progress.clone(),
         lag: (!leads).then(|| Lag {
             receive: distance(member.receive_lsn),
             replay: distance(member.replay_lsn),
@@ -308,6 +311,9 @@ fn member_document(row: &Row) -> Value {
     }
     if !row.tags.is_empty() {
         put("tags", row.tags.clone().into());
+    }
+    if let Some(progress) = &row.progress {
+        put("progress", progress.as_str().into());
     }
     if let Some(problem) = &row.problem {
         put("problem", problem.as_str().into());

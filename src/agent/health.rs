@@ -2,15 +2,17 @@
 
 use crate::clock;
 use crate::cluster::Failure;
+use crate::config::value::parse_bool;
 use crate::ha::decision::{Data, Job};
 use crate::ha::observation::{JobEnd, Malfunction, Process};
 use crate::postgres::ready::Readiness;
+use crate::postgres::wal::recovery::Recovery;
 use crate::timestamps;
 use crate::types::Moment;
 
-use super::Agent;
 use super::instance::logins::{CheckedServer, LoginCheck};
 use super::instance::progress::{JobWatch, LOOK_INTERVAL, ReplayWatch};
+use super::{Agent, FILE_IO_TIMEOUT};
 
 /// The most characters of a failure's message that are published. Every member reads them, and the log has the rest.
 const MAX_MESSAGE_CHARS: usize = 600;
@@ -104,6 +106,32 @@ impl Agent {
             self.wake_by(clock::now() + LOOK_INTERVAL);
         }
         logins.or(replay)
+    }
+
+    /// See [`crate::ha::observation::Local::wal_to_recover`].
+    pub(super) async fn wal_to_recover(&mut self, process: Process) -> Option<u64> {
+        let plan = self.instance.plan();
+        let level = plan
+            .effective
+            .parameters
+            .get("synchronous_commit")
+            .unwrap_or("on")
+            .to_lowercase();
+        let awaits_standbys =
+            plan.synchronous && level != "local" && parse_bool(&level.into()) != Some(false);
+        if process != (Process::Down { crashed: true }) || !self.lead.is_held() || !awaits_standbys
+        {
+            return None;
+        }
+        let (control, version) = (self.instance.control.clone()?, self.instance.version());
+        let measuring =
+            move || Recovery::ahead(&plan.effective.settings, version, &control).bytes();
+        let limit = self.budget(FILE_IO_TIMEOUT);
+        self.instance
+            .blocking_worker
+            .run(limit, measuring)
+            .await
+            .ok()
     }
 
     /// See [`crate::ha::Observation::job_stalled_since`].

@@ -5,11 +5,13 @@
 pub(super) mod archive;
 mod arguments;
 pub(super) mod callbacks;
+pub(super) mod candidate;
 mod cut;
 pub(super) mod disk;
 pub(crate) mod effective;
 pub(super) mod files;
 mod following;
+pub(super) mod host_addresses;
 pub(super) mod lineage;
 pub(super) mod logins;
 mod own_slot;
@@ -521,6 +523,7 @@ impl Instance {
             })
         });
         self.follows = of;
+        self.adopt_host_address(&conninfo);
     }
 
     pub(super) fn system_id(&self) -> Option<SystemId> {

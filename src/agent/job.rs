@@ -28,6 +28,8 @@ use crate::types::{Lsn, Moment};
 pub(super) struct Progress {
     /// The position at which a stop has written the shutdown checkpoint.
     pub(super) shut_down_at: Option<Lsn>,
+    /// The part of a planned stop is over in which the server serves its clients as usual.
+    pub(super) is_prepared: bool,
     /// A progress line for users ("base backup: 42 %").
     pub(super) text: Option<String>,
     /// The bytes copied so far, and the total.
@@ -119,8 +121,12 @@ struct Running {
     /// Closed when the job's thread has ended.
     thread: mpsc::Receiver<()>,
     progress: watch::Receiver<Progress>,
+    /// The progress line in the member document, and since when it has been there.
+    published: Option<(Moment, String)>,
     cancelled: bool,
 }
+
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(2500);
 
 /// How long to wait for a cancelled job to kill its programs and end. A job that is blocked on the disk is abandoned.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -214,6 +220,7 @@ impl JobSlot {
             result,
             thread,
             progress,
+            published: None,
             cancelled: false,
         });
     }
@@ -280,6 +287,19 @@ impl JobSlot {
             .is_some_and(|running| running.gate.is_passed())
     }
 
+    /// Whether the running job has yet to disturb the clients of the server that it is going to stop.
+    pub(super) fn is_preparing(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| {
+            matches!(
+                running.job,
+                Job::Stop {
+                    checkpoint: true,
+                    ..
+                } | Job::Restart { .. }
+            ) && !running.progress.borrow().is_prepared
+        })
+    }
+
     pub(super) fn view(&self) -> JobView {
         if let Some(running) = &self.running {
             return JobView::Running {
@@ -315,6 +335,21 @@ impl JobSlot {
             since: running.since,
             bytes: running.progress.borrow().bytes,
         })
+    }
+
+    /// The progress line for the member document. It changes less often, because each change is a write that wakes every member.
+    pub(super) fn published_text(&mut self) -> Option<String> {
+        let (text, now) = (self.text(), clock::now());
+        let running = self.running.as_mut()?;
+        let is_recent = |(at, _): &(Moment, String)| now.since(*at) < PUBLISH_INTERVAL;
+        running.published = text.map(|text| {
+            running
+                .published
+                .take()
+                .filter(is_recent)
+                .unwrap_or((now, text))
+        });
+        running.published.as_ref().map(|(_, text)| text.clone())
     }
 
     /// The running job's progress line for users.

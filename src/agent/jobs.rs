@@ -8,6 +8,8 @@ mod import;
 mod launch;
 mod logical_slots;
 mod lost;
+mod meter;
+mod preparing;
 mod promoting;
 mod rejoin;
 mod restore;
@@ -81,6 +83,10 @@ pub(super) struct JobContext {
     pub(super) time_limit: Duration,
     /// How long clients may take to finish their transactions before a planned stop.
     pub(super) drain_timeout: Duration,
+    /// How long a shutdown may prepare its stop.
+    pub(super) shutdown_checkpoint_timeout: Duration,
+    /// The standbys whose caches are warmed before this primary stops.
+    pub(super) successors: Vec<super::tasks::prewarm::Successor>,
     /// The view that the API answers from.
     pub(super) view: ViewSender,
     /// The job began under a lease, so it may start a primary only while that lease holds.
@@ -147,9 +153,12 @@ impl JobContext {
         let result = match job {
             Job::Bootstrap => self.bootstrap().await,
             Job::Clone { from } => self.copy_from(&from, None, &reporter).await,
-            Job::StartPrimary { timeout } => self.start_primary(timeout).await,
-            Job::StartStandby { of } => self.start_standby(&of).await,
-            Job::RestartToFollow { of } => self.restart_to_follow(&of).await,
+            Job::StartPrimary { timeout } => {
+                self.recovering(&reporter, self.start_primary(timeout))
+                    .await
+            }
+            Job::StartStandby { of } => self.recovering(&reporter, self.start_standby(&of)).await,
+            Job::RestartToFollow { of } => self.restart_to_follow(&of, &reporter).await,
             Job::Promote => self.promote(&reporter).await,
             Job::Stop {
                 mode,
@@ -163,11 +172,11 @@ impl JobContext {
                 }
                 stopped
             }
-            Job::Restart { timeout, data } => self.restart(timeout, data).await,
-            Job::CopySlots { from, slots } => self.copy_slots(&from, &slots).await,
+            Job::Restart { timeout, data } => self.restart(timeout, data, &reporter).await,
+            Job::CopySlots { from, slots } => self.copy_slots(&from, &slots, &reporter).await,
             Job::CheckDivergence { with } => self.check_divergence(&with).await,
-            Job::CrashRecovery => self.crash_recovery().await,
-            Job::Rewind { from } => self.rewind(&from).await,
+            Job::CrashRecovery => self.recovering(&reporter, self.crash_recovery()).await,
+            Job::Rewind { from } => self.rewind(&from, &reporter).await,
             Job::Replace {
                 from,
                 because: ReplaceReason::Upgraded,

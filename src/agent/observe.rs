@@ -66,6 +66,7 @@ impl Agent {
         let missing_wal = missing_wal.filter(|missing| stands == Some(missing.at));
         let missing_wal = missing_wal.map(|missing| missing.segment.clone());
         let lacks = self.lacked_waypoint(position.as_ref()).await;
+        let wal_to_recover = self.wal_to_recover(process).await;
         Local {
             directory,
             lacks,
@@ -83,6 +84,7 @@ impl Agent {
             refusal: self.instance.refusal.clone(),
             malfunction,
             crashed_at: self.instance.crashed_at,
+            wal_to_recover,
             follows: self.instance.follows.clone(),
             divergence: self.instance.divergence.clone(),
             replay_paused,
@@ -277,6 +279,9 @@ impl Agent {
         {
             self.read_server_files().await;
         }
+        if let Job::StartStandby { .. } | Job::RestartToFollow { .. } = job {
+            self.take_host_addresses();
+        }
         if matches!(job, Job::Bootstrap) {
             self.server_files.expect_changes();
         }
@@ -322,10 +327,14 @@ impl Agent {
             self.confirm_lease();
         }
         match &job {
-            Job::Stop { purpose, .. } => {
+            Job::Stop {
+                purpose,
+                checkpoint,
+                ..
+            } => {
                 self.instance.asked_to_stop = true;
                 self.instance.disconnect();
-                if !matches!(purpose, StopPurpose::Maintenance) {
+                if !matches!(purpose, StopPurpose::Maintenance) && !checkpoint {
                     self.publish_not_leader();
                 }
             }
@@ -381,6 +390,18 @@ impl Agent {
             authority: self.lead.authority().clone(),
             time_limit: self.settings.start_time_limit(),
             drain_timeout: self.dynamic.drain_timeout,
+            shutdown_checkpoint_timeout: self.dynamic.shutdown_checkpoint_timeout,
+            successors: match (&job, obs.cluster()) {
+                (
+                    Job::Stop {
+                        checkpoint: true, ..
+                    },
+                    Some(cluster),
+                ) if self.dynamic.prewarm_rate > 0 => {
+                    super::tasks::prewarm::successors(&self.members(), cluster, &self.me)
+                }
+                _ => Vec::new(),
+            },
             view: self.view.clone(),
             // In a paused cluster a running primary needs no lease, but one that is started on request does.
             leased: self.lead.is_held()
@@ -550,6 +571,7 @@ impl Agent {
 
     /// Points a running standby at another upstream.
     pub(super) async fn follow(&mut self, upstream: &Upstream) {
+        self.take_host_addresses();
         self.begin_sparse_wal(upstream);
         let role = self.standby_role();
         let limit = self.budget(FILE_IO_TIMEOUT);
@@ -580,6 +602,7 @@ impl Agent {
     pub(super) async fn upkeep(&mut self, obs: &mut Observation) {
         self.scheduled_restart_due();
         self.watch_receiver();
+        self.clear_way_for_replay(obs);
         if self.inbox.reload_requested {
             self.reload_local();
         }
@@ -596,6 +619,7 @@ impl Agent {
             self.watch_replayed_wal(obs).await;
             self.archive_placeholders(obs).await;
 
+            self.follow_host_address().await;
             self.end_sparse_wal().await;
             let limit = self.budget(UPKEEP_TIMEOUT);
             let was_closed = self.instance.is_closed;

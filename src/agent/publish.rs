@@ -115,7 +115,7 @@ impl Agent {
     }
 
     /// Builds the current member document.
-    fn member(&self, obs: &Observation) -> Member {
+    fn member(&mut self, obs: &Observation) -> Member {
         let local = &obs.postgres;
         let role = self.published_role(local.role);
         let standby = match &local.position {
@@ -153,6 +153,7 @@ impl Agent {
             pause: obs.settings.pause,
             cannot_serve: self.memory.cannot_serve(),
             last_failure: self.health.last_failure.clone(),
+            progress: self.job.published_text(),
             resignation: self.memory.resignation().map(str::to_owned),
             disconnected: self.disconnected(obs),
             instance: Some(self.duplicates.me().to_owned()),
@@ -368,10 +369,13 @@ impl Agent {
         } else {
             None
         };
-        let abdicating = matches!(
-            self.job.running(),
-            Some(crate::ha::decision::Job::Stop { .. })
-        );
+        // A server that prepares its stop is not sampled any more, and serves its clients as before.
+        let is_preparing = self.job.is_preparing() && local.process == Process::Up;
+        let abdicating = !is_preparing
+            && matches!(
+                self.job.running(),
+                Some(crate::ha::decision::Job::Stop { .. })
+            );
         // From that moment PostgreSQL is being stopped, by init if the agent cannot do it.
         let leader_until = self
             .lead
@@ -381,11 +385,14 @@ impl Agent {
         let configured_tags = wire::tags_object(&self.tags);
         let effective_tags = wire::tags_object(&self.member_tags());
         let mut next = (**self.view.borrow()).clone();
-        next.state = published_state(obs);
+        if !is_preparing {
+            next.state = published_state(obs);
+            next.postgres = status;
+            next.waits_for_standbys = self.instance.is_closed;
+        }
+        next.data_dir = Some(self.instance.plan().effective.settings.data_dir.clone());
         next.role = self.published_role(local.role);
         next.postmaster_alive = !matches!(local.process, Process::Down { .. });
-        next.postgres = status;
-        next.waits_for_standbys = self.instance.is_closed;
         next.leader_watched = self.monitors.lifeline.is_held();
         next.leader_unwatched = match crate::ha::lacks_sessions(obs) {
             true => Some("the leader key has no session in the store".to_owned()),
@@ -435,10 +442,13 @@ impl Agent {
             .map_or_else(|| why.to_string(), |text| format!("{why} ({text})"));
         next.counters = self.counters;
         next.job = self.job.running_metrics();
-        next.draining &= self.job.running().is_some();
-        next.spared_ports.take_if(|_| !next.draining);
         next.log = crate::telemetry::backlog();
-        self.view.send_replace(Arc::new(next));
+        // The job's thread sets these two, and may have done so since the view was copied.
+        self.view.send_modify(|view| {
+            next.draining = view.draining && self.job.running().is_some();
+            next.spared_ports = view.spared_ports.clone().filter(|_| next.draining);
+            *view = Arc::new(next);
+        });
     }
 
     /// Publishes at once that the lease is gone or PostgreSQL is being stopped. Health checks must not wait for the end of the turn.
@@ -467,6 +477,7 @@ impl Agent {
             primary_when_writable: self.loaded.config.restapi.primary_when_writable,
             maximum_lag_on_failover: self.settings.maximum_lag_on_failover,
             primary_start_timeout: self.settings.primary_start_timeout,
+            prewarm_rate: self.dynamic.prewarm_rate,
         }
     }
 }

@@ -43,6 +43,7 @@ enum Wake {
     /// None of the other members answers any more.
     Silence,
     /// The leader has fallen silent or answers again, or the state of its container, of the members' lease or of logins has changed.
+    /// So may a member's address.
     Monitor,
 }
 
@@ -105,6 +106,7 @@ impl Agent {
             () = self.monitors.peers.fell_silent() => Wake::Silence,
             () = self.monitors.leader.changed() => Wake::Monitor,
             () = self.health.logins.changed() => Wake::Monitor,
+            () = self.host_addresses.changed() => Wake::Monitor,
             () = self.monitors.lifeline.changed() => Wake::Monitor,
             () = self.monitors.members_lease.changed() => Wake::Monitor,
             Some(command) = self.inbox.commands.recv() => Wake::Command(command),

@@ -297,6 +297,7 @@ impl Agent {
             waits_for_standbys: self.instance.plan().waits_for_standbys,
             feedback: self.instance.plan().feedback,
             sparse_wal: self.instance.plan().sparse_wal,
+            host_addresses: self.instance.plan().host_addresses.clone(),
             citus: super::instance::plan::Citus::of(&self.loaded.config),
             backup: self.loaded.config.backup.clone(),
         };

@@ -207,6 +207,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         standby_names: None,
         feedback: false,
         sparse_wal: false,
+        host_addresses: std::collections::BTreeMap::new(),
         citus: instance::plan::Citus::of(&config),
         backup: config.backup.clone(),
     };
@@ -231,6 +232,7 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         client: client.clone(),
     };
     tokio::task::spawn_local(tasks::pooler::provide(pooler_password, context.clone()));
+    tokio::task::spawn_local(tasks::prewarm::keep_warm(context.clone()));
     let (inherited, restore_command) = watch::channel(None);
     tokio::task::spawn_local(tasks::inherited::archive(restore_command, context.clone()));
     let (parameters, configured) = watch::channel(effective.parameters.clone());
@@ -303,6 +305,8 @@ pub async fn start(mut loaded: Loaded, guard: Guard) -> anyhow::Result<End> {
         job: JobSlot::new(),
         backoff: super::job::RetryBackoff::default(),
         job_plan: None,
+        replay_clearance: None,
+        host_addresses: instance::host_addresses::HostAddresses::start(view.subscribe()),
         reconnection: instance::reconnect::ReceiverMonitor::new(
             client.clone(),
             leader_monitor.forgotten(),

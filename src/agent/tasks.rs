@@ -5,6 +5,7 @@ pub(super) mod citus;
 pub(super) mod inherited;
 pub(super) mod live;
 pub(super) mod pooler;
+pub(super) mod prewarm;
 pub(super) mod upgrade;
 
 use std::sync::Arc;

@@ -306,6 +306,7 @@ impl Member {
             pause: false,
             cannot_serve: None,
             last_failure: None,
+            progress: None,
             resignation: None,
             disconnected: Default::default(),
             instance: None,
@@ -385,6 +386,7 @@ pub fn parse_member(name: MemberName, session: Option<&str>, text: &str) -> Memb
     member.pause = data.get("pause").is_some_and(truthy);
     member.cannot_serve = owned("cannot_serve");
     member.last_failure = data.get("last_failure").and_then(failure::parse_failure);
+    member.progress = owned("progress");
     member.resignation = owned("resignation");
     let disconnected = data.get("disconnected").and_then(Value::as_array);
     member.disconnected = (disconnected.into_iter().flatten())
@@ -457,6 +459,7 @@ pub fn member_text(member: &Member) -> String {
         "last_failure",
         member.last_failure.as_ref().map(failure_value),
     );
+    put("progress", member.progress.as_deref().map(Value::from));
     put(
         "resignation",
         member.resignation.as_deref().map(Value::from),

@@ -138,6 +138,10 @@ pub struct Dynamic {
     pub primary_stop_timeout: Option<Duration>,
     /// How long clients may take to end their transactions before a planned stop, or zero for no wait. Not in Patroni.
     pub drain_timeout: Duration,
+    /// How long a leader that is shut down may go on serving clients while it writes a checkpoint. Not in Patroni.
+    pub shutdown_checkpoint_timeout: Duration,
+    /// The disk reads per second with which a standby's cache is kept warm, or zero for no warming at all. Not in Patroni.
+    pub prewarm_rate: u32,
     /// A running primary that answers no query for this long has failed. Zero turns the check off. Not in Patroni.
     pub primary_answer_timeout: Duration,
     /// A disk that accepts no write for this long has failed. `None` turns the check off. Not in Patroni.
@@ -193,6 +197,8 @@ impl Default for Dynamic {
             primary_start_timeout: Duration::from_secs(300),
             primary_stop_timeout: None,
             drain_timeout: Duration::from_secs(2),
+            shutdown_checkpoint_timeout: Duration::from_secs(6),
+            prewarm_rate: 100,
             primary_answer_timeout: Duration::from_secs(120),
             disk_timeout: Some(DEFAULT_DISK_TIMEOUT),
             candidate_checks: true,
@@ -284,6 +290,9 @@ impl Dynamic {
             ))
             .filter(|t| !t.is_zero()),
             drain_timeout: read.seconds("drain_timeout", 2),
+            shutdown_checkpoint_timeout: read.seconds("shutdown_checkpoint_timeout", 6),
+            prewarm_rate: u32::try_from(read.integer("prewarm_rate", 100).max(0))
+                .unwrap_or(u32::MAX),
             primary_answer_timeout: read.seconds("primary_answer_timeout", 120),
             disk_timeout: read.disk_timeout(),
             candidate_checks: read.boolean_or("candidate_checks", true),

@@ -842,6 +842,18 @@ fn build() -> Vec<Variable> {
             "Seconds that open transactions get to finish before a planned stop; 0: disconnect immediately.",
         ),
         (
+            "shutdown_checkpoint_timeout",
+            Integer,
+            Is("6"),
+            "Seconds that a leader which is shut down keeps serving while it writes a checkpoint; keep it 4 s below the supervisor's grace period.",
+        ),
+        (
+            "prewarm_rate",
+            Integer,
+            Is("100"),
+            "Disk reads per second, of up to 128 kB, that keep a standby's cache warm; 0: no warming, also before a switchover.",
+        ),
+        (
             "primary_answer_timeout",
             Integer,
             Is("120"),

@@ -402,8 +402,8 @@ fn footers(part: Part, view: &View) -> String {
 fn footer(cluster: &Cluster) -> String {
     let mut out = String::new();
     for row in topology::rows(cluster) {
-        if let Some(problem) = row.problem {
-            out.push_str(&format!(" {}: {}\n", row.name, in_log(&problem)));
+        for note in row.problem.iter().chain(&row.progress) {
+            out.push_str(&format!(" {}: {}\n", row.name, in_log(note)));
         }
     }
     if topology::is_paused(cluster) {

@@ -18,9 +18,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::dial::dial;
 use super::tunnel::Proxy;
 use crate::clock;
+use crate::dial::dial;
 use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;

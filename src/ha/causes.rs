@@ -36,7 +36,9 @@ fn resignation(why: &Why) -> Option<String> {
         }
         Why::SilentPrimary { .. } => "PostgreSQL did not answer within primary_answer_timeout",
         Why::KilledForDisk { .. } | Why::DiskHangs { .. } => "its disk hung",
-        Why::RestartingInPlace { crashed: true } | Why::GivingUpLock => "PostgreSQL crashed",
+        Why::RestartingInPlace { crashed: true }
+        | Why::GivingUpLock
+        | Why::FailoverIsSooner { .. } => "PostgreSQL crashed",
         Why::DataGone | Why::NoDataWithLock => "its data directory was empty or unusable",
         Why::WatchdogFailed => "its watchdog failed",
         Why::JobStalled { .. } | Why::PromotionFailed { .. } => "its promotion failed",

@@ -300,6 +300,7 @@ pub(super) fn as_member(promise: &Promise) -> Member {
         name: promise.leader.clone(),
         session: None,
         last_failure: None,
+        progress: None,
         resignation: None,
         disconnected: Default::default(),
         conn_url: Some(promise.conn_url.clone()),

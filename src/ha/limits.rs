@@ -9,6 +9,7 @@
 //! | a primary that is up and does not serve              | `primary_answer_timeout` (same)          | another member leads, or it is restarted  |
 //! | a disk that hangs                                    | `disk_timeout` (`disk`)                  | another member leads                      |
 //! | a switchover's candidate that does not catch up      | 5 s, or 15 s if silent (`switchover`)    | the leader starts again                   |
+//! | a member that has less WAL to replay                 | 1 s (`race`)                             | the election goes on without it           |
 //! | a named, preferred or restarting member              | one `ttl` (`race`)                       | the election goes on without it           |
 //! | a member with more WAL that does not take the key    | 3 s (`catch_up`)                         | its WAL is fetched                        |
 //! | the same, if no WAL arrives                          | two `ttl` (`catch_up`)                   | the election goes on without it           |

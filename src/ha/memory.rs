@@ -125,6 +125,8 @@ pub(super) struct DowntimeMemory {
     pub(super) ended_at: Option<(Lsn, Moment)>,
     /// The position up to which the last clean stop left commits, and when the end of that stop was seen. It is kept while PostgreSQL is down.
     pub(super) stopped_at: Option<(Lsn, Moment)>,
+    /// When this crashed primary gave up the key, because a failover is sooner than its recovery.
+    pub(super) made_way_at: Option<Moment>,
 }
 
 /// How this standby's history is being checked against its upstream's.
@@ -158,8 +160,18 @@ pub(super) struct SwitchoverMemory {
     pub(super) disconnected_since: Option<Moment>,
     /// The candidate of a switchover that has yet to connect, and when the wait for it began.
     pub(super) connection_awaited: Option<(MemberName, Moment)>,
+    pub(super) replay_awaited: Option<AwaitedReplay>,
     /// The members that streamed from this server when it was last seen running as a primary.
     pub(super) streamed_by: BTreeSet<MemberName>,
+}
+
+/// The candidate of a switchover that has yet to catch up.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct AwaitedReplay {
+    pub(super) candidate: MemberName,
+    /// The smallest lag of its replay so far, which it reached at `gained_at`.
+    pub(super) bytes: u64,
+    pub(super) gained_at: Moment,
 }
 
 /// The members that may succeed a leader that is stopping. It is reset as a whole while the primary runs and no job does.
@@ -279,8 +291,8 @@ pub(super) struct TakeoverMemory {
     pub(super) wal_link: WalLink,
     /// The leader that this member suspects of being dead, because it does not respond.
     pub(super) suspects: Option<MemberName>,
-    /// The current leader succeeded one that was replaced early. Until then, it is itself replaced early only if its processes are gone.
-    pub(super) cooldown_until: Option<Moment>,
+    /// How many early failovers have followed closely on each other, and when the last one was.
+    pub(super) failovers: Option<(u32, Moment)>,
     /// When this member began to leave an early take-over to a better candidate.
     pub(super) yielding_since: Option<Moment>,
     /// The position at which this standby stopped receiving, and the other members that had at least as much WAL.
@@ -462,6 +474,8 @@ pub(super) struct ElectionMemory {
     pub(super) members_awaited: Option<Moment>,
     /// When the election began to wait for a preferred member, such as one with a higher priority.
     pub(super) preferred_awaited: Option<Moment>,
+    /// When this member began to leave the key to one that has less WAL to replay.
+    pub(super) readier_awaited: Option<Moment>,
     /// When this member began to leave the key to the members of the failsafe topology.
     pub(super) topology_awaited: Option<Moment>,
     /// When this member began to wait for a primary that may not know that a pause is over.

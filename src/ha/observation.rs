@@ -377,6 +377,9 @@ pub struct Local {
     pub malfunction: Option<Malfunction>,
     /// When the server was last found to have crashed, as a whole or in one of its processes.
     pub crashed_at: Option<Moment>,
+    /// The bytes of WAL that this crashed primary would have to recover. It is `None` if that is unknown, or if the server is configured to
+    /// acknowledge commits without waiting for its standbys.
+    pub wal_to_recover: Option<u64>,
     /// The upstream in the replication settings on disk, or `None` if none is configured.
     pub follows: Option<Upstream>,
     /// Whether this history is a prefix of the leader's, as last checked.
@@ -609,6 +612,17 @@ impl Position {
         }
     }
 
+    /// The bytes that a standby has received and not replayed.
+    #[must_use]
+    pub fn unreplayed(&self) -> u64 {
+        match self {
+            Position::Primary { .. } => 0,
+            Position::Standby {
+                received, replayed, ..
+            } => received.ahead_of(*replayed),
+        }
+    }
+
     /// Its timeline, if known.
     #[must_use]
     pub fn timeline(&self) -> Option<Timeline> {
@@ -708,6 +722,8 @@ pub struct PeerAnswer {
     pub in_recovery: bool,
     /// Position of a standby: max(received, replayed); of a primary: its flush position.
     pub lsn: Lsn,
+    /// The bytes that a standby has received and not replayed. Its promotion has to wait for them.
+    pub unreplayed: u64,
     /// The peer's timeline, if it knows it.
     pub timeline: Option<Timeline>,
     /// The system identifier of the peer's data, if it reports one.

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, FailoverRequest, Initialize, Member, WalLink};
 use crate::types::{Lsn, MemberName, Moment};
 
 use super::decision::{PeerTarget, Step, Why};
-use super::facts::peers::{Limitation, limitation};
+use super::facts::peers::{Backlog, Limitation, limitation};
 use super::facts::{election, histories, upstream};
 use super::observation::{Observation, Outcome, PeerAnswer, Position};
 use super::turn::{Choice, PASS, Turn};
@@ -21,6 +21,9 @@ const LAST_LEADER_TIMEOUT: Duration = Duration::from_millis(300);
 const FAST_POLL_MILLIS: u64 = 30;
 /// How soon a member that holds back checks again, if no event wakes it earlier.
 const POLL_INTERVAL_MILLIS: u64 = 1000;
+
+/// How long the key is left to a member that has less WAL to replay. One that reaches the store needs a fraction of that.
+const READIER_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Decides for a running standby while the key is free.
 pub(super) fn as_standby(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
@@ -349,11 +352,39 @@ fn elect(turn: &mut Turn<'_>, cluster: &Cluster) -> (Step, Why) {
     {
         return choice;
     }
-    if let Some(choice) = await_positions(turn, cluster, &answers) {
+    if let Some(choice) = await_positions(turn, cluster, &answers)
+        .or_else(|| defer_to_readier(turn, cluster, &answers))
+    {
         return choice;
     }
     turn.memory.sync.elected_under = Some(cluster.sync.revision);
     (Step::Acquire, Why::Racing)
+}
+
+/// Lets a member go first that has the same WAL and priority, and would take writes sooner.
+fn defer_to_readier(
+    turn: &mut Turn<'_>,
+    cluster: &Cluster,
+    answers: &[(MemberName, PeerAnswer)],
+) -> Choice {
+    let mine = (
+        turn.my_timeline(),
+        turn.my_lsn(),
+        turn.obs.tags.leader_priority(),
+    );
+    let electorate = election::electorate(turn, cluster);
+    let (peer, _) = answers.iter().find(|(peer, answer)| {
+        (answer.timeline, answer.lsn, answer.tags.leader_priority()) == mine
+            && Backlog::of(answer) < Backlog::mine(turn)
+            && limitation(answer).is_none()
+            && electorate.is_none_or(|it| it.includes(peer))
+    })?;
+    let now = turn.obs.now;
+    let until = *turn.memory.election.readier_awaited.get_or_insert(now) + READIER_MEMBER_TIMEOUT;
+    (now < until).then(|| {
+        turn.wake_by(until);
+        (Step::Rest, Why::PeerReadier { peer: peer.clone() })
+    })
 }
 
 /// A reason for this member not to take the key.

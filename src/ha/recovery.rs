@@ -9,7 +9,7 @@ use super::decision::{Job, Step, StopMode, StopPurpose, Why};
 use super::facts::lease;
 use super::observation::{Directory, Process};
 use super::turn::{Choice, PASS, Turn, stop};
-use super::{availability, lost_key, rejoin, serving, switchover, sync, upgrade, waypoint};
+use super::{availability, crash, lost_key, rejoin, serving, switchover, sync, upgrade, waypoint};
 
 /// How soon a failed start is retried, if no event wakes the loop earlier.
 pub(super) const RETRY_DELAY_MILLIS: u64 = 1000;
@@ -219,6 +219,9 @@ pub(super) fn lead(turn: &mut Turn<'_>, cluster: &Cluster, crashed: bool) -> (St
                 }
                 Ok(_) => {}
             }
+        }
+        if crashed && let Some(choice) = crash::fail_over_if_sooner(turn, cluster) {
+            return choice;
         }
         if let Some(choice) =
             waypoint::before_start(turn, cluster).or_else(|| sync::before_start(turn, cluster))

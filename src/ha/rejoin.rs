@@ -298,6 +298,12 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
         if failed && let Some(choice) = await_another_rewind(turn) {
             return choice;
         }
+        // The recovery does not need the leader's checkpoint, so both run at the same time.
+        if (is_unclean(turn) || died_in_recovery(turn)) && !turn.memory.history.crash_recovery_done
+        {
+            turn.memory.history.recovered_standby |= died_in_recovery(turn);
+            return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
+        }
         if !leader.has_checkpoint {
             return (
                 Step::Rest,
@@ -305,11 +311,6 @@ pub(super) fn repair(turn: &mut Turn<'_>, leader: &Reference, diverged: Diverged
                     leader: leader.name.clone(),
                 },
             );
-        }
-        if (is_unclean(turn) || died_in_recovery(turn)) && !turn.memory.history.crash_recovery_done
-        {
-            turn.memory.history.recovered_standby |= died_in_recovery(turn);
-            return (Step::Start(Job::CrashRecovery), Why::CrashRecovering);
         }
         let from_name = leader.name.clone();
         return (

@@ -104,7 +104,10 @@ pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
         return Some(choice);
     }
     Some(match turn.obs.postgres.process {
-        Process::Up | Process::Starting { .. } => (shutdown_step(turn), Why::ShuttingDown),
+        Process::Up | Process::Starting { .. } => (
+            shutdown_step(turn, hands_over(turn, cluster)),
+            Why::ShuttingDown,
+        ),
         Process::Down { .. } if turn.leads && turn.obs.tried.release.is_none() => {
             release(turn, cluster)
         }
@@ -112,11 +115,19 @@ pub(super) fn shut_down(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     })
 }
 
-fn shutdown_step(turn: &Turn<'_>) -> Step {
+/// Whether this is a healthy primary whose clients are going to wait for another member. They should not also wait for its dirty buffers.
+fn hands_over(turn: &Turn<'_>, cluster: &Cluster) -> bool {
+    turn.leads
+        && matches!(turn.obs.postgres.position, Some(Position::Primary { .. }))
+        && turn.memory.cannot_serve().is_none()
+        && !turn.candidates(cluster, None).is_empty()
+}
+
+fn shutdown_step(turn: &Turn<'_>, checkpoint: bool) -> Step {
     Step::Start(Job::Stop {
         mode: StopMode::Fast,
         bound: turn.stop_bound(),
-        checkpoint: false,
+        checkpoint,
         purpose: StopPurpose::Shutdown,
     })
 }
@@ -158,7 +169,7 @@ pub(super) fn without_store(turn: &mut Turn<'_>) -> Choice {
     }
     Some(match turn.obs.postgres.process {
         _ if turn.paused() => (Step::Exit { failure: false }, Why::ShutDownPaused),
-        Process::Up | Process::Starting { .. } => (shutdown_step(turn), Why::ShuttingDown),
+        Process::Up | Process::Starting { .. } => (shutdown_step(turn, false), Why::ShuttingDown),
         Process::Down { .. } => (Step::Exit { failure: false }, Why::ShutDown),
     })
 }

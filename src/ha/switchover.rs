@@ -1,6 +1,7 @@
 //! Planned changes of the leader: a request in the `failover` document, the stop, and giving the key to a member that is up to date
 //! (spec/ha.md §9, §6.6, §7.3, §23.4).
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -8,7 +9,9 @@ use crate::cluster::{Cluster, FailoverRequest, Schedule};
 use crate::types::{Lsn, MemberName};
 
 use super::decision::{Job, Step, StopMode, StopPurpose, Why, Write};
+use super::facts::peers::Backlog;
 use super::facts::{election, upstream};
+use super::memory::AwaitedReplay;
 use super::observation::{JobView, Outcome, PeerAnswer, Position, Upstream};
 use super::sync;
 use super::turn::{Choice, PASS, Turn};
@@ -21,9 +24,13 @@ const SILENT_CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 const POSITION_POLL_MILLIS: u64 = 50;
 /// How long a running leader waits for its candidate to connect before it stops.
 const CANDIDATE_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
-/// How often the leader checks whether its candidate has connected.
+/// How often the leader checks whether its candidate has connected and caught up.
 const CONNECTION_POLL_MILLIS: u64 = 100;
-/// How long a stopped leader waits for a member with a higher priority that is still receiving WAL.
+/// A candidate has almost caught up when its replay is at most this far behind. It replays that much in a fraction of the outage.
+const CAUGHT_UP_BYTES: u64 = 8 << 20;
+/// How long a running leader waits for a candidate whose replay does not gain on it.
+const NO_GAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a stopped leader waits for a better candidate that is still receiving WAL.
 const PREFERRED_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handles a switchover or failover request on the leader (spec/ha.md §9.3).
@@ -67,7 +74,7 @@ pub(super) fn on_request(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if turn.obs.settings.standby_cluster.is_some() {
         return switch_over_standby_leader(turn, cluster, able, why);
     }
-    if awaits_connection(turn, cluster, &able) {
+    if awaits_connection(turn, cluster, &able) || awaits_replay(turn, &able) {
         return PASS;
     }
     begin(turn, able, why).or_else(|| refuse("no healthy candidate"))
@@ -84,13 +91,7 @@ fn awaits_connection(
     let Some(running) = &obs.postgres.replication else {
         return false;
     };
-    let mut wanted: Vec<(i64, &MemberName)> = able
-        .iter()
-        .filter(|(_, answer)| has_history(turn, answer))
-        .map(|(name, answer)| (answer.tags.leader_priority(), name))
-        .collect();
-    let highest = wanted.iter().map(|(priority, _)| *priority).max();
-    wanted.retain(|(priority, _)| Some(*priority) == highest);
+    let wanted = wanted(turn, able);
     // A member that receives from another standby never connects to this server.
     let cascades = |name: &MemberName| {
         let member = cluster.members.get(name);
@@ -98,22 +99,64 @@ fn awaits_connection(
         upstream.is_some_and(|upstream| *upstream != obs.me)
     };
     let is_there = |name: &MemberName| running.is_streamed_by(name) || cascades(name);
-    let Some((_, candidate)) = wanted.first().copied() else {
+    let Some((candidate, _)) = wanted.first().copied() else {
         return false;
     };
-    if wanted.iter().any(|(_, name)| is_there(name)) {
+    if wanted.iter().any(|(name, _)| is_there(name)) {
         return false;
     }
     let awaited = turn.memory.switchover.connection_awaited.take();
     let since = awaited
         .filter(|(name, _)| name == candidate)
         .map_or(obs.now, |(_, since)| since);
+    // The record stays after the timeout, so that the wait does not begin again during the wait for the replay.
+    turn.memory.switchover.connection_awaited = Some((candidate.clone(), since));
     if obs.now.since(since) >= CANDIDATE_CONNECT_TIMEOUT {
         return false;
     }
-    turn.memory.switchover.connection_awaited = Some((candidate.clone(), since));
     turn.wake_in(CONNECTION_POLL_MILLIS);
     true
+}
+
+/// Whether to wait because the successor has much WAL left to replay, for which clients would wait without a primary. The wait lasts as long as
+/// that member gains on this leader.
+fn awaits_replay(turn: &mut Turn<'_>, able: &[(MemberName, PeerAnswer)]) -> bool {
+    let (now, at) = (turn.obs.now, turn.my_lsn());
+    let lags = wanted(turn, able)
+        .into_iter()
+        .map(|(name, answer)| AwaitedReplay {
+            candidate: name.clone(),
+            bytes: at.ahead_of(answer.lsn) + answer.unreplayed,
+            gained_at: now,
+        });
+    // A candidate that is busy with its replay may miss an answer, which must not end the switchover.
+    let before = turn.memory.switchover.replay_awaited.take();
+    let closest = before.into_iter().chain(lags).min_by_key(|it| it.bytes);
+    let awaited = closest
+        .filter(|it| it.bytes > CAUGHT_UP_BYTES && now.since(it.gained_at) < NO_GAIN_TIMEOUT);
+    turn.memory.switchover.replay_awaited = awaited;
+    let waits = turn.memory.switchover.replay_awaited.is_some();
+    if waits {
+        turn.wake_in(CONNECTION_POLL_MILLIS);
+    }
+    waits
+}
+
+/// The members of `able` that have this leader's history and the highest priority among those.
+fn wanted<'a>(
+    turn: &Turn<'_>,
+    able: &'a [(MemberName, PeerAnswer)],
+) -> Vec<&'a (MemberName, PeerAnswer)> {
+    let mut wanted: Vec<_> = able
+        .iter()
+        .filter(|(_, answer)| has_history(turn, answer))
+        .collect();
+    let highest = wanted
+        .iter()
+        .map(|(_, answer)| answer.tags.leader_priority())
+        .max();
+    wanted.retain(|(_, answer)| Some(answer.tags.leader_priority()) == highest);
+    wanted
 }
 
 /// Whether the peer has this leader's history. A peer with more WAL on an older timeline has a different history, and lacks part of this one.
@@ -187,7 +230,7 @@ pub(super) fn begin(turn: &mut Turn<'_>, able: Vec<(MemberName, PeerAnswer)>, wh
     Some((Step::Start(job), why))
 }
 
-/// Reports that a due request is waiting, either for its candidate to connect or for the members' failsafe promises to expire. No member takes the
+/// Reports that a due request is waiting, either for its candidate to connect and catch up or for the members' failsafe promises to expire. No member takes the
 /// key while its promise lasts (`failsafe`).
 pub(super) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     match schedule(turn, cluster.failover.as_ref()?) {
@@ -197,6 +240,12 @@ pub(super) fn waits(turn: &mut Turn<'_>, cluster: &Cluster) -> Choice {
     if let Some(until) = turn.obs.failsafe.bound_until {
         turn.wake_by(until);
         return Some((Step::Rest, Why::SwitchoverWaits));
+    }
+    if let Some(AwaitedReplay {
+        candidate, bytes, ..
+    }) = turn.memory.switchover.replay_awaited.clone()
+    {
+        return Some((Step::Rest, Why::AwaitingReplay { candidate, bytes }));
     }
     let (candidate, _) = turn.memory.switchover.connection_awaited.clone()?;
     Some((Step::Rest, Why::AwaitingConnection { candidate }))
@@ -362,7 +411,7 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     };
     let (to, answer) = best(able.into_iter().filter(fit))?;
     let behind = all.unwrap_or_default().into_iter().filter(fit);
-    let behind = behind.filter(|(_, answer)| answer.lsn < at).collect();
+    let behind = behind.filter(|(_, other)| other.lsn < answer.lsn).collect();
     if let Some(choice) = await_preferred(turn, behind, &answer, at) {
         return Some(choice);
     }
@@ -388,8 +437,8 @@ pub(super) fn transfer_key(turn: &mut Turn<'_>, cluster: &Cluster, at: Lsn) -> C
     }
 }
 
-/// Waits briefly if the stopping server still sends WAL to a member with a higher priority than the up-to-date one. That member normally catches up
-/// within milliseconds.
+/// Waits briefly if the stopping server still sends WAL to a member with a higher priority than the up-to-date one, or with the same priority and
+/// less to replay. That member normally catches up within milliseconds.
 fn await_preferred(
     turn: &mut Turn<'_>,
     behind: Vec<(MemberName, PeerAnswer)>,
@@ -405,9 +454,9 @@ fn await_preferred(
     );
     let receiving = &turn.memory.switchover.streamed_by;
     let (peer, _) = best(behind.into_iter().filter(|(name, answer)| {
-        sends
-            && receiving.contains(name)
-            && answer.tags.leader_priority() > to.tags.leader_priority()
+        let rank =
+            |answer: &PeerAnswer| (answer.tags.leader_priority(), Reverse(Backlog::of(answer)));
+        sends && receiving.contains(name) && rank(answer) > rank(to)
     }))?;
     let now = turn.obs.now;
     let since = *turn.memory.successors.waiting_since.get_or_insert(now);
@@ -418,12 +467,18 @@ fn await_preferred(
     Some((Step::Rest, Why::AwaitingPreferred { peer, at }))
 }
 
-/// Picks the member with the highest priority, then the most WAL, then the first name.
+/// Picks the member with the highest priority, then the most WAL, then the least to replay, then the first name.
 fn best(
     able: impl IntoIterator<Item = (MemberName, PeerAnswer)>,
 ) -> Option<(MemberName, PeerAnswer)> {
     able.into_iter().max_by(|(a_name, a), (b_name, b)| {
-        let rank = |answer: &PeerAnswer| (answer.tags.leader_priority(), answer.lsn);
+        let rank = |answer: &PeerAnswer| {
+            (
+                answer.tags.leader_priority(),
+                answer.lsn,
+                Reverse(Backlog::of(answer)),
+            )
+        };
         rank(a).cmp(&rank(b)).then_with(|| b_name.cmp(a_name))
     })
 }

@@ -5,6 +5,7 @@
 //! acknowledged. It takes the leader key by compare-and-set, writes `sync` with its own name by compare-and-set on that revision, and is promoted.
 //! Safety does not depend on clocks, the lease or any message from the leader. Those only decide when a take-over is tried.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::types::{Lsn, MemberName, PgVersion, Role, Timeline};
 
 use super::decision::{PeerTarget, Step, Why, Write};
 use super::facts::election::{self, Electorate};
-use super::facts::peers::limitation;
+use super::facts::peers::{Backlog, limitation};
 use super::facts::{histories, upstream};
 use super::observation::{Cut, Directory, Observation, Outcome, PeerAnswer, Process, Synchronous};
 use super::turn::{Choice, PASS, Turn};
@@ -28,9 +29,9 @@ const QUICK_TAKEOVER_WINDOW: Duration = Duration::from_secs(4);
 const SLOW_POLL_MILLIS: u64 = 500;
 /// How long a better candidate is given to take the key.
 const BETTER_CANDIDATE_TIMEOUT: Duration = Duration::from_millis(500);
-/// For this long, the successor of a leader that was replaced early is itself replaced early only if its processes are gone. Otherwise machines
-/// that stall now and then would cause one failover after another.
-const FAILOVER_COOLDOWN: Duration = Duration::from_secs(60);
+/// Each early failover doubles the time for which a leader may be silent, until there has been none for this long. Otherwise machines that stall
+/// now and then would cause one failover after another.
+const FAILOVER_MEMORY: Duration = Duration::from_secs(60);
 
 /// Whether this member takes part in early take-overs.
 fn applies(obs: &Observation) -> bool {
@@ -96,21 +97,29 @@ fn suspected(turn: &mut Turn<'_>) -> Option<MemberName> {
     if silence.gone && !upstream::is_streaming(turn) {
         return Some(leader.clone());
     }
-    if turn
-        .memory
-        .takeover
-        .cooldown_until
-        .is_some_and(|until| now < until)
-    {
-        return None;
-    }
+
     let heard = obs.postgres.received_at.max(Some(silence.since))?;
-    let until = heard + obs.settings.fast_failover_timeout?;
+    let growth = 2_u32.saturating_pow(recent_failovers(turn));
+    let until = heard
+        + obs
+            .settings
+            .fast_failover_timeout?
+            .saturating_mul(growth)
+            .min(FAILOVER_MEMORY.max(obs.settings.ttl));
     if now < until {
         turn.wake_by(until);
         return None;
     }
     Some(leader.clone())
+}
+
+fn recent_failovers(turn: &Turn<'_>) -> u32 {
+    let recent = turn
+        .memory
+        .takeover
+        .failovers
+        .filter(|(_, at)| turn.obs.now.since(*at) < FAILOVER_MEMORY);
+    recent.map_or(0, |(count, _)| count)
 }
 
 /// Records a change of leader, and how long a new leader must keep the key because its predecessor's lease may still run.
@@ -120,7 +129,7 @@ pub(super) fn remember(turn: &mut Turn<'_>, cluster: &Cluster) {
         && *before != leader.name
     {
         if turn.obs.postgres.cut.is_some() {
-            turn.memory.takeover.cooldown_until = Some(now + FAILOVER_COOLDOWN);
+            turn.memory.takeover.failovers = Some((recent_failovers(turn) + 1, now));
         }
         // `continued_by` applies only to the next leader, not to any later one.
         let holds = |(_, names): &(Lsn, BTreeSet<MemberName>)| {
@@ -365,11 +374,17 @@ fn decide_takeover(
         }
         known += 1;
         if able && first.is_none() && theirs == mine && is_preferred(turn, peer, answer) {
-            first = Some(Why::PeerPreferred {
-                peer: peer.clone(),
-                theirs: answer.tags.leader_priority(),
-                mine: turn.obs.tags.leader_priority(),
-            });
+            let (theirs, mine) = (
+                answer.tags.leader_priority(),
+                turn.obs.tags.leader_priority(),
+            );
+            let peer = peer.clone();
+            first = Some(
+                match theirs == mine && Backlog::of(answer) < Backlog::mine(turn) {
+                    true => Why::PeerReadier { peer },
+                    false => Why::PeerPreferred { peer, theirs, mine },
+                },
+            );
         }
     }
     let needed = electorate.quorum();
@@ -393,9 +408,17 @@ fn decide_takeover(
 
 /// Whether `peer` goes first when both have the same position. A fixed order avoids a needless race.
 fn is_preferred(turn: &Turn<'_>, peer: &MemberName, answer: &PeerAnswer) -> bool {
-    let order = |priority: i64, name: &MemberName| (std::cmp::Reverse(priority), name.clone());
-    let theirs = order(answer.tags.leader_priority(), peer);
-    theirs < order(turn.obs.tags.leader_priority(), &turn.obs.me)
+    let theirs = (
+        Reverse(answer.tags.leader_priority()),
+        Backlog::of(answer),
+        peer,
+    );
+    theirs
+        < (
+            Reverse(turn.obs.tags.leader_priority()),
+            Backlog::mine(turn),
+            &turn.obs.me,
+        )
 }
 
 /// Returns what keeps this member from leading, as in any election. Such a member waits for the lease to end.

@@ -71,6 +71,7 @@ impl<'a> Turn<'a> {
             }
             if cluster.failover.is_none() {
                 self.memory.switchover.connection_awaited = None;
+                self.memory.switchover.replay_awaited = None;
             }
             self.memory.election = ElectionMemory::default();
         }

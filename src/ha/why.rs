@@ -228,6 +228,16 @@ pub enum Why {
     },
     /// The key is released because the leader's server is down and another member can lead at once.
     GivingUpLock,
+    /// A standby can take writes before this crashed primary would have recovered so many bytes of WAL.
+    FailoverIsSooner {
+        bytes: u64,
+    },
+    /// This crashed primary has released the key, and stays down while the standbys elect its successor.
+    AwaitingSuccessor,
+    /// This peer has the same WAL, and less of it left to replay.
+    PeerReadier {
+        peer: MemberName,
+    },
     /// A standby was found running, and the store knows of no cluster.
     StandbyBeforeItsPrimary,
     /// Ask whether another member could lead.
@@ -640,11 +650,16 @@ pub enum Why {
     AwaitingConnection {
         candidate: MemberName,
     },
+    /// A switchover waits, because its candidate has so many bytes of WAL left to replay.
+    AwaitingReplay {
+        candidate: MemberName,
+        bytes: u64,
+    },
     /// No candidate is up to date yet.
     NobodyCaughtUp {
         at: Lsn,
     },
-    /// A candidate is up to date, but the one with the highest priority is still receiving WAL.
+    /// A candidate is up to date, but a better one is still receiving WAL.
     AwaitingPreferred {
         peer: MemberName,
         at: Lsn,
@@ -993,6 +1008,13 @@ impl Why {
             Why::RestartingInPlace { crashed: false } => {
                 says("starting primary: I had the session lock").waits_for(POSTGRES_START)
             }
+            Why::FailoverIsSooner { bytes } => says(format!(
+                "released leader key voluntarily: PostgreSQL has crashed with {} MB of WAL to recover, and a synchronous standby can take over sooner",
+                bytes >> 20
+            )),
+            Why::AwaitingSuccessor => says("PostgreSQL has crashed, and stays down while the standbys elect a leader").waits_for("a standby to lead, for a moment"),
+            Why::PeerReadier { peer } => says(format!("leaving the leader lock to {peer}, which has the same WAL and less of it to replay"))
+                .waits_for(format!("{peer} to lead, for a moment")),
             Why::GivingUpLock => {
                 says("released leader key voluntarily: PostgreSQL is down and another member can lead")
             }
@@ -1374,8 +1396,12 @@ impl Why {
                 says(format!("the switchover waits for {candidate} to connect; still the leader"))
                     .waits_for(format!("{candidate} to connect, for some seconds"))
             }
+            Why::AwaitingReplay { candidate, bytes } => {
+                says(format!("the switchover waits for {candidate} to catch up; still the leader"))
+                    .waits_for(format!("{candidate} to replay {} MB of WAL, for as long as it gains", bytes >> 20))
+            }
             Why::AwaitingPreferred { peer, at } => says(format!(
-                "waiting for {peer}, which has the highest priority, to receive everything up to {at}"
+                "waiting for {peer}, which is the best candidate, to receive everything up to {at}"
             ))
             .waits_for(format!("{peer} to receive everything up to {at}, for a moment")),
             Why::NobodyCaughtUp { at } => says(format!("waiting for a member to receive everything up to {at}"))

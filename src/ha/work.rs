@@ -32,7 +32,7 @@ pub enum Job {
         mode: StopMode,
         /// The timeout after which the stop escalates to immediate mode. With `None` it escalates only if it stalls or a session does not end.
         bound: Option<Duration>,
-        /// Run a CHECKPOINT first to make the stop short.
+        /// Make the outage short by doing first what can be done while clients are served, such as a CHECKPOINT.
         checkpoint: bool,
         /// The purpose decides whether sessions are drained first, and what follows the stop.
         purpose: StopPurpose,

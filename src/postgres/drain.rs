@@ -31,6 +31,11 @@ const POOLER_GRACE: Duration = Duration::from_millis(500);
 /// Replaces [`GRACE_PERIOD`] and [`MIN_IDLE_TIME`] while routers end their own sessions.
 const ROUTER_GRACE: Duration = Duration::from_millis(300);
 
+/// A session that has been idle for this long is unlikely to be used before the server stops.
+const LONG_IDLE_TIME: Duration = Duration::from_secs(2);
+/// How long those sessions may take to exit before the stop goes on.
+const LONG_IDLE_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A session's last statement, in ASCII. Its text is in the encoding of its own database, in which this session's functions may fail.
 const QUERY: &str = "pg_catalog.encode(pg_catalog.textsend(query), 'escape')";
 
@@ -94,6 +99,42 @@ pub async fn drain(
     tokio::time::timeout(limit.saturating_mul(3), draining)
         .await
         .unwrap_or(Err(SqlError::Timeout("end idle sessions")))
+}
+
+/// Ends the sessions that have been idle for long, while the server still takes new clients. Each costs a process its exit, which for hundreds of
+/// them takes longer than a switchover. Left to the drain or the shutdown, that time would be part of the outage.
+///
+/// # Errors
+/// The server does not answer.
+pub async fn end_long_idle(settings: &Settings) -> Result<(), SqlError> {
+    let session = Target::local(settings).named("Patroni").connect().await?;
+    // A pooler that has not paused could hand one of them to a client.
+    if pooler::has_role(&session).await? {
+        return Ok(());
+    }
+    session.execute("SET client_encoding = 'SQL_ASCII'").await?;
+    let version = session.version().await?;
+    let ended = format!(
+        "SELECT pid FROM ({}) s (outcome, pid) WHERE outcome = 'true'",
+        statement(version, SessionFilter::Resting(LONG_IDLE_TIME), true)
+    );
+    let pids = session
+        .simple(&ended)
+        .await?
+        .into_iter()
+        .flatten()
+        .flatten();
+    let left = format!(
+        "SELECT 1 FROM pg_catalog.pg_stat_get_activity(NULL) WHERE pid = ANY ('{{{}}}') LIMIT 1",
+        pids.collect::<Vec<_>>().join(",")
+    );
+    let began = clock::now();
+    while !session.simple(&left).await?.is_empty()
+        && clock::now().since(began) < LONG_IDLE_EXIT_TIMEOUT
+    {
+        tokio::time::sleep(POLL_INTERVAL * 4).await;
+    }
+    Ok(())
 }
 
 /// Which idle sessions a pass ends.
@@ -173,7 +214,7 @@ fn statement(version: PgVersion, filter: SessionFilter, spares_checked: bool) ->
          WHEN pg_catalog.pg_stat_clear_snapshot() IS NULL THEN 'busy' \
          WHEN (SELECT state <> a.state OR {is_recent} OR {is_checked} OR state_change <> a.state_change AND {QUERY} ~* 'prepare +transaction' \
          FROM pg_catalog.pg_stat_get_activity(a.pid)) THEN 'busy' \
-         ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END \
+         ELSE pg_catalog.pg_terminate_backend(pid)::pg_catalog.text END, pid \
          FROM pg_catalog.pg_stat_activity a WHERE {is_client} AND datid <> 0 AND state <> 'starting' AND application_name NOT LIKE 'Patroni%'"
     )
 }

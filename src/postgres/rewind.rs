@@ -10,6 +10,7 @@ use tokio::process::Command;
 
 use super::Settings;
 use super::client::secrets_for_tool;
+use super::clone::Progress;
 use super::control;
 use super::files::conninfo::{Conninfo, Upstream};
 use super::session_settings;
@@ -121,6 +122,18 @@ pub async fn run(
     request: &RewindRequest<'_>,
     cancelled: impl Future<Output = ()>,
 ) -> Result<(), RewindError> {
+    run_reporting(request, &Progress::default(), cancelled).await
+}
+
+/// Like [`run`], and keeps `progress` up to date.
+///
+/// # Errors
+/// Fails like [`run`].
+pub async fn run_reporting(
+    request: &RewindRequest<'_>,
+    progress: &Progress,
+    cancelled: impl Future<Output = ()>,
+) -> Result<(), RewindError> {
     let settings = request.settings;
     if let Some(passwords) = request.passwords {
         write_member_passwords(settings, passwords.expose())?;
@@ -128,7 +141,7 @@ pub async fn run(
     let mut cancelled = std::pin::pin!(cancelled);
     check_free_space(request, cancelled.as_mut()).await?;
     unusable::mark(&settings.data_dir, Damage::HalfRewound)?;
-    let result = rewind(request, cancelled).await;
+    let result = rewind(request, progress, cancelled).await;
     let may_have_changed_files = match &result {
         Err(RewindError::Failed {
             may_have_changed_files,
@@ -154,6 +167,7 @@ pub async fn run(
 /// otherwise by this function.
 async fn rewind(
     request: &RewindRequest<'_>,
+    progress: &Progress,
     mut cancelled: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), RewindError> {
     let RewindRequest {
@@ -164,8 +178,24 @@ async fn rewind(
         .any(|a| a == "--restore-target-wal");
     let mut fetched: Option<String> = None;
     loop {
-        let command = command(request);
-        let output = binaries::run_until(command, cancelled.as_mut()).await?;
+        let mut command = command(request);
+        command.arg("--progress");
+        let note = |printed: &[u8]| {
+            if let Some((done, total)) = String::from_utf8_lossy(printed)
+                .lines()
+                .rev()
+                .find_map(copied)
+            {
+                progress.set(done, total);
+            }
+        };
+        let mut output = binaries::run_watching(command, note, cancelled.as_mut()).await?;
+        for text in [&mut output.stdout, &mut output.stderr] {
+            *text = text
+                .split_inclusive(['\n', '\r'])
+                .filter(|line| copied(line).is_none())
+                .collect();
+        }
         tracing::info!(status = %output.status, stdout = in_message(&output.stdout), stderr = in_message(&output.stderr), "pg_rewind");
         if output.status.success() {
             // PostgreSQL 9.5 to 11 print this to standard output.
@@ -225,6 +255,14 @@ async fn rewind(
         directory::remove(&slots, directory::Removal::SlotsOfRewindSource)?;
     }
     Ok(())
+}
+
+/// The bytes done and their total in a line such as ` 4096/81920 kB (5%) copied`.
+fn copied(line: &str) -> Option<(u64, u64)> {
+    let (amounts, _) = line.split_once(" kB (")?;
+    let (done, total) = amounts.rsplit(' ').next()?.split_once('/')?;
+    let bytes = |text: &str| text.parse::<u64>().ok()?.checked_mul(1024);
+    bytes(done).zip(bytes(total))
 }
 
 /// Whether pg_rewind may have changed files before it failed. It first prints the checkpoint from which it rewinds, then reads the local WAL from
@@ -388,6 +426,18 @@ mod tests {
              pg_rewind: need to copy 52 MB (total source directory size is 70 MB)\n";
         assert_eq!(growth(printed, dir.path()), Some(49 << 20));
         assert_eq!(growth("pg_rewind: no rewind required", dir.path()), None);
+    }
+
+    #[test]
+    fn progress_is_read_from_the_output() {
+        assert_eq!(
+            copied(" 4096/81920 kB (5%) copied\n"),
+            Some((4 << 20, 80 << 20))
+        );
+        assert_eq!(
+            copied("pg_rewind: need to copy 52 MB (total source directory size is 70 MB)"),
+            None
+        );
     }
 
     #[test]

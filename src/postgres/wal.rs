@@ -11,6 +11,7 @@ pub mod logical;
 pub mod missing_wal;
 pub mod older_wal;
 pub mod records;
+pub mod recovery;
 pub mod replayed;
 pub mod senders;
 pub mod silent_archive;

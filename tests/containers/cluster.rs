@@ -285,7 +285,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Restarts all agents. For a minute after replacing a silent leader early, members wait for the lease instead. A restart resets that.
+    /// Restarts all agents. Each early failover makes the members more patient with the next leader, and a restart resets that.
+    #[allow(dead_code, reason = "only the benchmark repeats a failover that often")]
     pub(crate) fn renew_agents(&self) {
         let leader = self.primary();
         std::thread::scope(|scope| {

@@ -26,6 +26,7 @@ mod recorder;
 mod backups;
 mod bad_input;
 mod bootstrap_single;
+mod busy;
 mod container;
 mod debian_package;
 mod demos;

@@ -166,7 +166,6 @@ fn is_replaced_early(story: &'static str, store: Store) {
         |_, leader| leader.container.drop_packets(),
         |_, leader| leader.container.clear_firewall(),
     );
-    trial.cluster.renew_agents();
     trial.loses_early(
         "leader paused",
         |_, leader| leader.container.pause(),

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use howdah::clock;
-use howdah::postgres::drain::{HEALTH_CHECK_GRACE, drain};
+use howdah::postgres::drain::{HEALTH_CHECK_GRACE, drain, end_long_idle};
 use howdah::postgres::sql::{Session, Target};
 
 use crate::cluster::{Cluster, drop_root, eventually};
@@ -93,6 +93,29 @@ async fn a_session_that_was_just_checked_is_given_time_to_begin() {
         let spared = clock::now().since(checked);
         assert!(spared >= HEALTH_CHECK_GRACE, "{check:?}: {spared:?}");
         eventually("it is ended", async || session.is_closed()).await;
+    }
+}
+
+#[tokio::test]
+async fn only_long_idle_sessions_are_ended_ahead_of_the_drain() {
+    let cluster = started_with(&[]).await;
+    let (idle, locked, open, used) = (
+        client(&cluster).await,
+        client(&cluster).await,
+        client(&cluster).await,
+        client(&cluster).await,
+    );
+    locked.execute("SELECT pg_advisory_lock(1)").await.unwrap();
+    open.execute("BEGIN").await.unwrap();
+    eventually("the idle one is ended", async || {
+        used.execute("SELECT 2").await.unwrap();
+        end_long_idle(&cluster.settings).await.unwrap();
+        idle.is_closed()
+    })
+    .await;
+    end_long_idle(&cluster.settings).await.unwrap();
+    for session in [locked, open, used] {
+        session.execute("SELECT 2").await.unwrap();
     }
 }
 

@@ -641,6 +641,7 @@ impl Model {
             system_id: None,
             tags: howdah::cluster::Tags::default(),
             watchdog_failed: false,
+            unreplayed: 0,
             cannot_serve: false,
             replaying: false,
             streaming: self.streams(node).is_some(),

@@ -85,6 +85,7 @@ pub(crate) fn server(pg: &Pg) -> Local {
         refusal: None,
         malfunction: None,
         crashed_at: None,
+        wal_to_recover: None,
         replication: None,
     }
 }
@@ -165,6 +166,7 @@ pub(crate) fn member(
         pause: false,
         cannot_serve: None,
         last_failure: None,
+        progress: None,
         resignation: None,
         disconnected: Default::default(),
         instance: None,

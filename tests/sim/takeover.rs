@@ -62,10 +62,16 @@ fn a_leader_that_stands_still_is_replaced_and_its_successor_spared() {
         // The successor survives a short stall. Otherwise machines that stall now and then would cause one failover after another.
         world.inject(Fault::Halt {
             node: Pick::Leader,
-            millis: 3000,
+            millis: 1800,
         });
         world.after(8000);
         assert_eq!(world.writer(), Some(second));
+        // A longer one does not cost the whole lease.
+        world.inject(Fault::Halt {
+            node: Pick::Leader,
+            millis: 20_000,
+        });
+        world.next_writer(second, 2 * SOON);
     });
 }
 

@@ -19,6 +19,9 @@ pub(crate) fn change(obs: &mut Observation, words: &[&str]) -> Result<(), String
             }
         }
         ["crash"] => obs.postgres.crashed_at = Some(obs.now),
+        ["crash", "with", megabytes, "MB"] => {
+            obs.postgres.wal_to_recover = Some(crate::picture::number(megabytes)? << 20)
+        }
         ["stalled", "since", time] => obs.job_stalled_since = Some(Moment(secs(time)?)),
         _ => return Err("what is wrong with the server?".to_owned()),
     }

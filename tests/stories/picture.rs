@@ -82,6 +82,7 @@ fn member(who: &str, role: Role) -> Member {
         pause: false,
         cannot_serve: None,
         last_failure: None,
+        progress: None,
         resignation: None,
         disconnected: Default::default(),
         instance: None,
@@ -220,6 +221,7 @@ impl Picture {
                 refusal: None,
                 malfunction: None,
                 crashed_at: None,
+                wal_to_recover: None,
                 replication: None,
             },
             job: JobView::Idle,
@@ -581,7 +583,11 @@ impl Picture {
                 pg.position = Some(Position::Standby {
                     timeline: Some(timeline),
                     received: lsn,
-                    replayed: lsn,
+                    replayed: if how.contains(&"held-up") {
+                        Lsn(1)
+                    } else {
+                        lsn
+                    },
                     replication: how
                         .contains(&"streaming")
                         .then_some(ReplicationState::Streaming),
@@ -799,6 +805,8 @@ impl Picture {
     /// - `newer` (on timeline 3), `newest` (on timeline 2) or `old-newer` (on timeline 3, with data from before an upgrade)
     /// - `hears` (the leader), `suspects` (the leader), `away` (cut off from the leader) or `receives` (streams WAL from any sender)
     /// - `heir` (has the WAL of `b`)
+    ///
+    /// A suffix as in `standby+300` gives the megabytes that the peer has yet to replay.
     fn peers(&mut self, rest: &[&str]) -> Change {
         let mut peers = Vec::new();
         for word in rest {
@@ -823,16 +831,20 @@ impl Picture {
                         system_id: (kind == "old-newer").then(|| system_id(OTHER)),
                         tags,
                         watchdog_failed: false,
+                        unreplayed: match kind.split_once('+') {
+                            Some((_, megabytes)) => number(megabytes)? << 20,
+                            None => 0,
+                        },
                         cannot_serve: kind.starts_with("ailing"),
                         replaying: kind == "replaying",
                         streaming: kind == "receives",
                         wal_link: match kind {
                             "hears" | "suspects" | "receives" => WalLink::Kept,
-                            "away" => self.away(),
+                            _ if kind.starts_with("away") => self.away(),
                             _ => WalLink::Unknown,
                         },
                         suspects: match kind {
-                            "suspects" | "away" => {
+                            _ if kind == "suspects" || kind.starts_with("away") => {
                                 let leader = self.cluster.leader.as_ref();
                                 leader.map(|leader| leader.name.clone())
                             }

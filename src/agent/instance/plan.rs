@@ -2,7 +2,7 @@
 //!
 //! A plan is immutable; a change of configuration makes a new one. Jobs hold the plan they started with.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -52,6 +52,8 @@ pub(in crate::agent) struct Plan {
     pub(in crate::agent) feedback: bool,
     /// This standby creates WAL segments without filling them with zeros (`instance::sparse_wal`).
     pub(in crate::agent) sparse_wal: bool,
+    /// The addresses of the members' servers, by host name (`instance::host_addresses`).
+    pub(in crate::agent) host_addresses: BTreeMap<String, IpAddr>,
     pub(in crate::agent) citus: Option<Citus>,
     /// Where this cluster's backups are.
     pub(in crate::agent) backup: Option<Backup>,
@@ -280,7 +282,10 @@ impl Plan {
             )
         });
         let (primary_conninfo, passwords) = match made {
-            Some((conninfo, passwords)) => {
+            Some((mut conninfo, passwords)) => {
+                if let Some(known) = self.host_address(upstream).filter(|_| major.at_least(13)) {
+                    conninfo.set("hostaddr", &known.to_string());
+                }
                 let conninfo =
                     conninfo.overriding(crate::config::env::libpq_variables_of_server(), major);
                 (Some(conninfo.to_string()), passwords)
@@ -310,6 +315,13 @@ impl Plan {
             primary_slot_name: slot.as_deref(),
         });
         (settings, passwords)
+    }
+
+    /// The address that the name of an upstream member stands for, if it is known.
+    pub(in crate::agent) fn host_address(&self, upstream: &Upstream) -> Option<IpAddr> {
+        let address =
+            address_of(upstream).filter(|_| matches!(upstream, Upstream::Member { .. }))?;
+        self.host_addresses.get(&address.host).copied()
     }
 
     /// The slot that this node uses on `upstream`.

@@ -117,24 +117,13 @@ impl JobContext {
             progress: &progress,
         };
         let copying = clone::clone(&request, std::future::pending::<()>());
-        let mut copying = std::pin::pin!(copying);
-        let method = loop {
-            tokio::select! {
-                done = &mut copying => break done?,
-                () = tokio::time::sleep(Duration::from_secs(1)) => {
-                    let (done, total) = progress.bytes();
-                    if let Some(percent) = (done * 100).checked_div(total) {
-                        reporter.send_if_modified(|report| {
-                            let text = Some(format!("copying: {} of {} MB, {} %", done >> 20, total >> 20, percent.min(100)));
-                            let changed = report.text != text;
-                            report.text = text;
-                            report.bytes = Some((done, total));
-                            changed
-                        });
-                    }
-                }
-            }
-        };
+        let method = super::meter::metered(
+            "copying",
+            reporter,
+            async || Some(progress.bytes()),
+            copying,
+        )
+        .await?;
         tracing::info!("replica has been created using {method}");
         if follows_archive {
             // After a promotion, the copied commands would write into the source cluster's archive.

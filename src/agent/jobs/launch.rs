@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::lineage::remote_timeline;
 use crate::agent::instance::plan::{Layout, StartAs};
-use crate::agent::job::Ended;
+use crate::agent::job::{Ended, Reporter};
 use crate::clock;
 use crate::config::secrets;
 use crate::ha::decision::Data;
@@ -33,6 +33,7 @@ use crate::postgres::{comparison, control, skipped_history};
 use crate::postgres::{directory::former_primary, files::write, process::single_user};
 use crate::types::Timeline;
 
+use super::preparing::PREPARATION_TIMEOUT;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, STANDBY_START_TIMEOUT, SessionShutdown};
 
 /// How long the log of a server that has given up may take to end.
@@ -312,9 +313,13 @@ impl JobContext {
         }
     }
 
-    pub(super) async fn restart_to_follow(&self, of: &Upstream) -> anyhow::Result<Ended> {
+    pub(super) async fn restart_to_follow(
+        &self,
+        of: &Upstream,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
         if let Some(postmaster) = self.postmaster() {
-            self.checkpoint_before_stop().await;
+            self.prepare_stop(PREPARATION_TIMEOUT, reporter).await;
             let sessions = SessionShutdown::Drained;
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
@@ -323,10 +328,15 @@ impl JobContext {
         self.start_standby(of).await
     }
 
-    pub(super) async fn restart(&self, limit: Duration, data: Data) -> anyhow::Result<Ended> {
+    pub(super) async fn restart(
+        &self,
+        limit: Duration,
+        data: Data,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
         let standby = directory::is_standby(&self.settings().data_dir);
         if let Some(postmaster) = self.postmaster() {
-            self.checkpoint_before_stop().await;
+            self.prepare_stop(PREPARATION_TIMEOUT, reporter).await;
             let sessions = match data {
                 Data::Upgraded => SessionShutdown::DrainedForUpgrade,
                 Data::Present | Data::Restored => SessionShutdown::Drained,
@@ -334,6 +344,7 @@ impl JobContext {
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;
         }
+        reporter.send_if_modified(|report| !std::mem::replace(&mut report.is_prepared, true));
         let exchanged = match data {
             Data::Present => Ok(()),
             Data::Restored => self.take_restored_files(),

@@ -24,6 +24,7 @@ impl JobContext {
         &self,
         from: &Upstream,
         slots: &[String],
+        reporter: &crate::agent::job::Reporter,
     ) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let address = address_of(from).ok_or_else(|| anyhow!("no address to copy slots from"))?;
@@ -53,7 +54,8 @@ impl JobContext {
             );
         }
         if let Some(postmaster) = self.postmaster() {
-            self.checkpoint_before_stop().await;
+            self.prepare_stop(super::preparing::PREPARATION_TIMEOUT, reporter)
+                .await;
             let sessions = SessionShutdown::Drained;
             self.stop_server(&postmaster, Mode::Fast, None, sessions, &mut ())
                 .await?;

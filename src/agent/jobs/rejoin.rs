@@ -4,7 +4,7 @@ use anyhow::{anyhow, bail};
 
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::instance::plan::{StartAs, address_of};
-use crate::agent::job::Ended;
+use crate::agent::job::{Ended, Reporter};
 use crate::ha::observation::{ControlState, Divergence, JobEnd, Source, Upstream};
 use crate::postgres::comparison::{self, Server, Verdict};
 use crate::postgres::directory::own_files;
@@ -13,9 +13,10 @@ use crate::postgres::rewind::{self, RewindError, RewindRequest};
 use crate::postgres::stop::{self, Mode};
 use crate::postgres::wal::history;
 use crate::postgres::wal::missing_wal::{self, MissingWal};
-use crate::postgres::{control, directory};
+use crate::postgres::{clone, control, directory};
 use crate::postgres::{files::write, process::single_user};
 
+use super::meter::metered;
 use super::{ARCHIVE_COMMAND_TIMEOUT, JobContext, SessionShutdown, passwords};
 
 impl JobContext {
@@ -131,7 +132,11 @@ impl JobContext {
         Ok(Some(command.to_owned()))
     }
 
-    pub(super) async fn rewind(&self, from: &Upstream) -> anyhow::Result<Ended> {
+    pub(super) async fn rewind(
+        &self,
+        from: &Upstream,
+        reporter: &Reporter,
+    ) -> anyhow::Result<Ended> {
         let settings = self.settings();
         let address = address_of(from).ok_or_else(|| anyhow!("no address to rewind from"))?;
         let credentials = settings.rewind_credentials(self.version);
@@ -179,7 +184,16 @@ impl JobContext {
         own_files::take_out(settings).await;
         own_files::clear_obstacles(&settings.data_dir)?;
         let never = std::future::pending::<()>;
-        let mut rewound = rewind::run(&request, never()).await;
+        let progress = clone::Progress::default();
+        let run = || {
+            metered(
+                "rewinding",
+                reporter,
+                async || Some(progress.bytes()),
+                rewind::run_reporting(&request, &progress, never()),
+            )
+        };
+        let mut rewound = run().await;
         // pg_rewind ignores the WAL that a standby has received and its control file does not show as replayed. The next start would replay it.
         let state = control::read(settings).await.map(|it| it.state);
         if matches!(
@@ -190,7 +204,7 @@ impl JobContext {
             )
         ) {
             single_user::recover(settings, self.version, never()).await?;
-            rewound = rewind::run(&request, never()).await;
+            rewound = run().await;
         }
         // A failure here must not hide the result of the rewind. The next start puts the files back, or says why it cannot.
         if let Err(error) = own_files::clear_obstacles(&settings.data_dir)

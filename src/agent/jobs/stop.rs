@@ -1,4 +1,4 @@
-//! Stops the server: the preparations while clients are still served, the end of their sessions, and the final WAL position.
+//! Stops the server: the operator's script, the end of the sessions, and the final WAL position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,35 +12,16 @@ use crate::ha::observation::{JobEnd, ShutdownEnd};
 use crate::postgres::control::{self, ControlData, ShutdownPositions};
 use crate::postgres::drain;
 use crate::postgres::process::{Postmaster, hooks};
-use crate::postgres::sql::Target;
+
 use crate::postgres::stop::{self, Hooks, Mode};
 use crate::postgres::wal::consumers::{self, Consumers};
 
+use super::preparing::PREPARATION_TIMEOUT;
 use super::{JobContext, SessionShutdown};
 use crate::agent::instance::callbacks::CallbackState;
 use crate::agent::job::{Ended, Reporter};
 
 impl JobContext {
-    /// Runs a checkpoint while clients are still served. That shortens the shutdown checkpoint, which takes most of a stop's time.
-    pub(super) async fn checkpoint_before_stop(&self) {
-        let checkpoint = async {
-            Target::local(self.settings())
-                .named("Patroni")
-                .statement_limit(None)
-                .connect()
-                .await?
-                .checkpoint(self.version)
-                .await
-        };
-        match tokio::time::timeout(Duration::from_secs(60), checkpoint).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!("no checkpoint before the stop: {error}"),
-            Err(_) => tracing::warn!(
-                "the checkpoint before the stop takes more than 60 s; stopping anyway"
-            ),
-        }
-    }
-
     /// Runs a stop job, as opposed to a stop within another job.
     pub(super) async fn stop(
         &self,
@@ -61,7 +42,11 @@ impl JobContext {
         };
         tracing::info!("stopping PostgreSQL ({})", mode.word());
         if checkpoint {
-            self.checkpoint_before_stop().await;
+            let limit = match purpose {
+                StopPurpose::Shutdown => self.shutdown_checkpoint_timeout,
+                _ => PREPARATION_TIMEOUT,
+            };
+            self.prepare_stop(limit, reporter).await;
         }
         let sessions = match purpose {
             StopPurpose::Switchover | StopPurpose::Shutdown | StopPurpose::DemoteCluster => {

@@ -19,7 +19,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::dcs::dial::dial;
+use crate::dial::dial;
 use crate::tls::client::Tls;
 
 /// One connection, encrypted or not.

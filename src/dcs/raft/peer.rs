@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::disk::NodeId;
 use super::messages::{Numbered, Reply, Request};
 use super::transport::{Connection, Credentials, Introduction};
-use crate::dcs::dial;
+use crate::dial;
 use crate::mutex::lock;
 use crate::types::Moment;
 

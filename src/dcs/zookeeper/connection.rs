@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use super::proto::{Code, Header, NOTIFICATION_XID, Reply, Request, Session, header};
 use crate::clock;
 use crate::config::Secret;
-use crate::dcs::dial;
+use crate::dial;
 use crate::mutex::lock;
 use crate::tls::client::Tls;
 use crate::types::Moment;

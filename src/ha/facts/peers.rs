@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, Member};
 use crate::types::MemberName;
 
 use super::super::decision::PeerTarget;
-use super::super::observation::PeerAnswer;
+use super::super::observation::{PeerAnswer, Position};
 use super::super::turn::Turn;
 
 /// How long a living member may take to answer (spec/ha.md §6.2).
@@ -73,6 +73,30 @@ impl Turn<'_> {
             }
         }
         Some(answers)
+    }
+}
+
+/// How much WAL a standby has left to replay, on a scale that is coarse enough for healthy standbys to be equal. The lower serves sooner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::ha) struct Backlog(Option<u32>);
+
+impl Backlog {
+    fn of_bytes(bytes: u64) -> Backlog {
+        Backlog((bytes >> 20).checked_ilog2())
+    }
+
+    pub(in crate::ha) fn of(answer: &PeerAnswer) -> Backlog {
+        Backlog::of_bytes(answer.unreplayed)
+    }
+
+    pub(in crate::ha) fn mine(turn: &Turn<'_>) -> Backlog {
+        Backlog::of_bytes(
+            turn.obs
+                .postgres
+                .position
+                .as_ref()
+                .map_or(0, Position::unreplayed),
+        )
     }
 }
 

@@ -13,13 +13,14 @@ use crate::postgres::{Credentials, LocalHost};
 use crate::types::{Malformed, PgVersion};
 
 /// libpq's keywords in the order in which they are written. Of the others, only those in [`VARIABLES`] are written.
-const KEYS: [&str; 25] = [
+const KEYS: [&str; 26] = [
     "service",
     "dbname",
     "user",
     "passfile",
     "password",
     "host",
+    "hostaddr",
     "port",
     "sslmode",
     "sslcompression",

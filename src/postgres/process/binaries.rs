@@ -161,7 +161,19 @@ pub async fn run_checked(command: Command) -> Result<String, ToolError> {
 /// # Errors
 /// [`ToolError::Unstartable`] if the program cannot be run, and [`ToolError::Cancelled`] if `cancelled` completes first.
 pub async fn run_until(
+    command: Command,
+    cancelled: impl Future<Output = ()>,
+) -> Result<ToolOutput, ToolError> {
+    run_watching(command, |_| {}, cancelled).await
+}
+
+/// Like [`run_until`], and shows `watch` each piece of the standard error as it arrives.
+///
+/// # Errors
+/// Fails like [`run_until`].
+pub async fn run_watching(
     mut command: Command,
+    watch: impl Fn(&[u8]),
     cancelled: impl Future<Output = ()>,
 ) -> Result<ToolOutput, ToolError> {
     let program = name_of(&command);
@@ -171,7 +183,7 @@ pub async fn run_until(
         source,
     })?;
     let held = KillOnDrop::of(&child);
-    let mut output = std::pin::pin!(output_of(&mut child));
+    let mut output = std::pin::pin!(output_of(&mut child, watch));
     // Declared last, so dropped first. Once the child has been killed by its own drop, its descendants cannot be found.
     let mut kill_guard = held;
     tokio::select! {
@@ -186,12 +198,12 @@ pub async fn run_until(
     }
 }
 
-async fn output_of(child: &mut Child) -> io::Result<ToolOutput> {
+async fn output_of(child: &mut Child, watch: impl Fn(&[u8])) -> io::Result<ToolOutput> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (status, stdout, stderr) = tokio::try_join!(
         child.wait(),
         BoundedOutput::read(stdout),
-        BoundedOutput::read(stderr)
+        BoundedOutput::read_watching(stderr, watch)
     )?;
     let (left_out, stdout) = stdout.into_text();
     Ok(ToolOutput {

@@ -28,6 +28,14 @@ impl BoundedOutput {
 
     /// Reads a stream to its end, however little is kept, because the program would otherwise block. If `from` is `None`, the result is empty.
     pub(super) async fn read(from: Option<impl AsyncRead + Unpin>) -> io::Result<BoundedOutput> {
+        BoundedOutput::read_watching(from, |_| {}).await
+    }
+
+    /// Like [`BoundedOutput::read`], and shows `watch` each piece as it arrives.
+    pub(super) async fn read_watching(
+        from: Option<impl AsyncRead + Unpin>,
+        watch: impl Fn(&[u8]),
+    ) -> io::Result<BoundedOutput> {
         let mut kept = BoundedOutput::new(BoundedOutput::MAX_PARSED_BYTES);
         let Some(mut from) = from else {
             return Ok(kept);
@@ -36,7 +44,10 @@ impl BoundedOutput {
         loop {
             match from.read(&mut buffer).await? {
                 0 => return Ok(kept),
-                count => kept.push(&buffer[..count]),
+                count => {
+                    watch(&buffer[..count]);
+                    kept.push(&buffer[..count]);
+                }
             }
         }
     }

@@ -82,6 +82,12 @@ pub fn end_near(wal: &LocalWal, limit: Lsn) -> Option<End> {
     from(segment).or_else(|| from(wal.segment_before(segment)))
 }
 
+/// Whether the segment that begins at `segment` has been written to. A recycled file has not.
+#[must_use]
+pub fn is_begun(wal: &LocalWal, segment: Lsn) -> bool {
+    Reader::open(wal, segment).is_some_and(|mut reader| reader.page(segment.0).is_some())
+}
+
 /// What a record says, as opposed to where it is.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Content {

@@ -322,6 +322,7 @@ fn peer(node: usize, grant: Option<Grant>) -> Peer {
         system_id: None,
         tags: Tags::default(),
         watchdog_failed: false,
+        unreplayed: 0,
         cannot_serve: false,
         replaying: false,
         streaming: false,

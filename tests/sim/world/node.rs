@@ -146,6 +146,8 @@ impl Node {
             system_id: Some(system_id(self.pg.edition)),
             tags: self.tags.clone(),
             watchdog_failed: false,
+            // A slow node is behind with its replay, which its own position does not show.
+            unreplayed: if self.slow { 64 << 20 } else { 0 },
             cannot_serve: self.cannot_serve(),
             replaying: false,
             streaming: self.pg.streaming,

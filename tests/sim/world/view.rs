@@ -75,6 +75,9 @@ impl World {
             missing_wal: None,
             malfunction: self.malfunction(node, agent),
             crashed_at: self.nodes[node].crashed_at.filter(|at| *at >= agent.since),
+            // The simulated WAL is too short to matter, so every other position stands for a long recovery.
+            wal_to_recover: Some((self.nodes[node].pg.end / 8 % 2) << 30)
+                .filter(|_| self.nodes[node].pg.server == Server::Down { crashed: true }),
             lacks: self.lacked_waypoint(node, agent),
             cut: self.cut_of(node),
             received_at: Some(self.nodes[node].clock.read(self.nodes[node].moved)),

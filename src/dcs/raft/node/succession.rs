@@ -14,7 +14,7 @@ use super::super::disk::NodeId;
 use super::super::election_timeout::ElectionTimeout;
 use super::super::transport::Introduction;
 use super::Node;
-use crate::dcs::dial;
+use crate::dial;
 
 type Metrics = RaftServerMetrics<NodeId, BasicNode>;
 

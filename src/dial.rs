@@ -1,8 +1,8 @@
-//! Opens TCP connections by host name, for all stores (spec/dcs.md §5.2, "DNS cache").
+//! Opens TCP connections by host name, to stores and members (spec/dcs.md §5.2, "DNS cache").
 //!
-//! The name is resolved each time, because a restarted container has a new address. But a DNS failure must not make a healthy store unreachable, so
-//! the last known addresses are used if the lookup fails. If there are several addresses, each gets a share of the time, and the one that answered
-//! last is tried first.
+//! The name is resolved each time, because a restarted container has a new address. But a failover must not wait for a name server, so the last
+//! known addresses are used if the lookup is slow. If there are several addresses, each gets a share of the time, and the one that answered last is
+//! tried first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,17 +19,64 @@ use crate::mutex::lock;
 /// The DNS cache of this process.
 static DNS_CACHE: DnsCache = DnsCache(Mutex::new(BTreeMap::new()));
 
+/// How long a lookup may take if the name's addresses are known. A later answer is kept for the next connection.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// What a failed lookup means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unresolved {
+    /// The name server is at fault, and must not make a healthy store unreachable.
+    TryKnown,
+    /// The container is gone. An attempt at its last address would only end in a timeout.
+    Fail,
+}
+
+/// Connects to a store's name or address within `time_limit`.
+///
+/// # Errors
+/// Returns the error of the last address tried, or the reason why the name has no address.
+#[cfg(any(
+    feature = "consul",
+    feature = "etcd",
+    feature = "etcd3",
+    feature = "kubernetes",
+    feature = "raft",
+    feature = "zookeeper"
+))]
+pub(crate) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
+    connect(host, port, time_limit, Unresolved::TryKnown).await
+}
+
 /// Connects to a name or an address within `time_limit`.
 ///
 /// # Errors
 /// Returns the error of the last address tried, or the reason why the name has no address.
-pub(super) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Result<TcpStream> {
+pub(crate) async fn connect(
+    host: &str,
+    port: u16,
+    time_limit: Duration,
+    unresolved: Unresolved,
+) -> io::Result<TcpStream> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return any(&[SocketAddr::new(address, port)], time_limit).await;
     }
     DNS_CACHE
-        .dial(host, time_limit, look_up(host.to_owned(), port))
+        .dial(
+            &format!("{host}:{port}"),
+            time_limit,
+            unresolved,
+            look_up(host.to_owned(), port),
+        )
         .await
+}
+
+/// Resolves a name, and keeps its addresses for a time when the name server is slow.
+///
+/// # Errors
+/// The name has no address.
+pub(crate) async fn learn(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let found = look_up(host.to_owned(), port).await?;
+    Ok(DNS_CACHE.learn(format!("{host}:{port}"), found))
 }
 
 /// Splits `host:port` into host and port.
@@ -37,7 +84,7 @@ pub(super) async fn dial(host: &str, port: u16, time_limit: Duration) -> io::Res
 /// # Errors
 /// Fails if `address` does not have that form.
 #[cfg(any(feature = "raft", feature = "zookeeper"))]
-pub(super) fn parts(address: &str) -> io::Result<(&str, u16)> {
+pub(crate) fn parts(address: &str) -> io::Result<(&str, u16)> {
     let parts = address.rsplit_once(':');
     parts
         .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))
@@ -51,7 +98,7 @@ async fn look_up(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host((host, port)).await?.collect())
 }
 
-/// The last known addresses of each name, the one that answered last at the front.
+/// The last known addresses of each name and port, the one that answered last at the front.
 struct DnsCache(Mutex<BTreeMap<String, Vec<SocketAddr>>>);
 
 impl DnsCache {
@@ -64,6 +111,7 @@ impl DnsCache {
         &'static self,
         host: &str,
         time_limit: Duration,
+        unresolved: Unresolved,
         look_up: impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     ) -> io::Result<TcpStream> {
         let deadline = clock::now() + time_limit;
@@ -74,8 +122,11 @@ impl DnsCache {
             let found = look_up.await?;
             Ok::<_, io::Error>(self.learn(name, found))
         });
-        let limit = known.as_ref().map_or(time_limit, |_| time_limit / 4);
+        let limit = known
+            .as_ref()
+            .map_or(time_limit, |_| LOOKUP_TIMEOUT.min(time_limit / 4));
         let found = match timeout(limit, looking).await {
+            Ok(Ok(Err(error))) if unresolved == Unresolved::Fail => return Err(error),
             Ok(Ok(found)) => found,
             Ok(Err(panic)) => Err(io::Error::other(panic)),
             Err(_) => Err(io::Error::new(
@@ -149,12 +200,53 @@ mod tests {
         let there = vec![listener.local_addr().unwrap()];
         let names = names();
         let failed = || ready(Err(io::Error::other("no name server")));
-        assert!(names.dial("store", TIME_LIMIT, failed()).await.is_err());
+        assert!(
+            names
+                .dial("store", TIME_LIMIT, Unresolved::TryKnown, failed())
+                .await
+                .is_err()
+        );
         let found = ready(Ok(there));
-        assert!(names.dial("store", TIME_LIMIT, found).await.is_ok());
-        assert!(names.dial("store", TIME_LIMIT, failed()).await.is_ok());
-        assert!(names.dial("store", TIME_LIMIT, pending()).await.is_ok());
-        assert!(names.dial("other", TIME_LIMIT, failed()).await.is_err());
+        assert!(
+            names
+                .dial("store", TIME_LIMIT, Unresolved::TryKnown, found)
+                .await
+                .is_ok()
+        );
+        assert!(
+            names
+                .dial("store", TIME_LIMIT, Unresolved::TryKnown, failed())
+                .await
+                .is_ok()
+        );
+        assert!(
+            names
+                .dial("store", TIME_LIMIT, Unresolved::TryKnown, pending())
+                .await
+                .is_ok()
+        );
+        assert!(
+            names
+                .dial("other", TIME_LIMIT, Unresolved::TryKnown, failed())
+                .await
+                .is_err()
+        );
+    }
+
+    #[tokio::test]
+    async fn a_member_is_reached_without_a_slow_name_server_and_not_tried_once_its_name_is_gone() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let names = names();
+        names.learn("b".to_owned(), vec![listener.local_addr().unwrap()]);
+        let dialling = names.dial("b", TIME_LIMIT * 60, Unresolved::Fail, pending());
+        assert!(timeout(TIME_LIMIT, dialling).await.unwrap().is_ok());
+        let gone = ready(Err(io::Error::other("no such name")));
+        assert!(
+            names
+                .dial("b", TIME_LIMIT, Unresolved::Fail, gone)
+                .await
+                .is_err()
+        );
     }
 
     #[tokio::test]
@@ -174,11 +266,19 @@ mod tests {
         for share in [TIME_LIMIT, TIME_LIMIT / 4] {
             let started = clock::now();
             let found = ready(Ok(vec![hole, good]));
-            let stream = names.dial("store", TIME_LIMIT, found).await.unwrap();
+            let stream = names
+                .dial("store", TIME_LIMIT, Unresolved::TryKnown, found)
+                .await
+                .unwrap();
             assert_eq!(stream.peer_addr().unwrap(), good);
             assert!(clock::now().since(started) < share);
         }
-        let alone = names.dial("store", TIME_LIMIT / 8, ready(Ok(vec![hole])));
+        let alone = names.dial(
+            "store",
+            TIME_LIMIT / 8,
+            Unresolved::TryKnown,
+            ready(Ok(vec![hole])),
+        );
         assert!(alone.await.is_err());
     }
 }

@@ -1,0 +1,73 @@
+//! Prepares a planned stop while clients are still served, so that the outage does not grow with the database.
+
+use std::time::Duration;
+
+use crate::agent::job::Reporter;
+use crate::agent::tasks::prewarm;
+use crate::clock;
+use crate::postgres::drain;
+use crate::postgres::sql::{SqlError, Target};
+
+use super::JobContext;
+
+/// How long the preparation may take, unless a supervisor is waiting to kill this process.
+pub(super) const PREPARATION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long the successors' caches are warmed. A request for a switchover is answered after about twice that time at the latest.
+const PREWARM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A checkpoint that takes longer is followed by another, for the buffers that clients have dirtied meanwhile.
+const QUICK_CHECKPOINT: Duration = Duration::from_millis(300);
+const MAX_CHECKPOINTS: usize = 3;
+
+impl JobContext {
+    /// Writes the dirty buffers, ends long-idle sessions and warms the successors' caches, for at most `limit`.
+    pub(super) async fn prepare_stop(&self, limit: Duration, reporter: &Reporter) {
+        let began = clock::now();
+        let warming = prewarm::warm(self.settings(), &self.successors, None);
+        let warming = tokio::time::timeout(PREWARM_TIMEOUT.min(limit), warming);
+        let checkpoints = async {
+            // The last checkpoint must come after everything else, or it would leave the buffers of that time dirty.
+            let (first, ..) = tokio::join!(self.checkpoint(), warming);
+            let mut last = began;
+            first?;
+            self.end_long_idle_sessions().await;
+            for _ in 1..MAX_CHECKPOINTS {
+                if clock::now().since(last) <= QUICK_CHECKPOINT {
+                    break;
+                }
+                last = clock::now();
+                self.checkpoint().await?;
+            }
+            Ok::<_, SqlError>(())
+        };
+        match tokio::time::timeout(limit, checkpoints).await {
+            _ if limit.is_zero() => {}
+            Ok(Ok(())) => tracing::info!(
+                "the stop is prepared after {} ms",
+                clock::now().since(began).as_millis()
+            ),
+            Ok(Err(error)) => tracing::warn!("no checkpoint before the stop: {error}"),
+            Err(_) => tracing::warn!(
+                "the checkpoint before the stop takes more than {} s; stopping anyway",
+                limit.as_secs()
+            ),
+        }
+        reporter.send_modify(|report| report.is_prepared = true);
+    }
+
+    async fn checkpoint(&self) -> Result<(), SqlError> {
+        let target = Target::local(self.settings())
+            .named("Patroni")
+            .statement_limit(None);
+        target.connect().await?.checkpoint(self.version).await
+    }
+
+    async fn end_long_idle_sessions(&self) {
+        if !self.drain_timeout.is_zero()
+            && let Err(error) = drain::end_long_idle(self.settings()).await
+        {
+            tracing::debug!("idle sessions are left to the drain: {error}");
+        }
+    }
+}

@@ -7,6 +7,7 @@
 //! | RUNS | the number of repetitions (5) |
 //! | KILLS | how often each leader fault is repeated in `takeover`, `death` and `silence` (20) |
 //! | TIMINGS | the short lease: `ttl`, `loop_wait` and `retry_timeout` in seconds (5,1,2; Patroni accepts no `ttl` below 20) |
+//! | SIZES | the dirty buffers and WAL in `loaded`, in multiples of 400 MB (1,4) |
 //! | IMAGE | another image to measure |
 
 #![allow(clippy::unwrap_used, reason = "a failed measurement is a failed run")]
@@ -24,12 +25,15 @@ mod cluster;
 #[path = "../containers/docker.rs"]
 mod docker;
 
+mod cache;
 mod commits;
 mod crowd;
 mod failover;
 mod idle;
 mod images;
 mod lease;
+mod loaded;
+mod outage;
 mod processes;
 mod report;
 mod requests;
@@ -49,7 +53,7 @@ use report::Report;
 /// The name of a part of the benchmark, and the function that measures its rows. The `usize` is the number of repetitions.
 type Part = (&'static str, fn(&mut Report, usize));
 
-const PARTS: [Part; 15] = [
+const PARTS: [Part; 17] = [
     ("images", images::measure),
     ("startup", startup::measure),
     ("failover", failover::measure),
@@ -57,6 +61,8 @@ const PARTS: [Part; 15] = [
     ("death", takeover::measure_deaths),
     ("silence", takeover::measure_silence),
     ("commits", commits::measure),
+    ("loaded", loaded::measure),
+    ("cache", cache::measure),
     ("lease", lease::measure),
     ("idle", idle::measure),
     ("requests", requests::measure),

@@ -49,7 +49,7 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
         .block_on(future)
 }
 
-async fn connect(
+pub(crate) async fn connect(
     address: SocketAddr,
     password: &str,
     options: &str,

@@ -22,6 +22,8 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
     let dir = Path::new(&args[0]);
     let guard = Guard::from_env().unwrap();
     assert!(guard.is_active(), "the agent is guarded");
+    // A test may send SIGTERM as soon as it sees any sign of this agent.
+    let mut terminations = Signals::new([15]).unwrap();
     note(dir, "starts", "start");
     let number = |at: usize| args.get(at).map_or(0, |text| text.parse::<u64>().unwrap());
     match args[1].as_str() {
@@ -146,18 +148,18 @@ pub(crate) fn play(args: &[String]) -> ExitCode {
         "renew" => {
             start_postgres(dir, &guard, OBEDIENT);
             note(dir, "ready", "");
-            loop {
+            while terminations.pending().next().is_none() {
                 guard
                     .set_deadline(clock::now() + Duration::from_millis(number(2)))
                     .unwrap();
                 std::thread::sleep(Duration::from_millis(50));
             }
+            return ExitCode::from(0);
         }
         other => panic!("no such agent: {other}"),
     }
-    let mut signals = Signals::new([15]).unwrap();
     note(dir, "ready", "");
-    signals.forever().next();
+    terminations.forever().next();
     ExitCode::from(0)
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use howdah::cluster::FailoverRequest;
+
 use super::{kept, serving};
 use crate::world::{Node, TTL, World};
 
@@ -9,22 +11,19 @@ use crate::world::{Node, TTL, World};
 pub(super) const SETTLED: Duration = Duration::from_secs(3);
 
 /// Called when a member has, or may have, won the leader key. A forced failover to that member is allowed to lose acknowledged commits.
-pub(crate) fn may_have_won(world: &mut World, node: usize) {
-    let forced = world
-        .store
-        .cluster
-        .failover
-        .as_ref()
-        .is_some_and(|request| {
-            request.leader.is_none() && request.candidate.as_ref() == Some(&world.nodes[node].name)
-        });
+///
+/// `seen` is the request on which the member acted. An operator may have replaced it in the store before the member got its answer.
+pub(crate) fn may_have_won(world: &mut World, node: usize, seen: Option<&FailoverRequest>) {
+    let mut requests = seen.into_iter().chain(&world.store.cluster.failover);
+    let forced = requests.any(|request| {
+        request.leader.is_none() && request.candidate.as_ref() == Some(&world.nodes[node].name)
+    });
     if forced {
         kept::excused(world);
     }
 }
 
 pub(crate) fn won(world: &mut World, node: usize) {
-    may_have_won(world, node);
     let winner = &world.nodes[node];
     if !winner.pg.recovery || world.store.cluster.failover.is_some() || world.store.dynamic.pause
         // In the synchronous modes the published voters decide, and `kept` checks the result.

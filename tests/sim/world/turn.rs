@@ -148,6 +148,7 @@ impl World {
         let guarantees_full_ttl = self.guarantees_full_ttl;
         let rejected = reply.is_none() && self.is_refused(node);
         let mut planned = None;
+        let request;
         {
             let Some(agent) = self.nodes[node].agent.as_mut() else {
                 return;
@@ -155,6 +156,7 @@ impl World {
             let Some(obs) = agent.obs.as_mut() else {
                 return;
             };
+            request = obs.cluster().and_then(|it| it.failover.clone());
             if let Some(reply) = &reply {
                 obs.store = StoreView::Fresh(reply.cluster.clone());
             }
@@ -241,12 +243,15 @@ impl World {
         }
         match (&step, outcome) {
             (Step::Write(Write::Tenure(it)), Outcome::Done) => self.tenure_written(node, it, shown),
-            (Step::Acquire, Outcome::Done) => invariants::won(self, node),
+            (Step::Acquire, Outcome::Done) => {
+                invariants::may_have_won(self, node, request.as_ref());
+                invariants::won(self, node);
+            }
             (Step::TakeOver, Outcome::Done) if !self.is_synchronous() => {
                 invariants::won(self, node);
             }
             (Step::Acquire, Outcome::Unknown) | (Step::Adopt, Outcome::Done) => {
-                invariants::may_have_won(self, node);
+                invariants::may_have_won(self, node, request.as_ref());
             }
             _ => {}
         }

@@ -17,7 +17,7 @@ const SECONDS: usize = 60;
 pub(crate) fn measure(report: &mut Report, runs: usize) {
     let root = docker(&["info", "-f", "{{.DockerRootDir}}"]);
     let disk = Command::new("findmnt")
-        .args(["-no", "SOURCE", "-T", &root])
+        .args(["--nofsroot", "-no", "SOURCE", "-T", &root])
         .output()
         .unwrap();
     let limit = format!(

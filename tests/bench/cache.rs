@@ -57,6 +57,11 @@ pub(crate) fn measure(report: &mut Report, runs: usize) {
                 .is_some_and(|(_, it)| it.matches("streaming").count() == 2)
         });
         switch_over(&cluster);
+        // pgbench does not wait for a primary.
+        wait_until("the new leader takes writes", TIMEOUT, || {
+            cold.sql("SELECT pg_is_in_recovery()")
+                .is_ok_and(|it| it == "f")
+        });
         let printed = client
             .shell(&format!(
                 "pgbench -n -S -M prepared -c 16 -R {RATE} -P 1 -T {seconds} 2>&1"

@@ -22,6 +22,9 @@ pub(crate) fn cases() -> Vec<Case> {
         server_takes_what_the_chart_gives,
         members_of_a_chart_read_their_settings,
         mistakes_in_values_are_named,
+        pods_get_their_volumes_nodes_and_maps,
+        https_is_used_by_probes_monitor_and_members,
+        clients_reach_the_pooler,
     ]
 }
 
@@ -164,9 +167,21 @@ fn loaded(variables: &[(String, String)]) -> anyhow::Result<Config> {
     Ok(loaded.config)
 }
 
+const EXTRAS: &[&str] = &[
+    "pooler=true",
+    "sharedMemory=1Gi",
+    "nodeSelector.databases=true",
+    "tolerations[0].key=dedicated,tolerations[0].operator=Exists",
+    "extraVolumes[0].name=tls,extraVolumes[0].secret.secretName=certificate",
+    "extraVolumeMounts[0].name=tls,extraVolumeMounts[0].mountPath=/tls",
+    "variables.PATRONI_POOLER_PARAMETERS.query_wait_timeout=45",
+    "variables.PATRONI_RESTAPI_ALLOWLIST={10.0.0.0/8,192.168.0.0/16}",
+];
+
 /// Sets of values that change the rendered objects, each with the related values that it needs.
-const VARIANTS: [&[&str]; 4] = [
+const VARIANTS: [&[&str]; 5] = [
     &[],
+    EXTRAS,
     &["store=members", "replicas=5", "storage.class=fast"],
     &["store=other", "variables.PATRONI_ETCD3_HOSTS=etcd:2379"],
     &[
@@ -236,6 +251,16 @@ async fn mistakes_in_values_are_named() -> Outcome {
             "variables.PATRONI_SCOPE=shop",
             "PATRONI_SCOPE is the chart's",
         ),
+        ("pooler=true,variables.PATRONI_POOLER_LISTEN=*:7", "PATRONI_POOLER_LISTEN is the chart's"),
+        ("replica=5", "replica"),
+        ("replicas=three", "replicas"),
+        ("storage.sise=1Ti", "sise"),
+        ("storage.size=100GB", "100GB"),
+        ("backups.repo=/backups", "repo"),
+        ("resources.limits.memroy=1Gi", "memroy"),
+        ("tolerations[0].efect=NoSchedule", "efect"),
+        ("extraVolumes[0].name=a,extraVolumes[0].secrets.secretName=b", "secrets"),
+        ("extraVolumeMounts[0].name=a", "mountPath"),
     ] {
         let said = rendered("demo", &[value]).await?;
         ensure!(
@@ -243,5 +268,74 @@ async fn mistakes_in_values_are_named() -> Outcome {
             "{value}: {said:?}"
         );
     }
+    Ok(())
+}
+
+async fn objects_of(values: &[&str]) -> anyhow::Result<Vec<Value>> {
+    let kubernetes = Kubernetes::shared().await?;
+    objects(&kubernetes, &good("demo", values).await?).await
+}
+
+fn pod(objects: &[Value]) -> anyhow::Result<&Value> {
+    Ok(&named(objects, "StatefulSet", "demo")?["spec"]["template"])
+}
+
+fn has(list: &Value, item: &Value) -> bool {
+    list.as_array().is_some_and(|list| list.contains(item))
+}
+
+async fn pods_get_their_volumes_nodes_and_maps() -> Outcome {
+    let objects = objects_of(EXTRAS).await?;
+    let pod = pod(&objects)?;
+    let spec = &pod["spec"];
+    ensure!(spec["nodeSelector"] == json!({"databases": "true"}), "{spec}");
+    ensure!(spec["tolerations"] == json!([{"key": "dedicated", "operator": "Exists"}]), "{spec}");
+    for volume in [
+        json!({"name": "tls", "secret": {"secretName": "certificate"}}),
+        json!({"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Gi"}}),
+    ] {
+        ensure!(has(&spec["volumes"], &volume), "{spec}");
+    }
+    let mount = json!({"name": "tls", "mountPath": "/tls"});
+    ensure!(has(&spec["containers"][0]["volumeMounts"], &mount), "{spec}");
+    let config = loaded(&environment(pod, "10.1.2.3")?)?;
+    let timeout = config.pooler.parameters.get("query_wait_timeout");
+    ensure!(timeout.is_some_and(|it| it == "45"), "{:?}", config.pooler);
+    ensure!(config.restapi.allowlist.len() == 2, "{:?}", config.restapi);
+    Ok(())
+}
+
+async fn https_is_used_by_probes_monitor_and_members() -> Outcome {
+    let objects = objects_of(&["https=true"]).await?;
+    let pod = pod(&objects)?;
+    for probe in ["livenessProbe", "readinessProbe"] {
+        let request = &pod["spec"]["containers"][0][probe]["httpGet"];
+        ensure!(request["scheme"] == "HTTPS", "{request}");
+    }
+    let api = format!("{:?}", loaded(&environment(pod, "10.1.2.3")?)?.restapi);
+    ensure!(api.contains("demo-0.demo-members.default.svc"), "{api}");
+    let values = ["https=true", "monitor=true", "monitorTLS.serverName=db"];
+    let monitor = of_template(&good("demo", &values).await?, "monitor.yaml");
+    ensure!(monitor.contains(r#"scheme: https, tlsConfig: {"serverName":"db"}"#), "{monitor}");
+    Ok(())
+}
+
+/// Checks that the Service leads to this port of the members, and that the NetworkPolicy lets any client in.
+fn is_served(objects: &[Value], service: &str, port: u16) -> Outcome {
+    let (service, pod) = (&named(objects, "Service", service)?["spec"], pod(objects)?);
+    ensure!(service["selector"] == pod["metadata"]["labels"], "{service}");
+    let target = json!({"name": service["ports"][0]["targetPort"], "containerPort": port});
+    ensure!(has(&pod["spec"]["containers"][0]["ports"], &target), "{target}");
+    let open = &named(objects, "NetworkPolicy", "demo")?["spec"]["ingress"][0];
+    let port = json!({"protocol": "TCP", "port": port});
+    ensure!(open["from"].is_null() && has(&open["ports"], &port), "{open}");
+    Ok(())
+}
+
+async fn clients_reach_the_pooler() -> Outcome {
+    let objects = objects_of(&["pooler=true"]).await?;
+    is_served(&objects, "demo-pooler", 6432)?;
+    let listen = loaded(&environment(pod(&objects)?, "10.1.2.3")?)?.pooler.listen;
+    ensure!(listen.as_ref().and_then(|it| it.port) == Some(6432), "{listen:?}");
     Ok(())
 }

@@ -20,9 +20,27 @@ resources:
   requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 1Gi}
 
+# The size of /dev/shm. Parallel queries and index builds use it, and it counts towards the memory limit.
+sharedMemory: 256Mi
+
+# Labels that a member's node must have, and taints that a member tolerates, as in a pod.
+nodeSelector: {}
+tolerations: []
+
+# More volumes and their mounts, as in a pod, for example for certificates or init scripts.
+extraVolumes: []
+extraVolumeMounts: []
+
 # Where the cluster keeps its state: `kubernetes`, `members` (the embedded store), or `other` (a store that you configure in `variables`,
 # for example with PATRONI_ETCD3_HOSTS).
 store: kubernetes
+
+# Runs PgBouncer in each member, behind the Service <release>-pooler on port 6432.
+pooler: false
+
+# Set this if you give the REST API a certificate (PATRONI_RESTAPI_CERTFILE). The probes and the PodMonitor then use HTTPS, and each member's API is
+# addressed as <pod>.<release>-members.<namespace>.svc, so the certificate must cover those names.
+https: false
 
 backups:
   # s3://bucket/path, azure://container/path, gs://bucket/path, or /backups if `claim` is set. Leave empty to disable backups.
@@ -32,8 +50,10 @@ backups:
 
 # Adds a PodMonitor for the Prometheus Operator, so that the members' metrics are scraped.
 monitor: false
+# The PodMonitor's `tlsConfig`, with `https`. Prometheus connects to a pod's address, so it needs `serverName` as well as `ca`.
+monitorTLS: {}
 
-# Any other variables from docs/settings.md, for example PATRONI_TTL: "20"
+# Any other variables from docs/settings.md, for example PATRONI_TTL: "20". A value may be a map or a list.
 variables: {}
 # Names of Secrets that hold more variables, such as bucket credentials.
 variablesFrom: []

@@ -9,5 +9,9 @@ spec:
   selector:
     matchLabels: {application: howdah, cluster-name: {{ .Release.Name }}}
   podMetricsEndpoints:
+    {{- if .Values.https }}
+    - {port: rest, path: /metrics, scheme: https, tlsConfig: {{ .Values.monitorTLS | default dict | toJson }}}
+    {{- else }}
     - {port: rest, path: /metrics}
+    {{- end }}
 {{- end }}

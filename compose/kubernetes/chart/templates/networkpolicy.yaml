@@ -16,6 +16,9 @@ spec:
         - {protocol: TCP, port: 5000}
         - {protocol: TCP, port: 5001}
         {{- end }}
+        {{- if .Values.pooler }}
+        - {protocol: TCP, port: 6432}
+        {{- end }}
     - ports:
         - {protocol: TCP, port: 8008}
       from:

@@ -2,10 +2,13 @@
 {{- $secret := .Values.secret | default $name }}
 {{- $ip := ternary "PATRONI_KUBERNETES_POD_IP" "POD_IP" (eq .Values.store "kubernetes") }}
 {{- $routers := ternary "" "|ROUTER_LISTEN|ROUTER_REPLICA_LISTEN" (eq .Values.store "kubernetes") }}
+{{- $pooler := empty .Values.pooler | ternary "" "|POOLER_LISTEN" }}
+{{- $scheme := empty .Values.https | ternary "" ", scheme: HTTPS" }}
+{{- $domain := printf "%s-members.%s.svc" $name .Release.Namespace }}
 {{- $addresses := "(POSTGRESQL|RESTAPI)_(LISTEN|CONNECT_ADDRESS)" }}
 {{- $passwords := "SUPERUSER_PASSWORD|REPLICATION_PASSWORD|RESTAPI_USERNAME|RESTAPI_PASSWORD" }}
 {{- $state := "KUBERNETES_(NAMESPACE|LABELS|SCOPE_LABEL|ROLE_LABEL|POD_IP)|RAFT_(SELF_ADDR|BIND_ADDR|PARTNER_ADDRS|PASSWORD)" }}
-{{- $mine := printf "^PATRONI_(SCOPE|NAME|BACKUP_REPOSITORY|%s|%s|%s%s)$" $addresses $passwords $state $routers }}
+{{- $mine := printf "^PATRONI_(SCOPE|NAME|BACKUP_REPOSITORY|%s|%s|%s%s%s)$" $addresses $passwords $state $routers $pooler }}
 {{- if not (has .Values.store (list "kubernetes" "members" "other")) }}
 {{- fail (printf "store is %q; it can be kubernetes, members or other" .Values.store) }}
 {{- end -}}
@@ -35,6 +38,15 @@ spec:
         {{- range . }}
         - {name: {{ . }}}
         {{- end }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector:
+        {{- range $label, $value := . }}
+        {{ $label | quote }}: {{ $value | quote }}
+        {{- end }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       # A leader switches over before it stops, and the shutdown checkpoint can take long after many writes.
       terminationGracePeriodSeconds: 300
@@ -90,7 +102,12 @@ spec:
             - {name: PATRONI_POSTGRESQL_LISTEN, value: "*:5432"}
             - {name: PATRONI_POSTGRESQL_CONNECT_ADDRESS, value: "[$({{ $ip }})]:5432"}
             - {name: PATRONI_RESTAPI_LISTEN, value: "*:8008"}
+            {{- if .Values.https }}
+            # A certificate can name a pod, but not its address, which changes.
+            - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "$(PATRONI_NAME).{{ $domain }}:8008"}
+            {{- else }}
             - {name: PATRONI_RESTAPI_CONNECT_ADDRESS, value: "[$({{ $ip }})]:8008"}
+            {{- end }}
             {{- if not (hasKey .Values.variables "PATRONI_SYNCHRONOUS_MODE") }}
             # Commits wait for one standby, so a failover loses no acknowledged commit, and a dead leader is replaced before its lease ends.
             - {name: PATRONI_SYNCHRONOUS_MODE, value: quorum}
@@ -119,6 +136,9 @@ spec:
             - {name: PATRONI_ROUTER_LISTEN, value: "*:5000"}
             - {name: PATRONI_ROUTER_REPLICA_LISTEN, value: "*:5001"}
             {{- end }}
+            {{- if .Values.pooler }}
+            - {name: PATRONI_POOLER_LISTEN, value: "*:6432"}
+            {{- end }}
             {{- with .Values.backups.repository }}
             - {name: PATRONI_BACKUP_REPOSITORY, value: {{ . | quote }}}
             {{- end }}
@@ -126,7 +146,11 @@ spec:
             {{- if regexMatch $mine $variable }}
             {{- fail (printf "variables: %s is the chart's own; there are values for what can be chosen" $variable) }}
             {{- end }}
+            {{- if or (kindIs "map" $value) (kindIs "slice" $value) }}
+            - {name: {{ $variable }}, value: {{ $value | toRawJson | quote }}}
+            {{- else }}
             - {name: {{ $variable }}, value: {{ $value | toString | quote }}}
+            {{- end }}
             {{- end }}
           ports:
             - {name: postgresql, containerPort: 5432}
@@ -135,19 +159,22 @@ spec:
             - {name: to-primary, containerPort: 5000}
             - {name: to-replica, containerPort: 5001}
             {{- end }}
+            {{- if .Values.pooler }}
+            - {name: pooler, containerPort: 6432}
+            {{- end }}
           # Sized for a small database. The memory must cover shared_buffers and all sessions. There is no CPU limit, because a throttled member
           # renews its lease too late.
           resources: {{- toYaml .Values.resources | nindent 12 }}
           # Fails when the agent's loop hangs. It passes while PostgreSQL starts, recovers or replicates, and while the cluster is paused.
           livenessProbe:
-            httpGet: {path: /liveness, port: rest}
+            httpGet: {path: /liveness, port: rest{{ $scheme }}}
             initialDelaySeconds: 5
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
           # Passes on the leader, and on a replica that streams with little lag. The replica Service sends clients only to ready pods.
           readinessProbe:
-            httpGet: {path: /readiness, port: rest}
+            httpGet: {path: /readiness, port: rest{{ $scheme }}}
             initialDelaySeconds: 3
             periodSeconds: 10
             timeoutSeconds: 5
@@ -158,14 +185,20 @@ spec:
             {{- if .Values.backups.claim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         # Holds sockets and the shared memory of parallel queries, which soon outgrows the default 64 MB. It counts towards the memory limit.
         - name: shared-memory
-          emptyDir: {medium: Memory, sizeLimit: 256Mi}
+          emptyDir: {medium: Memory, sizeLimit: {{ .Values.sharedMemory | default "256Mi" }}}
         {{- with .Values.backups.claim }}
         # All members share this volume, so they see the same backups.
         - name: backups
           persistentVolumeClaim: {claimName: {{ . }}}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
     - metadata:

@@ -17,7 +17,7 @@ deb: binary ## Build a Debian package of the release binary
 	@debian/build.sh
 
 # The last minutes of compilation use only one CPU, so the PostgreSQL layers of the image are built in parallel.
-image: ## Build the image howdah:pg<major>; PG_MAJOR=13, 15, 17 (default), 18 or 19; PG_OLDER="13 15" adds older versions for an upgrade
+image: ## Build the image howdah:pg<major>; PG_MAJOR=13 to 19 (default 17); PG_OLDER="13 15" adds older versions for an upgrade
 	@docker/image.sh postgresql >/dev/null & $(MAKE) --no-print-directory binary || { wait; exit 1; }; wait
 	@docker/image.sh howdah
 

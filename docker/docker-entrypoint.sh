@@ -5,6 +5,10 @@
 # PostgreSQL, so a script that ends with `exec postgres` runs without Howdah.
 set -Eeo pipefail
 
+# An image built by docker/overlay/Dockerfile keeps its base's variables in this file.
+# shellcheck disable=SC1091  # the build writes the file
+if [ -e /usr/local/share/howdah/base-variables ]; then . /usr/local/share/howdah/base-variables; fi
+
 # Tools such as initdb must own the data directory, and the image's empty one belongs to user 999.
 if [ "$EUID" != 0 ] && [ -k /var/lib/postgresql/data ] && [ ! -O /var/lib/postgresql/data ]; then rmdir /var/lib/postgresql/data 2>/dev/null || :; fi
 

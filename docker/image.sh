@@ -1,9 +1,10 @@
 #!/bin/sh
 # Builds an image:
 #   image.sh howdah [TAG]       the Howdah image, from the release binary or BINARY
+#   image.sh overlay TAG        the same binary on BASE, which is any image of the official `postgres` family
 #   image.sh postgresql [TAG]   the first stage of the Howdah image, which can be built before the binary exists
 #   image.sh NAME [TAG]         consul, control-plane, etcd, haproxy, kubelet, kubernetes or zookeeper, from Debian's packages
-# PG_MAJOR selects the PostgreSQL version, and with it the Debian release.
+# PG_MAJOR selects the PostgreSQL version, and with it the Debian release. No release has 14 or 16, so those are overlays on the official image.
 # PG_OLDER="13 15" adds the binaries of older major versions, for `patronictl upgrade`.
 set -eu
 cd "$(dirname "$0")/.."
@@ -11,15 +12,26 @@ what=${1:-howdah}
 major=${PG_MAJOR:-17}
 case $major in
     13) suite=bullseye ;;
-    15) suite=bookworm ;;
-    17) suite=trixie ;;
+    14 | 15) suite=bookworm ;;
+    16 | 17) suite=trixie ;;
     18) suite=forky ;;
     19) suite=experimental ;;
-    *) echo "image.sh: PG_MAJOR=$major is in no suite of Debian known here: 13, 15, 17, 18 and 19 are" >&2; exit 64 ;;
+    *) echo "image.sh: PG_MAJOR=$major is not known here: 13 to 19 are" >&2; exit 64 ;;
 esac
-options=
+options='' overlay='' packages=${PACKAGES:-}
 case $what in
-    howdah | postgresql) ;;
+    howdah | postgresql)
+        case $major in 14 | 16) overlay=yes ;; esac
+        if [ -n "$overlay" ] && [ -z "${BASE:-}" ]; then
+            BASE=postgres:$major-$suite
+            # The extensions that docker/Dockerfile installs.
+            for name in pgvector cron pgaudit repack wal2json hypopg partman; do packages="$packages postgresql-$major-$name"; done
+        fi
+        ;;
+    overlay)
+        if [ -z "${BASE:-}" ] || [ -z "${2:-}" ]; then echo "usage: BASE=IMAGE image.sh overlay TAG" >&2; exit 64; fi
+        overlay=yes
+        ;;
     kubernetes)
         # bookworm is the last release with the source. Compiling takes minutes, so it yields the CPU to other containers, though not to the host's
         # own processes.
@@ -51,11 +63,15 @@ build() {
     DOCKER_BUILDKIT=0 docker build "$@"
 }
 
+if [ "$what" = postgresql ] && [ -n "$overlay" ]; then
+    printf 'FROM %s\n' "$base" | build --quiet -t "${2:-howdah-postgresql:$major}" -
+    exit 0
+fi
 if [ "$what" = postgresql ]; then
     build --quiet --target postgresql --build-arg "BASE=$base" --build-arg "PG_MAJOR=$major" -t "${2:-howdah-postgresql:$major}" - <docker/Dockerfile
     exit 0
 fi
-if [ "$what" != howdah ]; then
+if [ "$what" != howdah ] && [ "$what" != overlay ]; then
     # Only the classic builder supports these options.
     if [ -n "$options" ]; then build() { DOCKER_BUILDKIT=0 docker build "$@"; }; fi
     # shellcheck disable=SC2086  # empty options must expand to no argument
@@ -66,7 +82,12 @@ fi
 # Use a separate build context, so that the whole target directory is not sent to the builder.
 context=$(mktemp -d "${TMPDIR:-/tmp}/howdah-image.XXXXXX")
 trap 'rm -rf "$context"' EXIT
-cp docker/Dockerfile docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
+if [ -n "$overlay" ]; then
+    cp -R --parents docker/overlay docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh "$context/"
+    cp docker/overlay/Dockerfile "$context/"
+else
+    cp docker/Dockerfile docker/docker-entrypoint.sh docker/docker-ensure-initdb.sh docker/gosu "$context/"
+fi
 cp "${BINARY:-target/release/howdah}" "$context/howdah"
 # own-volume is a separate program, because changing a volume's owner is the only task that needs a capability.
 rustc --edition 2024 -C opt-level=s -C panic=abort -C lto=fat -C strip=symbols -C target-feature=+crt-static \
@@ -79,15 +100,21 @@ if probe=$(printf 'FROM scratch\nHEALTHCHECK %s CMD x\n' "$looks" | build --quie
     docker image rm "$probe" >/dev/null
     sed -i "s/^HEALTHCHECK /&$looks /" "$context/Dockerfile"
 fi
-PG_MAJOR=$major BASE=$base docker/image.sh postgresql >/dev/null
-# shellcheck disable=SC2016  # dpkg-query expands the variable
-package=$(docker run --rm --entrypoint dpkg-query "howdah-postgresql:$major" -W -f '${Version}' "postgresql-$major")
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 revision=$(git rev-parse --short HEAD 2>/dev/null || echo unknown)
 # Each major version has its own tag. The default version is also tagged `latest` at the end.
-set -- "${2:-howdah:pg$major}"
-build ${QUIET:+--quiet} --build-arg "BASE=$base" --build-arg "PG_MAJOR=$major" \
-    --build-arg "PG_VERSION=$package" --label "org.opencontainers.image.version=$version" --label "org.opencontainers.image.revision=$revision" -t "$1" "$context"
+tag=${2:-howdah:pg$major}
+set -- --build-arg "BASE=$base" --label "org.opencontainers.image.version=$version" --label "org.opencontainers.image.revision=$revision"
+# The context holds the programs, so the overlay's first stage needs only a shell, which the base has.
+[ -z "$overlay" ] || set -- "$@" --build-arg "RUST=$base" --build-arg "PACKAGES=$packages"
+if [ "$what" = howdah ]; then
+    PG_MAJOR=$major BASE=$base docker/image.sh postgresql >/dev/null
+    # shellcheck disable=SC2016  # the container's shell and dpkg-query expand the variables
+    package=$(docker run --rm --entrypoint sh "howdah-postgresql:$major" -c 'printenv PG_VERSION || dpkg-query -W -f "\${Version}" "postgresql-$PG_MAJOR"')
+    set -- "$@" --build-arg "PG_MAJOR=$major" --build-arg "PG_VERSION=$package"
+fi
+build ${QUIET:+--quiet} "$@" -t "$tag" "$context"
+set -- "$tag"
 for older in ${PG_OLDER:-}; do
     PG_MAJOR=$older BASE='' docker/image.sh postgresql >/dev/null
     build --quiet --build-arg "OLDER=howdah-postgresql:$older" --build-arg "NEWER=$1" -t "$1" - <docker/older/Dockerfile >/dev/null

@@ -1,4 +1,4 @@
-//! The versions of PostgreSQL that have no image, from conda-forge: synchronous commits, a switchover, a failover, a rewind and a new clone.
+//! The versions of PostgreSQL that Debian does not package, from conda-forge: synchronous commits, a switchover, a failover, a rewind and a new clone.
 
 use std::process::Command;
 

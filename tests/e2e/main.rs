@@ -39,6 +39,7 @@ mod manual;
 mod official;
 mod one_volume;
 mod other_images;
+mod overlay;
 mod released;
 mod root_image;
 mod services;

@@ -8,7 +8,7 @@ use howdah::config::{Config, DcsSection, FakeEnvironment};
 use serde_json::{Value, json};
 
 use crate::harness::{Case, own};
-use crate::kubernetes_server::{Kubernetes, manifests};
+use crate::kubernetes_server::{ADMIN, Kubernetes, manifests};
 use crate::manifests::{environment, named, older, submitted};
 use crate::server::script;
 
@@ -25,6 +25,8 @@ pub(crate) fn cases() -> Vec<Case> {
         pods_get_their_volumes_nodes_and_maps,
         https_is_used_by_probes_monitor_and_members,
         clients_reach_the_pooler,
+        a_cluster_secret_is_the_whole_configuration,
+        a_running_cluster_neither_gains_nor_loses_its_secret,
     ]
 }
 
@@ -196,7 +198,7 @@ const VARIANTS: [&[&str]; 5] = [
 async fn server_takes_what_the_chart_gives() -> Outcome {
     let kubernetes = Kubernetes::shared().await?;
     kubernetes.namespace("charts").await?;
-    for values in VARIANTS {
+    for values in VARIANTS.into_iter().chain([&["clusterSecret=key"][..]]) {
         let file = older(&good("shop", values).await?)?;
         let file = file.path().to_str().context("a path that is no text")?;
         let apply = ["apply", "--dry-run=server", "-n", "charts", "-f", file];
@@ -251,7 +253,16 @@ async fn mistakes_in_values_are_named() -> Outcome {
             "variables.PATRONI_SCOPE=shop",
             "PATRONI_SCOPE is the chart's",
         ),
-        ("pooler=true,variables.PATRONI_POOLER_LISTEN=*:7", "PATRONI_POOLER_LISTEN is the chart's"),
+        (
+            "pooler=true,variables.PATRONI_POOLER_LISTEN=*:7",
+            "PATRONI_POOLER_LISTEN is the chart's",
+        ),
+        ("clusterSecret=key,store=other", "uses the embedded store"),
+        ("clusterSecret=key,secret=passwords", "are both set"),
+        (
+            "clusterSecret=key,variables.PATRONI_MEMBERS=a",
+            "PATRONI_MEMBERS is the chart's",
+        ),
         ("replica=5", "replica"),
         ("replicas=three", "replicas"),
         ("storage.sise=1Ti", "sise"),
@@ -259,7 +270,10 @@ async fn mistakes_in_values_are_named() -> Outcome {
         ("backups.repo=/backups", "repo"),
         ("resources.limits.memroy=1Gi", "memroy"),
         ("tolerations[0].efect=NoSchedule", "efect"),
-        ("extraVolumes[0].name=a,extraVolumes[0].secrets.secretName=b", "secrets"),
+        (
+            "extraVolumes[0].name=a,extraVolumes[0].secrets.secretName=b",
+            "secrets",
+        ),
         ("extraVolumeMounts[0].name=a", "mountPath"),
     ] {
         let said = rendered("demo", &[value]).await?;
@@ -288,8 +302,14 @@ async fn pods_get_their_volumes_nodes_and_maps() -> Outcome {
     let objects = objects_of(EXTRAS).await?;
     let pod = pod(&objects)?;
     let spec = &pod["spec"];
-    ensure!(spec["nodeSelector"] == json!({"databases": "true"}), "{spec}");
-    ensure!(spec["tolerations"] == json!([{"key": "dedicated", "operator": "Exists"}]), "{spec}");
+    ensure!(
+        spec["nodeSelector"] == json!({"databases": "true"}),
+        "{spec}"
+    );
+    ensure!(
+        spec["tolerations"] == json!([{"key": "dedicated", "operator": "Exists"}]),
+        "{spec}"
+    );
     for volume in [
         json!({"name": "tls", "secret": {"secretName": "certificate"}}),
         json!({"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Gi"}}),
@@ -297,7 +317,10 @@ async fn pods_get_their_volumes_nodes_and_maps() -> Outcome {
         ensure!(has(&spec["volumes"], &volume), "{spec}");
     }
     let mount = json!({"name": "tls", "mountPath": "/tls"});
-    ensure!(has(&spec["containers"][0]["volumeMounts"], &mount), "{spec}");
+    ensure!(
+        has(&spec["containers"][0]["volumeMounts"], &mount),
+        "{spec}"
+    );
     let config = loaded(&environment(pod, "10.1.2.3")?)?;
     let timeout = config.pooler.parameters.get("query_wait_timeout");
     ensure!(timeout.is_some_and(|it| it == "45"), "{:?}", config.pooler);
@@ -316,26 +339,144 @@ async fn https_is_used_by_probes_monitor_and_members() -> Outcome {
     ensure!(api.contains("demo-0.demo-members.default.svc"), "{api}");
     let values = ["https=true", "monitor=true", "monitorTLS.serverName=db"];
     let monitor = of_template(&good("demo", &values).await?, "monitor.yaml");
-    ensure!(monitor.contains(r#"scheme: https, tlsConfig: {"serverName":"db"}"#), "{monitor}");
+    ensure!(
+        monitor.contains(r#"scheme: https, tlsConfig: {"serverName":"db"}"#),
+        "{monitor}"
+    );
     Ok(())
 }
 
 /// Checks that the Service leads to this port of the members, and that the NetworkPolicy lets any client in.
 fn is_served(objects: &[Value], service: &str, port: u16) -> Outcome {
     let (service, pod) = (&named(objects, "Service", service)?["spec"], pod(objects)?);
-    ensure!(service["selector"] == pod["metadata"]["labels"], "{service}");
+    ensure!(
+        service["selector"] == pod["metadata"]["labels"],
+        "{service}"
+    );
     let target = json!({"name": service["ports"][0]["targetPort"], "containerPort": port});
-    ensure!(has(&pod["spec"]["containers"][0]["ports"], &target), "{target}");
+    ensure!(
+        has(&pod["spec"]["containers"][0]["ports"], &target),
+        "{target}"
+    );
     let open = &named(objects, "NetworkPolicy", "demo")?["spec"]["ingress"][0];
     let port = json!({"protocol": "TCP", "port": port});
-    ensure!(open["from"].is_null() && has(&open["ports"], &port), "{open}");
+    ensure!(
+        open["from"].is_null() && has(&open["ports"], &port),
+        "{open}"
+    );
     Ok(())
 }
 
 async fn clients_reach_the_pooler() -> Outcome {
     let objects = objects_of(&["pooler=true"]).await?;
     is_served(&objects, "demo-pooler", 6432)?;
-    let listen = loaded(&environment(pod(&objects)?, "10.1.2.3")?)?.pooler.listen;
-    ensure!(listen.as_ref().and_then(|it| it.port) == Some(6432), "{listen:?}");
+    let listen = loaded(&environment(pod(&objects)?, "10.1.2.3")?)?
+        .pooler
+        .listen;
+    ensure!(
+        listen.as_ref().and_then(|it| it.port) == Some(6432),
+        "{listen:?}"
+    );
+    Ok(())
+}
+
+async fn a_cluster_secret_is_the_whole_configuration() -> Outcome {
+    let objects = objects_of(&["clusterSecret=key"]).await?;
+    let pod = pod(&objects)?;
+    let members = [0, 1, 2].map(|n| format!("demo-{n}.demo-members.default.svc"));
+    let wanted = [
+        ("PATRONI_SCOPE", "demo"),
+        ("PATRONI_NAME", "demo-0"),
+        ("PATRONI_MEMBERS", &members.join(",")),
+        ("PATRONI_SECRET_FILE", "/etc/cluster-secret/secret"),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    // The first variable is the image's.
+    let variables = environment(pod, "10.1.2.3")?;
+    ensure!(variables[1..] == wanted, "{variables:?}");
+
+    let spec = &pod["spec"];
+    let mount =
+        json!({"name": "cluster-secret", "mountPath": "/etc/cluster-secret", "readOnly": true});
+    ensure!(
+        has(&spec["containers"][0]["volumeMounts"], &mount),
+        "{spec}"
+    );
+    let source = json!({"secretName": "key", "defaultMode": 0o440, "items": [{"key": "secret", "path": "secret"}]});
+    ensure!(
+        has(
+            &spec["volumes"],
+            &json!({"name": "cluster-secret", "secret": source})
+        ),
+        "{spec}"
+    );
+    ensure!(spec["automountServiceAccountToken"] == false, "{spec}");
+    ensure!(objects.iter().all(|it| it["kind"] != "Role"));
+
+    for (service, port) in [
+        ("demo", 5000),
+        ("demo-replica", 5001),
+        ("demo-pooler", 6432),
+    ] {
+        is_served(&objects, service, port)?;
+    }
+    let private = &named(&objects, "NetworkPolicy", "demo")?["spec"]["ingress"][2];
+    ensure!(
+        has(&private["ports"], &json!({"protocol": "TCP", "port": 2222})),
+        "{private}"
+    );
+    Ok(())
+}
+
+async fn a_running_cluster_neither_gains_nor_loses_its_secret() -> Outcome {
+    let kubernetes = Kubernetes::shared().await?;
+    kubernetes.namespace("modes").await?;
+    // The tests' server is older than the chart allows, so this copy has no version limit and only the StatefulSet.
+    let copy = tempfile::tempdir()?;
+    std::fs::create_dir(copy.path().join("templates"))?;
+    for file in [
+        "values.yaml",
+        "templates/_helpers.tpl",
+        "templates/statefulset.yaml",
+    ] {
+        std::fs::copy(chart().join(file), copy.path().join(file))?;
+    }
+    std::fs::write(
+        copy.path().join("Chart.yaml"),
+        "apiVersion: v2\nname: howdah\nversion: 0.1.0\n",
+    )?;
+    let copy = copy.path().to_str().context("a path that is no text")?;
+    let server = format!("--kube-apiserver={}", kubernetes.url(0));
+    let token = format!("--kube-token={ADMIN}");
+    let authority = format!(
+        "--kube-ca-file={}",
+        kubernetes.certificate("ca.pem").display()
+    );
+    let upgrade = async |name: &str, value: &str| {
+        let access = ["--namespace=modes", &server, &token, &authority];
+        helm(
+            &[
+                &["upgrade", "--install", name, copy, "--set", value],
+                &access[..],
+            ]
+            .concat(),
+        )
+        .await
+    };
+    for (name, first, other) in [
+        ("with", "clusterSecret=key", "clusterSecret="),
+        ("without", "clusterSecret=", "clusterSecret=key"),
+    ] {
+        for _ in ["install", "upgrade"] {
+            let said = upgrade(name, first).await?;
+            ensure!(said.is_ok(), "{said:?}");
+        }
+        let said = upgrade(name, other).await?;
+        let reason = format!("was installed {name} clusterSecret");
+        ensure!(
+            said.as_ref().is_err_and(|said| said.contains(&reason)),
+            "{said:?}"
+        );
+    }
     Ok(())
 }

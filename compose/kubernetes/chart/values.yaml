@@ -6,7 +6,11 @@ imagePullPolicy: IfNotPresent
 # Names of Secrets with credentials for a private registry.
 imagePullSecrets: []
 
-# The Secret that holds the `superuser`, `replication` and `restapi` passwords. Defaults to the release name.
+# The Secret whose key `secret` holds the output of `howdah secret`. The members derive their passwords and certificates from it, use TLS, and run the
+# embedded store, routers and poolers. It can be set only when the cluster is installed.
+clusterSecret: ""
+
+# Without `clusterSecret`: the Secret that holds the `superuser`, `replication` and `restapi` passwords. Defaults to the release name.
 secret: ""
 
 # Each member's volume. An empty class selects the default StorageClass.

@@ -12,11 +12,11 @@ spec:
   ingress:
     - ports:
         - {protocol: TCP, port: 5432}
-        {{- if ne .Values.store "kubernetes" }}
+        {{- if ne (include "howdah.store" .) "kubernetes" }}
         - {protocol: TCP, port: 5000}
         - {protocol: TCP, port: 5001}
         {{- end }}
-        {{- if .Values.pooler }}
+        {{- if include "howdah.pooler" . }}
         - {protocol: TCP, port: 6432}
         {{- end }}
     - ports:
@@ -31,7 +31,7 @@ spec:
     # A replica that takes a backup reads from the leader on port 8432.
     - ports:
         - {protocol: TCP, port: 8432}
-        {{- if eq .Values.store "members" }}
+        {{- if eq (include "howdah.store" .) "members" }}
         - {protocol: TCP, port: 2222}
         {{- end }}
       from:

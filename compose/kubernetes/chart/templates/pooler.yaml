@@ -1,4 +1,4 @@
-{{- if .Values.pooler -}}
+{{- if include "howdah.pooler" . -}}
 # Reaches the leader through the pooler of any ready member. Its clients stay connected during a switchover.
 apiVersion: v1
 kind: Service

@@ -1,4 +1,4 @@
-{{- if eq .Values.store "kubernetes" -}}
+{{- if eq (include "howdah.store" .) "kubernetes" -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:

@@ -1,4 +1,4 @@
-{{- if eq .Values.store "kubernetes" -}}
+{{- if eq (include "howdah.store" .) "kubernetes" -}}
 # Points to the leader, by the role label that the leader sets on its pod.
 apiVersion: v1
 kind: Service

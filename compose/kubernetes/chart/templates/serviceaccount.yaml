@@ -1,4 +1,4 @@
-{{- if eq .Values.store "kubernetes" -}}
+{{- if eq (include "howdah.store" .) "kubernetes" -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -13,7 +13,7 @@ spec:
     - {name: postgresql, port: 5432}
     - {name: rest, port: 8008}
 ---
-{{- if eq .Values.store "kubernetes" }}
+{{- if eq (include "howdah.store" .) "kubernetes" }}
 # The ready replicas, for read-only clients. The leader's Service is separate, because it differs between ConfigMaps and Endpoints.
 apiVersion: v1
 kind: Service

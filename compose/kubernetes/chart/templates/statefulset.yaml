@@ -1,7 +1,8 @@
 {{- $name := .Release.Name }}
+{{- $store := include "howdah.store" . }}
 {{- $secret := .Values.secret | default $name }}
-{{- $ip := ternary "PATRONI_KUBERNETES_POD_IP" "POD_IP" (eq .Values.store "kubernetes") }}
-{{- $routers := ternary "" "|ROUTER_LISTEN|ROUTER_REPLICA_LISTEN" (eq .Values.store "kubernetes") }}
+{{- $ip := ternary "PATRONI_KUBERNETES_POD_IP" "POD_IP" (eq $store "kubernetes") }}
+{{- $routers := ternary "" "|ROUTER_LISTEN|ROUTER_REPLICA_LISTEN" (eq $store "kubernetes") }}
 {{- $pooler := empty .Values.pooler | ternary "" "|POOLER_LISTEN" }}
 {{- $scheme := empty .Values.https | ternary "" ", scheme: HTTPS" }}
 {{- $domain := printf "%s-members.%s.svc" $name .Release.Namespace }}
@@ -9,6 +10,16 @@
 {{- $passwords := "SUPERUSER_PASSWORD|REPLICATION_PASSWORD|RESTAPI_USERNAME|RESTAPI_PASSWORD" }}
 {{- $state := "KUBERNETES_(NAMESPACE|LABELS|SCOPE_LABEL|ROLE_LABEL|POD_IP)|RAFT_(SELF_ADDR|BIND_ADDR|PARTNER_ADDRS|PASSWORD)" }}
 {{- $mine := printf "^PATRONI_(SCOPE|NAME|BACKUP_REPOSITORY|%s|%s|%s%s%s)$" $addresses $passwords $state $routers $pooler }}
+{{- if .Values.clusterSecret }}
+{{- $mine = printf "%s|^PATRONI_(MEMBERS|SECRET|SECRET_FILE|POOLER_LISTEN)$" $mine }}
+{{- if eq .Values.store "other" }}
+{{- fail "store is other, but clusterSecret uses the embedded store: remove one of the two" }}
+{{- end }}
+{{- if .Values.secret }}
+{{- fail "secret and clusterSecret are both set: remove secret, because the passwords are derived from clusterSecret" }}
+{{- end }}
+{{- end }}
+{{- include "howdah.keepMode" . }}
 {{- if not (has .Values.store (list "kubernetes" "members" "other")) }}
 {{- fail (printf "store is %q; it can be kubernetes, members or other" .Values.store) }}
 {{- end -}}
@@ -28,7 +39,7 @@ spec:
     metadata:
       labels: {application: howdah, cluster-name: {{ $name }}}
     spec:
-      {{- if eq .Values.store "kubernetes" }}
+      {{- if eq $store "kubernetes" }}
       serviceAccountName: {{ $name }}
       {{- else }}
       automountServiceAccountToken: false
@@ -90,7 +101,13 @@ spec:
             - {name: PATRONI_SCOPE, value: {{ $name }}}
             # A member must have its pod's name, because the Kubernetes store keeps the member document in an annotation of that pod.
             - {name: PATRONI_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            {{- if eq .Values.store "kubernetes" }}
+            {{- if .Values.clusterSecret }}
+            # Every address, password and certificate follows from these two.
+            - name: PATRONI_MEMBERS
+              value: "{{ range $i := until (int .Values.replicas) }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}.{{ $domain }}{{ end }}"
+            - {name: PATRONI_SECRET_FILE, value: /etc/cluster-secret/secret}
+            {{- else }}
+            {{- if eq $store "kubernetes" }}
             - {name: PATRONI_KUBERNETES_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             # These labels and the scope label select the cluster's objects, so the pod template must carry all of them.
             - {name: PATRONI_KUBERNETES_LABELS, value: "{application: howdah}"}
@@ -123,7 +140,7 @@ spec:
             # REST API requests that change settings, restart a member or switch over need these credentials.
             - {name: PATRONI_RESTAPI_USERNAME, value: howdah}
             - {name: PATRONI_RESTAPI_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: restapi}}}
-            {{- if eq .Values.store "members" }}
+            {{- if eq $store "members" }}
             # The members run the embedded store. They use DNS names, because a pod's address can change.
             - {name: PATRONI_RAFT_SELF_ADDR, value: "$(PATRONI_NAME).{{ $name }}-members:2222"}
             - {name: PATRONI_RAFT_BIND_ADDR, value: "[$({{ $ip }})]:2222"}
@@ -131,13 +148,14 @@ spec:
               value: "{{ range $i := until (int .Values.replicas) }}{{ if $i }},{{ end }}{{ $name }}-{{ $i }}.{{ $name }}-members:2222{{ end }}"
             - {name: PATRONI_RAFT_PASSWORD, valueFrom: {secretKeyRef: {name: {{ $secret }}, key: replication}}}
             {{- end }}
-            {{- if ne .Values.store "kubernetes" }}
+            {{- if ne $store "kubernetes" }}
             # Only the Kubernetes store labels the leader's pod. With any other store, the Services point to the members' routers.
             - {name: PATRONI_ROUTER_LISTEN, value: "*:5000"}
             - {name: PATRONI_ROUTER_REPLICA_LISTEN, value: "*:5001"}
             {{- end }}
             {{- if .Values.pooler }}
             - {name: PATRONI_POOLER_LISTEN, value: "*:6432"}
+            {{- end }}
             {{- end }}
             {{- with .Values.backups.repository }}
             - {name: PATRONI_BACKUP_REPOSITORY, value: {{ . | quote }}}
@@ -155,11 +173,11 @@ spec:
           ports:
             - {name: postgresql, containerPort: 5432}
             - {name: rest, containerPort: 8008}
-            {{- if ne .Values.store "kubernetes" }}
+            {{- if ne $store "kubernetes" }}
             - {name: to-primary, containerPort: 5000}
             - {name: to-replica, containerPort: 5001}
             {{- end }}
-            {{- if .Values.pooler }}
+            {{- if include "howdah.pooler" . }}
             - {name: pooler, containerPort: 6432}
             {{- end }}
           # Sized for a small database. The memory must cover shared_buffers and all sessions. There is no CPU limit, because a throttled member
@@ -185,6 +203,9 @@ spec:
             {{- if .Values.backups.claim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
+            {{- if .Values.clusterSecret }}
+            - {name: cluster-secret, mountPath: /etc/cluster-secret, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -196,6 +217,11 @@ spec:
         # All members share this volume, so they see the same backups.
         - name: backups
           persistentVolumeClaim: {claimName: {{ . }}}
+        {{- end }}
+        {{- with .Values.clusterSecret }}
+        # The file belongs to root and the pod's fsGroup. Mode 288 is 0440.
+        - name: cluster-secret
+          secret: {secretName: {{ . | quote }}, defaultMode: 288, items: [{key: secret, path: secret}]}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
